@@ -39,6 +39,19 @@ def while_waiting(meeting: Meeting, old_nodes: Collection[str], own_entry: str) 
     return f"{other}, and this node waits for that timeline's leader to {awaited}", remedy
 
 
+def without_leader(lower: PeerTimeline, voters: Collection[str]) -> tuple[str, str]:
+    """Return what a higher timeline without a leader waits for, while it may still win, and what to do."""
+    reason = (
+        f"{lower.node_id} runs the older {describe(lower.history)}, and this node's timeline needs a leader "
+        "before one of the two can be fenced"
+    )
+    remedy = (
+        f"check that a majority of {', '.join(sorted(voters))} run on this timeline and reach each other; "
+        "if that is impossible, shut down the older timeline's nodes, and follow this node's status again"
+    )
+    return reason, remedy
+
+
 def beside_original(lower: PeerTimeline, own_id: str) -> tuple[str, str]:
     """Return why a restored copy of a running member does not serve, and how to end the wait."""
     reason = (

@@ -69,6 +69,7 @@ class TimelineGuard:
         self._formation = formation
         self._meeting: Meeting | None = None
         self._beside: list[PeerTimeline] = []
+        self._unproven_lower: PeerTimeline | None = None  # Its log shows no activity during the restore.
         self._lower_callers: dict[str, History] = {}
         self._higher_callers: dict[str, _SentHistory] = {}
         self._restored_members: dict[str, _RestoredMember] = {}
@@ -140,12 +141,19 @@ class TimelineGuard:
         both = f"{other.node_id} serves {fencing.describe(other.history)}, and this node is of {own}"
         if replica.raft.leader:
             return f"{both}; one of them ends once this one has committed an entry", "wait"
+        if self._unproven_lower and len(replica.raft.voters) > 1:
+            return fencing_advice.without_leader(self._unproven_lower, replica.raft.voters)
         rejoin = quorum_loss.rejoin(replica.identity.node_id, replica.config.node_flags, lost)
         return f"{both}, which has no leader", rejoin
 
     def observe(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         """Remember the timelines that others lead, and whether one has ended for this fenced one."""
         self._beside = fencing.other_timelines(replica.manifest.history, reports)
+        meeting = fencing.meet(replica.manifest.history, reports, before=None)
+        self._unproven_lower = None
+        if meeting is not None and meeting.verdict in (Verdict.OPEN, Verdict.INACTIVE):
+            self._unproven_lower = meeting.lower
+
         if replica.state.ended is None:
             return
 

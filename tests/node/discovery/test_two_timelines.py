@@ -250,6 +250,30 @@ async def test_a_copy_of_a_running_member_does_not_fence_the_cluster_when_that_m
         await asyncio.gather(*(one.stop() for one in running))
 
 
+async def test_a_restored_side_without_a_leader_is_not_told_to_rejoin_an_inactive_cluster(
+    tmp_path: Path,
+) -> None:
+    """Bug: the advice gave up the writes since the restore, although that side wins once it has a leader."""
+    configs = configs_of(tmp_path, 3)
+    await asyncio.gather(*(one.stop() for one in await formed(configs)))
+    await begin_line(configs[0])
+
+    # The restored timeline gets two more voters on empty disks. Then the old disks return in their place.
+    empty = [replace(c, node=replace(c.node, data_dir=f"{c.node.data_dir}-new")) for c in configs[1:]]
+    await asyncio.gather(*(one.stop() for one in await formed([configs[0], *empty])))
+    running = [await start(config) for config in configs]
+    try:
+        restored, old = running[0].node, running[1].node
+        await until(lambda: old.serving()[0], "the old timeline serves")
+        old_timeline = str(old.replica.identity.timeline)
+        await until(lambda: old_timeline in restored.serving()[1], "the restored node has found it")
+
+        _, _, remedy = restored.serving()
+        assert "rejoin" not in remedy
+    finally:
+        await asyncio.gather(*(one.stop() for one in running))
+
+
 async def test_in_other_tests_a_leader_outlasts_a_stall(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         leading = next(one.node for one in running if leads(one.node))
