@@ -114,6 +114,12 @@ def test_where_a_node_looks(config, files):
     assert expected_files(config, "F") == files
 
 
+def test_a_script_keeps_a_local_spool_out_of_the_note():
+    """The monitoring guide advises this. Its earlier advice kept the `cp`, which caused a permanent alert."""
+    assert expected_files(command("cp %p /spool/%f"), "F") == ["/spool/F"]
+    assert expected_files(command("/usr/local/bin/spool-wal %p %f"), "F") == []
+
+
 async def test_a_check_of_a_real_directory(tmp_path):
     (tmp_path / "a share").mkdir()
     (tmp_path / "a share/F").touch()

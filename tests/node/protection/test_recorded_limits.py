@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.backup.files.repository import CLUSTER
+from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.backup.retention import limits
 from neumann.backup.retention.policy import DAY_NS
 from neumann.config import changes
@@ -175,6 +176,44 @@ async def test_a_recovered_node_lowers_no_limit_before_its_peers_agree(it):
     keep(2, *others)
     await asyncio.sleep(5)
     assert recorded_days(it) == 2
+
+
+@pytest.mark.integration
+@simulated
+async def test_init_cluster_lowers_no_limit(it):
+    hosts = odd, *_ = await three_voters(it)
+    keep(2, odd)
+    for host in hosts:
+        host.crash(loses_power=True)
+
+    own, process = odd.config.node, odd.power_on()
+    request = InitRequest(own.data_dir, own.id, own.advertise, segment_bytes=16384, new_timeline=True)
+    await process.call(init_cluster(odd.env(process), request))
+    odd.crash(loses_power=False)
+    await odd.boot()
+    await asyncio.sleep(15)
+
+    assert odd.node.replica.raft.is_sole_voter
+    assert recorded_days(it) == 90
+
+
+@pytest.mark.integration
+@simulated
+async def test_restore_if_missing_lowers_no_limit(it):
+    await three_voters(it)
+    hosts = odd, *_ = it.world.hosts
+    keep(2, odd)
+    for host in hosts:
+        host.crash(loses_power=True)
+        host.disk = SimDisk()
+        backup = replace(host.config.backup, restore_if_missing=True)
+        host.config = replace(host.config, backup=backup, raft=replace(host.config.raft, auto_promote=False))
+
+    await asyncio.gather(*(host.boot() for host in hosts))
+    await asyncio.sleep(30)
+
+    assert odd.node.replica.raft.is_sole_voter
+    assert recorded_days(it) == 90
 
 
 @pytest.mark.integration
