@@ -180,7 +180,8 @@ def copy(
     data_ns = 0 if problems else newest_data_ns(afterwards())
     run = CopyRun(target.location, clock(), newest, data_ns)
     record_copy(source, run, len(problems), was_empty=was_empty)
-    if not backups_only and (text := check_latest(source, there, afterwards, lost.backups - moved.keys())):
+    still_lost = lost._replace(backups=lost.backups.difference(moved))
+    if not backups_only and (text := check_latest(source, there, afterwards, still_lost)):
         warn(text)
     copied = tuple(name for name in missing if name in moved)
     return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog, describe_lost_log
@@ -11,7 +11,7 @@ from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.copy_selection import Site
 from neumann.backup.files.header_cache import add_to_cache
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore.losses import intact_bases
+from neumann.backup.restore.losses import Losses, intact_bases, rescan
 from neumann.backup.restore.path import (
     Stop,
     latest_history,
@@ -35,7 +35,7 @@ def check_latest(
     source: RepositoryFiles,
     before: Site,
     read_target: Callable[[], Site],
-    corrupt_backups: Collection[str],
+    losses: Losses,
 ) -> str:
     """Return a warning, or "" if `latest` can be restored from the target, and cache the checked headers.
 
@@ -45,7 +45,7 @@ def check_latest(
     target = before.repository
     try:
         after = read_target()
-        refusal = _refusal(after, corrupt_backups)
+        refusal = _refusal(after, losses)
     except (NeumannError, OSError) as error:
         return f"cannot check whether `latest` can be restored from {target.location}: {error}"
 
@@ -61,13 +61,14 @@ def check_latest(
     )
 
 
-def _refusal(target: Site, corrupt_backups: Collection[str]) -> NeumannError | None:
+def _refusal(target: Site, losses: Losses) -> NeumannError | None:
     catalog = target.catalog
+    rescan(catalog, losses)
     try:
         history = latest_history(catalog)
     except (ArchiveGap, BeyondArchive, WrongHistory) as refusal:
         return refusal
-    bases = on_lineage(intact_bases(catalog, target.backups, corrupt_backups), timelines.stretches(history))
+    bases = on_lineage(intact_bases(catalog, target.backups, losses.backups), timelines.stretches(history))
     newest, _ = newest_uncontradicted(catalog, bases)
     if newest is not None and catalog.is_empty:
         if not newest.directory:  # This base is the cluster's empty initial state, and not a backup.

@@ -186,6 +186,32 @@ def test_a_cached_segment_that_is_lost_raises_the_warning(long_source, target, c
     assert len(caplog.records) == 1
 
 
+def zero_second_half(path):
+    """Corrupt a file without changing its size, so that its entry in the header cache stays valid."""
+    data = path.read_bytes()
+    path.unlink()
+    path.write_bytes(data[: len(data) // 2].ljust(len(data), b"\0"))
+
+
+@pytest.mark.parametrize("is_repairable", [False, True])
+def test_a_cached_segment_that_failed_a_check_warns_unless_it_is_repaired(
+    long_source, target, caplog, is_repairable
+):
+    Repository(long_source).copy_to(target)
+    with opened(str(target), "") as (_, repository):
+        remember_log(repository)
+    zero_second_half(segments(target)[-3])
+    assert not Repository(target).verify().ok
+    if not is_repairable:
+        lose(long_source, -3)
+    caplog.clear()
+
+    Repository(long_source).copy_to(target)
+
+    assert any("`latest`" in text for text in caplog.messages) != is_repairable
+    assert is_restorable(target) == is_repairable
+
+
 def test_a_cached_segment_in_cold_storage_raises_the_warning(long_source, target_bucket, caplog):
     Repository(long_source).copy_to(LOCATION)
     name = segments(long_source)[-2].name
