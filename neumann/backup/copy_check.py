@@ -92,6 +92,9 @@ def _refusal(target: Site, losses: Losses) -> NeumannError | None:
 
 def _cache_headers(before: Site, after: Site) -> None:
     """Add the checked segments to the target's header cache, so that later copies do not download them."""
+    if after.repository.location.startswith("/"):
+        return  # A directory needs no download, and the cache would hide corruption from a quick check.
+
     cached = before.catalog.reader.known_scans()
     uncached = {
         name: segment

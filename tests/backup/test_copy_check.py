@@ -178,6 +178,8 @@ def test_a_copy_does_not_download_what_the_last_one_checked(long_source, target_
 
 def test_a_cached_segment_that_is_lost_raises_the_warning(long_source, target, caplog):
     Repository(long_source).copy_to(target)
+    with opened(str(target), "") as (_, repository):
+        remember_log(repository)
     lose(long_source, -2)
     lose(target, -2)
 
@@ -202,14 +204,20 @@ def test_a_cached_segment_that_failed_a_check_warns_unless_it_is_repaired(
         remember_log(repository)
     zero_second_half(segments(target)[-3])
     assert not Repository(target).verify().ok
-    if not is_repairable:
-        lose(long_source, -3)
+    lose(target if is_repairable else long_source, -3)  # A copy replaces a segment only once it is deleted.
     caplog.clear()
 
     Repository(long_source).copy_to(target)
 
     assert any("`latest`" in text for text in caplog.messages) != is_repairable
     assert is_restorable(target) == is_repairable
+
+
+def test_a_copy_to_a_directory_hides_no_corruption_from_a_quick_check(long_source, target):
+    Repository(long_source).copy_to(target)
+    zero_second_half(segments(target)[-3])
+
+    assert not Repository(target).verify(depth="quick").ok
 
 
 def test_a_cached_segment_in_cold_storage_raises_the_warning(long_source, target_bucket, caplog):
@@ -223,7 +231,7 @@ def test_a_cached_segment_in_cold_storage_raises_the_warning(long_source, target
     assert name in warning
 
 
-def test_a_copy_keeps_the_cached_evidence_of_a_lost_segment(long_source, target):
+def test_a_copy_keeps_the_cached_evidence_of_a_lost_segment(long_source, target, target_bucket):
     *earlier, last = segments(long_source)
     shutil.copytree(long_source, target, dirs_exist_ok=True)
     lose(target, *range(len(earlier)))
@@ -232,15 +240,20 @@ def test_a_copy_keeps_the_cached_evidence_of_a_lost_segment(long_source, target)
     lose(target, -1)
     last.unlink()
 
-    Repository(long_source).copy_to(target)
+    Repository(long_source).copy_to(LOCATION)
 
-    with opened(str(target), "") as (_, repository):
+    with opened(LOCATION, "") as (_, repository):
         assert known_files(repository).keys() >= {earlier[-1].name, last.name}
 
 
-def test_a_cache_that_cannot_be_written_does_not_fail_the_copy(long_source, target, caplog):
-    (target / "records/log/headers.json").mkdir(parents=True)
+def test_a_cache_that_cannot_be_written_does_not_fail_the_copy(
+    long_source, target_bucket, caplog, monkeypatch
+):
+    def fail(*_):
+        raise Unavailable("access denied")
 
-    assert Repository(long_source).copy_to(target).ok
+    monkeypatch.setattr("neumann.backup.copy_check.add_to_cache", fail)
+
+    assert Repository(long_source).copy_to(LOCATION).ok
 
     assert len(caplog.records) == 1

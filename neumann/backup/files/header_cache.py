@@ -2,9 +2,9 @@
 
 A sealed segment never changes and a part only grows, so an entry counts as long as the listing shows the same
 size. A file that was uploaded late is therefore always read. An automatic restore adds what it has read,
-a copy adds what it has checked at its target, and `expire` adds all segments. If the record is missing or
-corrupt, commands are slower and have the same result. A restore reads the files that it replays, and a full
-verification reads all.
+a copy adds what it has checked at a remote target, and `expire` adds all segments. If the record is missing
+or corrupt, commands are slower and have the same result. A restore reads the files that it replays, and a
+full verification reads all.
 
 A month of log has 43,200 segments, so the record is packed: msgpack, then base64.
 """
