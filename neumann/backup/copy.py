@@ -127,7 +127,7 @@ def copy(
     recorded = source.record_names(BACKUP)
     backups, parts, listed = _list_source(source, with_parts=not backups_only)
     here = Site.of(source, backups)
-    there = Site.of(target, target.backups(with_records=False))
+    there = Site.of_target(target)
     was_empty = there.is_empty
     if was_empty and not start_over:
         _refuse_unmounted(source, target)
@@ -174,7 +174,7 @@ def copy(
         problems = explain(here.catalog.directory, listed, problems)
     problems += _reconcile_markers(here, there, selection)
     newest = next((backup.id for backup in backups if backup.id in present), "")
-    afterwards = cache(lambda: there.read_again(written) if moved or there.catalog.retired else there)
+    afterwards = cache(lambda: Site.of_target(target, written) if moved or there.catalog.retired else there)
     if backups_only and not problems:
         problems += abandoned_latest(here, afterwards())
     data_ns = 0 if problems else newest_data_ns(afterwards())

@@ -9,7 +9,7 @@ from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog, describe_lost_log
 from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.copy_selection import Site
-from neumann.backup.files.header_cache import add_to_cache
+from neumann.backup.files.header_cache import remember_checked_by_copy
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.losses import Losses, intact_bases, rescan
 from neumann.backup.restore.path import (
@@ -91,22 +91,23 @@ def _refusal(target: Site, losses: Losses) -> NeumannError | None:
 
 
 def _cache_headers(before: Site, after: Site) -> None:
-    """Add the checked segments to the target's header cache, so that later copies do not download them."""
+    """Record the checked headers at the target, so that later copies do not download them."""
     if after.repository.location.startswith("/"):
-        return  # A directory needs no download, and the cache would hide corruption from a quick check.
+        return  # A directory needs no download, and reading its segments may find corruption.
 
     cached = before.catalog.reader.known_scans()
+    checked = _checked_segments(after.catalog)
     uncached = {
         name: segment
-        for name, segment in _checked_segments(after.catalog).items()
+        for name, segment in checked.items()
         if f"{after.catalog.directory}/{name}" not in cached
     }
 
     # The cache is one record, which can have megabytes. A few small segments do not justify rewriting it.
-    are_many = len(uncached) >= max(_UNCACHED_SEGMENTS_MIN, len(cached) // _CACHE_ENTRIES_PER_DOWNLOAD)
+    are_many = len(uncached) >= max(_UNCACHED_SEGMENTS_MIN, len(checked) // _CACHE_ENTRIES_PER_DOWNLOAD)
     are_large = sum(segment.bytes for segment in uncached.values()) > _UNCACHED_BYTES_MAX
     if are_many or are_large:
-        add_to_cache(after.repository, uncached)
+        remember_checked_by_copy(after.repository, checked)
 
 
 def _checked_segments(catalog: Catalog) -> dict[str, KnownSegment]:

@@ -10,7 +10,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.running import Running
 from neumann.backup.files.check_records import READ
 from neumann.backup.files.expired import Expired
-from neumann.backup.files.header_cache import open_log, with_histories
+from neumann.backup.files.header_cache import checked_by_copy, open_log, with_histories
 from neumann.backup.files.repository import Backup, RepositoryFiles, complete_on
 from neumann.backup.restore.path import latest_history
 from neumann.backup.retention import inventory
@@ -33,10 +33,12 @@ class Site(NamedTuple):
     def of(cls, repository: RepositoryFiles, backups: list[Backup]) -> Site:
         return cls(repository, backups, with_histories(open_log(repository), backups))
 
-    def read_again(self, written: Sequence[SegmentScan]) -> Site:
-        """The repository as it is now, after the copy has written these segments to it."""
-        backups = self.repository.backups(with_records=False)
-        return Site(self.repository, backups, with_histories(open_log(self.repository, written), backups))
+    @classmethod
+    def of_target(cls, target: RepositoryFiles, written: Sequence[SegmentScan] = ()) -> Site:
+        """Read the target as it is now, after the copy has written these segments to it."""
+        backups = target.backups(with_records=False)
+        catalog = open_log(target, written, also_known=checked_by_copy(target))
+        return cls(target, backups, with_histories(catalog, backups))
 
     @property
     def is_empty(self) -> bool:

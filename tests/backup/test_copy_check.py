@@ -176,14 +176,12 @@ def test_a_copy_does_not_download_what_the_last_one_checked(long_source, target_
     assert len(caplog.records) == has_gap
 
 
-def test_a_cached_segment_that_is_lost_raises_the_warning(long_source, target, caplog):
-    Repository(long_source).copy_to(target)
-    with opened(str(target), "") as (_, repository):
-        remember_log(repository)
+def test_a_cached_segment_that_is_lost_raises_the_warning(long_source, target, target_bucket, caplog):
+    Repository(long_source).copy_to(LOCATION)
     lose(long_source, -2)
     lose(target, -2)
 
-    Repository(long_source).copy_to(target)
+    Repository(long_source).copy_to(LOCATION)
 
     assert len(caplog.records) == 1
 
@@ -213,11 +211,15 @@ def test_a_cached_segment_that_failed_a_check_warns_unless_it_is_repaired(
     assert is_restorable(target) == is_repairable
 
 
-def test_a_copy_to_a_directory_hides_no_corruption_from_a_quick_check(long_source, target):
-    Repository(long_source).copy_to(target)
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_a_copy_hides_no_corruption_from_a_quick_check(long_source, target, target_bucket, is_remote):
+    location = LOCATION if is_remote else target
+    Repository(long_source).copy_to(location)
+    assert Repository(location).verify(depth="quick").ok
+
     zero_second_half(segments(target)[-3])
 
-    assert not Repository(target).verify(depth="quick").ok
+    assert not Repository(location).verify(depth="quick").ok
 
 
 def test_a_cached_segment_in_cold_storage_raises_the_warning(long_source, target_bucket, caplog):
@@ -243,7 +245,7 @@ def test_a_copy_keeps_the_cached_evidence_of_a_lost_segment(long_source, target,
     Repository(long_source).copy_to(LOCATION)
 
     with opened(LOCATION, "") as (_, repository):
-        assert known_files(repository).keys() >= {earlier[-1].name, last.name}
+        assert known_files(repository).keys() == {last.name}
 
 
 def test_a_cache_that_cannot_be_written_does_not_fail_the_copy(
@@ -252,7 +254,7 @@ def test_a_cache_that_cannot_be_written_does_not_fail_the_copy(
     def fail(*_):
         raise Unavailable("access denied")
 
-    monkeypatch.setattr("neumann.backup.copy_check.add_to_cache", fail)
+    monkeypatch.setattr("neumann.backup.copy_check.remember_checked_by_copy", fail)
 
     assert Repository(long_source).copy_to(LOCATION).ok
 

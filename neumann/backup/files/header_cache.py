@@ -2,9 +2,11 @@
 
 A sealed segment never changes and a part only grows, so an entry counts as long as the listing shows the same
 size. A file that was uploaded late is therefore always read. An automatic restore adds what it has read,
-a copy adds what it has checked at a remote target, and `expire` adds all segments. If the record is missing
-or corrupt, commands are slower and have the same result. A restore reads the files that it replays, and a
-full verification reads all.
+and `expire` adds all segments. If the record is missing or corrupt, commands are slower and have the same
+result. A restore reads the files that it replays, and a full verification reads all.
+
+A copy keeps the headers that it has checked at a remote target in a second record, which only later copies
+read. In the first record, they would hide corruption from a quick verification.
 
 A month of log has 43,200 segments, so the record is packed: msgpack, then base64.
 """
@@ -28,13 +30,23 @@ from neumann.format.segment import SegmentHeader
 from neumann.storage.wal.segment_file import End, RestorePoint, Seal, SegmentScan
 
 _NAME = "headers"
+_COPY_NAME = "copy-headers"
 _PACKED_BYTES_MAX = 23 * 1024 * 1024
 """A record may have 32 MiB, with base64. That is enough for the newest 200,000 segments."""
 
 
 def known_files(repository: RepositoryFiles) -> dict[str, KnownSegment]:
     """The content of the cache, by file name. The caller compares each size with a listing."""
-    record = repository.read_cache(LOG, _NAME)
+    return _read(repository, _NAME)
+
+
+def checked_by_copy(target: RepositoryFiles) -> dict[str, KnownSegment]:
+    """Return the segments that an earlier copy has checked at this target, by file name."""
+    return _read(target, _COPY_NAME)
+
+
+def _read(repository: RepositoryFiles, record_name: str) -> dict[str, KnownSegment]:
+    record = repository.read_cache(LOG, record_name)
     known = {}
     for row in _unpack(record.get("segments", "")):
         segment = _known(row)
@@ -46,12 +58,17 @@ def known_files(repository: RepositoryFiles) -> dict[str, KnownSegment]:
 
 
 def open_log(
-    repository: RepositoryFiles, written: Sequence[SegmentScan] = (), *, downloads: Spool | None = None
+    repository: RepositoryFiles,
+    written: Sequence[SegmentScan] = (),
+    *,
+    downloads: Spool | None = None,
+    also_known: Mapping[str, KnownSegment] | None = None,
 ) -> Catalog:
     """The log of the repository, with what the cache knows about it. `written` has the scans of sealed
-    segments that the caller has just stored there, which are then not read either."""
+    segments that the caller has just stored there, which are then not read either. `also_known` supplements
+    the cache."""
     files, directory = repository.files, f"{repository.location}/{names.WAL}"
-    known = known_files(repository)
+    known = dict(also_known or {}) | known_files(repository)
     listed = set(files.list(directory)) if written else set()  # It also saves a request for each size.
     for scan in written:
         if (name := names.segment_name(scan.header.timeline, scan.header.first_index)) in listed:
@@ -78,15 +95,15 @@ def remember_log(repository: RepositoryFiles, catalog: Catalog | None = None) ->
 
 def remember_read(repository: RepositoryFiles, catalog: Catalog) -> None:
     """Write down what the catalog knows by now."""
-    _write(repository, catalog.known_files())
+    _write(repository, _NAME, catalog.known_files())
 
 
-def add_to_cache(repository: RepositoryFiles, files: Mapping[str, KnownSegment]) -> None:
-    """Add these files, by name. The entries of missing files stay, because they are evidence of lost log."""
-    _write(repository, known_files(repository) | dict(files))
+def remember_checked_by_copy(target: RepositoryFiles, segments: Mapping[str, KnownSegment]) -> None:
+    """Replace what `checked_by_copy` returns."""
+    _write(target, _COPY_NAME, segments)
 
 
-def _write(repository: RepositoryFiles, files: Mapping[str, KnownSegment]) -> None:
+def _write(repository: RepositoryFiles, record_name: str, files: Mapping[str, KnownSegment]) -> None:
     """Replace the record. Parts have their own field, which earlier releases ignore."""
     segments = bytearray()
     parts = bytearray()
@@ -99,7 +116,7 @@ def _write(repository: RepositoryFiles, files: Mapping[str, KnownSegment]) -> No
         if len(segments) + len(parts) > _PACKED_BYTES_MAX:
             break
     record = {"segments": base64.b64encode(segments).decode(), "parts": base64.b64encode(parts).decode()}
-    repository.write_record(LOG, _NAME, record)
+    repository.write_record(LOG, record_name, record)
 
 
 def _unpack(text: str) -> Iterable[tuple[Any, ...]]:
