@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from neumann.errors import ConditionFailed
-from neumann.format.command import ABSENT, BATCH, REVISION, Command
+from neumann.format.command import ABSENT, REVISION, Command, operations_of
 from neumann.format.table import Version
 from neumann.storage.machine.apply import holds
 
@@ -25,11 +25,10 @@ class Condition(NamedTuple):
 
 
 def conditions_of(command: Command) -> list[Condition]:
-    code, table, key, condition, _, _, operations = command
-    rows = [row[1:4] for row in operations] if code == BATCH else [(table, key, condition)]
+    operations: Sequence[tuple[int, str, str, Any, object]] = operations_of(command)
     return [
         Condition(table, key, (condition[0], condition[1] if len(condition) > 1 else None), op)
-        for op, (table, key, condition) in enumerate(rows, 1)
+        for op, (_, table, key, condition, _) in enumerate(operations, 1)
         if condition is not None
     ]
 
