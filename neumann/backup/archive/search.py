@@ -7,14 +7,14 @@ it is marked. What can't be read is reported, so an incomplete search never look
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog, gap
 from neumann.backup.archive.compressed import compressed_error
 from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.reader import SegmentFile
 from neumann.errors import ColdObject, Corrupt, NeumannError
-from neumann.format.command import BATCH, DELETE, PUT, Command, decode_body, is_expiry
+from neumann.format.command import DELETE, PUT, Command, Operation, decode_body, is_expiry, operations_of
 from neumann.format.frame import Frame, FrameHeader, Kind, walk
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
@@ -111,28 +111,20 @@ def _in_frame(
 ) -> Iterator[Entry]:
     for index, command in enumerate(commands, header.first_index):
         try:
-            rows = rows_of(command)
+            rows = operations_of(command)
             matching = [row for row in rows if _matches(row, query)]
         except (ValueError, TypeError, IndexError):
             continue  # it can't be decoded, so it changed nothing (R3)
         if matching:
-            op, table, key, _ = matching[0]
-            conditional = any(condition is not None for _, _, _, condition in rows)
+            op, table, key, *_ = matching[0]
+            conditional = any(condition is not None for _, _, _, condition, *_ in rows)
             yield Entry(
                 timeline, index, header.time_ns, _NAMES[op], table, key, len(matching), len(rows), conditional
             )
 
 
-def rows_of(command: Any) -> list[tuple[int, str, str, object]]:
-    """(operation, table, key, condition) of each row in a command, also of those that a batch only checks."""
-    op, table, key, condition, _, _, value = command
-    if op == BATCH:
-        return [(op, table, key, condition) for op, table, key, condition, *_ in value]
-    return [(op, table, key, condition)]
-
-
-def _matches(row: tuple[int, str, str, object], query: Query) -> bool:
-    op, table, key, _ = row
+def _matches(row: Operation, query: Query) -> bool:
+    op, table, key, _condition, *_ = row
     return (
         op in _NAMES
         and query.table in (None, table)

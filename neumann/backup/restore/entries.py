@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, assert_never
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.restore.path import CutPoint
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
-from neumann.format.command import BATCH, DELETE, OPEN, PUT, decode_body
+from neumann.format.command import DELETE, PUT, Code, code_of, decode_body, operations_of
 from neumann.format.counts import row_count
 from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
 from neumann.format.naming import read_naming
@@ -44,17 +44,29 @@ def entries_around(catalog: Catalog, cut: CutPoint) -> tuple[EntrySummary | None
 
 
 def describe_command(command: object) -> str:
-    """What a decoded command does."""
+    """Describe what a decoded command does. A malformed one raises no error (R3)."""
     if naming := read_naming(command):
         return f"a client session is named {naming[1]}"
-    match command:
-        case (op, str() as table, str() as key, _, _, _, _) if op in (PUT, DELETE):
-            return f"{_OPERATIONS[op]} {table}/{key}"
-        case (op, _, _, _, _, _, tuple() as rows) if op == BATCH and rows:
-            tables = sorted({str(row[1]) for row in rows if isinstance(row, tuple) and len(row) > 1})
-            return f"batch of {row_count(len(rows))}, {', '.join(f'{table}/*' for table in tables)}"
-        case (op, "", "", None, 0, 0, None) if op == OPEN:
-            return "a client session is opened"
+    if not isinstance(command, tuple) or len(command) != 7:
+        return _NO_EFFECT
+
+    op, table, key, *_ = command
+    match code_of(op):
+        case Code.PUT | Code.DELETE:
+            if isinstance(table, str) and isinstance(key, str):
+                return f"{_OPERATIONS[op]} {table}/{key}"
+        case Code.BATCH:
+            rows = operations_of(command)
+            if isinstance(rows, tuple) and rows:
+                tables = sorted({str(row[1]) for row in rows if isinstance(row, tuple) and len(row) > 1})
+                return f"batch of {row_count(len(rows))}, {', '.join(f'{table}/*' for table in tables)}"
+        case Code.OPEN:
+            if command == (op, "", "", None, 0, 0, None):
+                return "a client session is opened"
+        case Code.CHECK | None:
+            pass  # Neither is a command: a check is valid only inside a batch.
+        case unhandled:
+            assert_never(unhandled)
     return _NO_EFFECT
 
 

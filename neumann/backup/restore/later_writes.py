@@ -17,7 +17,7 @@ from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog, LogPart
 from neumann.backup.archive.compressed import compressed_files
 from neumann.backup.archive.reader import SegmentKey
-from neumann.backup.archive.search import OPERATIONS, rows_of
+from neumann.backup.archive.search import OPERATIONS
 from neumann.backup.archive.targets import TargetKind
 from neumann.backup.archive.writes import Span, last_index, last_time_ns
 from neumann.backup.restore.entries import EntrySummary
@@ -34,6 +34,7 @@ from neumann.format.command import (
     Command,
     decode_body,
     is_expiry,
+    operations_of,
 )
 from neumann.format.counts import row_count
 from neumann.format.frame import Frame, Kind
@@ -94,14 +95,14 @@ class LaterWrites:
     def add_command(self, command: Command, index: int, time_ns: int) -> None:
         """Count the puts and deletes of a log entry, if an application made them."""
         try:
-            rows = rows_of(command)
+            rows = operations_of(command)
+            written = [
+                (op, str(table), key)
+                for op, table, key, _condition, *_ in rows
+                if op in (PUT, DELETE) and str(table) not in _BOOKKEEPING_TABLES
+            ]
         except (ValueError, TypeError):  # An entry that cannot be decoded has changed nothing (R3).
             return
-        written = [
-            (op, str(table), key)
-            for op, table, key, _ in rows
-            if op in (PUT, DELETE) and str(table) not in _BOOKKEEPING_TABLES
-        ]
         if not written or is_expiry(command):  # The restored timeline expires its rows again.
             return
 
@@ -113,7 +114,7 @@ class LaterWrites:
                 self.puts += 1
             else:
                 self.deletes += 1
-        self.has_conditions |= any(condition is not None for _, _, _, condition in rows)
+        self.has_conditions |= any(condition is not None for _, _, _, condition, *_ in rows)
 
 
 def _describe(written: list[tuple[int, str, str]]) -> str:

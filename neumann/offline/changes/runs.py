@@ -117,6 +117,7 @@ def _writes_of(command: Any, with_jobs: bool) -> tuple[int, list[tuple[int, str]
         op, table, key, condition, session, _, value = command
         if not session and is_expiry(command):
             return 0, []
+        # HOT PATH. This runs for every entry of the window, so it saves the call of `operations_of`.
         rows = value if op == BATCH else [(op, table, key, condition, value)]
         has_records = False
         for op, table, key, _, _ in rows:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from neumann.backup.archive.timelines import Stretch
 from neumann.backup.restore.replay import Replay
 from neumann.env.interfaces import Disk
-from neumann.format.command import BATCH, CHECK, PUT, session_in
+from neumann.format.command import BATCH, CHECK, PUT, operations_of, session_in
 from neumann.format.frame import FrameHeader
 from neumann.format.history import History
 from neumann.format.manifest import Manifest
@@ -121,10 +121,10 @@ def _without_conditions(command: Any) -> object:
     conditions, and not its deletes, so that no table or key is taken for a typing error."""
     if not has_conditions(command) or not steps_of(command):
         return command
-    code, _, _, _, session, serial, operations = command
+    _, _, _, _, session, serial, _ = command
     relaxed = tuple(
         (PUT if op == PUT else CHECK, table, key, None, value)
-        for op, table, key, *_, value in (operations if code == BATCH else (command,))
+        for op, table, key, _, value in operations_of(command)
     )
     return BATCH, "", "", None, session, serial, relaxed
 

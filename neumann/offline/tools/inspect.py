@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, assert_never
 
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk
@@ -16,19 +16,14 @@ from neumann.format import journal as journal_format
 from neumann.format import manifest as manifest_format
 from neumann.format import restored as restored_format
 from neumann.format import segment as segment_format
+from neumann.format.command import Code
 from neumann.format.frame import Frame, Kind
 from neumann.format.record import SLOT_BYTES, SLOT_COUNT
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, SegmentHeader
 from neumann.format.times import time_text
 from neumann.storage.store.table_reader import Table
 
-_OPS = {
-    command.PUT: "put",
-    command.DELETE: "delete",
-    command.BATCH: "batch",
-    command.CHECK: "check",
-    command.OPEN: "open",
-}
+_OPS = {code.value: code.name.lower() for code in Code}
 
 
 Fields = dict[str, object]
@@ -148,15 +143,20 @@ def _command_line(one: Any) -> Fields:
     try:
         op, table_name, key, condition, session, serial, value = one
         inside = {"session": session, "serial": serial} if session else {}
-        if op == command.OPEN:
-            return {"op": "open"}
-        if op == command.BATCH:
-            rows = [f"{_OPS.get(code, '?')} {table}/{row_key}" for code, table, row_key, *_ in value]
-            return {"op": "batch", "rows": rows} | inside
-        line = {"op": _OPS.get(op, "?"), "table": table_name, "key": key} | inside
-        if value is not None:
-            line["value_bytes"] = len(value)
-        return line | ({"condition": _shown(condition)} if condition is not None else {})
+        match command.code_of(op):
+            case Code.OPEN:
+                return {"op": "open"}
+            case Code.BATCH:
+                operations = command.operations_of(one)
+                rows = [f"{_OPS.get(code, '?')} {table}/{row_key}" for code, table, row_key, *_ in operations]
+                return {"op": "batch", "rows": rows} | inside
+            case Code.PUT | Code.DELETE | Code.CHECK | None:
+                line = {"op": _OPS.get(op, "?"), "table": table_name, "key": key} | inside
+                if value is not None:
+                    line["value_bytes"] = len(value)
+                return line | ({"condition": _shown(condition)} if condition is not None else {})
+            case unhandled:
+                assert_never(unhandled)
     except (ValueError, TypeError, IndexError):
         return {"op": "unreadable"}
 
