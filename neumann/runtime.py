@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import cache
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Generic, cast
 
 from neumann.backends.router import Backends
 from neumann.env.clock import RealClock, RealEntropy
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Disk, Env
 from neumann.format import checksum
+from neumann.format.helper_messages import (
+    RequestT,
+    ResultT,
+)
 
 if TYPE_CHECKING:
     from neumann.env.tls import Tls
@@ -67,11 +71,11 @@ def _file_env(backends: Backends | None = None) -> Env:
     return Env(RealClock(), RealEntropy(), disk, absent, absent, absent, absent, backends or Backends(disk))
 
 
-class EnvJob:
+class EnvJob(Generic[RequestT, ResultT]):
     """Decorates a helper job that needs an Env, not only a disk. A simulation passes its own to `perform`."""
 
-    def __init__(self, perform: Callable[[Env, Mapping[str, Any]], dict[str, Any]]) -> None:
+    def __init__(self, perform: Callable[[Env, RequestT], ResultT]) -> None:
         self.perform = perform
 
-    def __call__(self, disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+    def __call__(self, disk: Disk, params: RequestT) -> ResultT:
         return self.perform(_file_env(), params)  # Its node has already warned of a slow checksum.

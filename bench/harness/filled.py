@@ -15,8 +15,9 @@ from neumann.backup.restore.adopt import empty_base, write_member
 from neumann.env.clock import RealEntropy
 from neumann.env.disk import RealDisk
 from neumann.format import command
+from neumann.format.helper_messages import MergeRequest
 from neumann.format.ids import ID_BYTES, LogPoint
-from neumann.format.manifest import Manifest
+from neumann.format.manifest import Manifest, TableRef
 from neumann.format.names import Paths
 from neumann.format.table import Version
 from neumann.storage.store import helper_jobs
@@ -83,13 +84,14 @@ def fill_member(data: Path, rows: int, node_id: str, address: str, seed: int = 1
 def _compacted(disk: RealDisk, directory: Path, manifest: Manifest) -> Manifest:
     while (compaction := choose(manifest)) is not None:
         manifest = manifest._replace(compaction=compaction)
-        params = {
+        params: MergeRequest = {
             "directory": str(directory),
             "block_bytes": manifest.block_bytes,
             "inputs": [digest.hex() for digest in compaction.inputs],
             "drop_tombstones": drops_tombstones(manifest),
         }
-        merged = helper_jobs.merge(disk, params)["table"]
+        fields = helper_jobs.merge(disk, params)["table"]
+        merged = TableRef(*fields) if fields else None
         for digest in compaction.inputs:
             (directory / f"{digest.hex()}.table").unlink()
         manifest = manifest._replace(tables=install(manifest.tables, compaction, merged), compaction=None)

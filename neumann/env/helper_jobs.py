@@ -15,8 +15,6 @@ import logging
 import signal
 import socket
 import subprocess
-from collections.abc import Mapping
-from typing import Any
 
 from neumann.env.child import STATUS_LOST, exit_status, start_helper
 from neumann.env.deaths import KILLED_REMEDY, describe_death
@@ -32,6 +30,11 @@ from neumann.env.worker import (
 )
 from neumann.error_flags import TRANSIENT
 from neumann.errors import StorageFailed
+from neumann.format.helper_messages import (
+    HelperJob,
+    RequestT,
+    ResultT,
+)
 from neumann.release_check import are_files_replaced
 
 _AWAITED_JOBS = frozenset(
@@ -54,7 +57,9 @@ class RealJobs:
     def __init__(self) -> None:
         self._helpers: dict[str, _Helper] = {}
 
-    async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
+    async def run(
+        self, job: HelperJob[RequestT, ResultT], params: RequestT, *, is_idle: bool = False
+    ) -> ResultT:
         kind = _BACKUP_STEPS[0] if job in _BACKUP_STEPS else job
         helper = self._helpers.setdefault(
             kind, _Helper(PROGRAM if job in _AWAITED_JOBS else BACKGROUND_PROGRAM)
@@ -63,7 +68,7 @@ class RealJobs:
         async with helper.turn:
             expects_next_step = False
             try:
-                result = decode_result(await helper.call(request, job))
+                result = decode_result(job, await helper.call(request, job))
                 expects_next_step = job in _BACKUP_STEPS[:-1]
             finally:
                 if expects_next_step:
@@ -83,9 +88,12 @@ class ThreadJobs:
     def __init__(self) -> None:
         self._threads: dict[str, RealIoThread] = {}
 
-    async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
+    async def run(
+        self, job: HelperJob[RequestT, ResultT], params: RequestT, *, is_idle: bool = False
+    ) -> ResultT:
         thread = self._threads.setdefault(job, RealIoThread("job"))
-        return dict(await thread.run(lambda: run_here(job, params)))
+        result: ResultT = await thread.run(lambda: run_here(job, params))
+        return result
 
     async def close(self) -> None:
         """A thread cannot be killed, and must not write once the directory is unlocked: wait for its job."""

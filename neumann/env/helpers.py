@@ -7,9 +7,7 @@ first job. It dies with the command, so it writes nothing once the command's loc
 from __future__ import annotations
 
 import os
-from collections import deque
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic
 
 from neumann.env import priority, worker
 from neumann.env.child import is_frozen, start_helper
@@ -17,6 +15,11 @@ from neumann.env.deaths import describe_death
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Files
 from neumann.errors import StorageFailed
+from neumann.format.helper_messages import (
+    HelperJob,
+    RequestT,
+    ResultT,
+)
 
 if TYPE_CHECKING:
     from socket import socket
@@ -37,16 +40,16 @@ def useful_count(disk: Files) -> int:
     return min(cores, _HELPERS_MAX)
 
 
-class Helpers:
+class Helpers(Generic[ResultT]):
     """Runs up to `count` jobs concurrently. Always call `close`. A later call raises a job's error."""
 
     def __init__(self, count: int) -> None:
         self.count = count
         self._channels: dict[Popen[bytes], socket] = {}
-        self._busy: deque[Popen[bytes]] = deque()
-        self._results: list[dict[str, Any]] = []
+        self._busy: dict[Popen[bytes], HelperJob[Any, ResultT]] = {}  # oldest first
+        self._results: list[ResultT] = []
 
-    def submit(self, job: str, params: Mapping[str, object]) -> None:
+    def submit(self, job: HelperJob[RequestT, ResultT], params: RequestT) -> None:
         """Start a job. If all helpers are busy, wait for the oldest job first."""
         request = worker.encode_job(job, params)
         if len(self._busy) == self.count:
@@ -58,9 +61,9 @@ class Helpers:
             pass  # It has died, and `_collect_oldest` reports how.
         except OSError as error:
             raise StorageFailed(f"can't send a job to a helper process: {error}", remedy=_REMEDY) from error
-        self._busy.append(process)
+        self._busy[process] = job
 
-    def results(self) -> list[dict[str, Any]]:
+    def results(self) -> list[ResultT]:
         """Wait for the jobs since the last call, and return their results in their order."""
         while self._busy:
             self._collect_oldest()
@@ -75,12 +78,13 @@ class Helpers:
                 process.kill()
 
     def _collect_oldest(self) -> None:
-        process = self._busy.popleft()
+        process = next(iter(self._busy))
+        job = self._busy.pop(process)
         with self._channels[process].makefile("rb") as source:
             response = worker.read_message(source)
         if response is None:
             raise StorageFailed(f"a helper process {describe_death(process.wait())}", remedy=_REMEDY)
-        self._results.append(worker.decode_result(response))
+        self._results.append(worker.decode_result(job, response))
 
     def _start(self) -> Popen[bytes]:
         process, channel = start_helper(worker.PROGRAM)

@@ -8,10 +8,13 @@ known outcome.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
+
+if TYPE_CHECKING:  # A running 0.4.0 or 0.5.0 may load this module, but no new one of format/.
+    from neumann.format.helper_messages import HelperJob, RequestT, ResultT
 
 DoneCallback = Callable[[Any, BaseException | None], None]
 """(result, None) or (None, error), called on the event loop."""
@@ -259,7 +262,9 @@ class IoThread(Protocol):
 class Jobs(Protocol):
     """Heavy pure work on files (flush, merge), in a helper process."""
 
-    async def run(self, job: str, params: Mapping[str, object], *, is_idle: bool = False) -> dict[str, Any]:
+    async def run(
+        self, job: HelperJob[RequestT, ResultT], params: RequestT, *, is_idle: bool = False
+    ) -> ResultT:
         """Run the job with this name in env/worker.py. MessagePack must be able to hold both mappings. With
         `is_idle` its process ends with it, or with the last step of a backup, which frees the memory. If the
         process dies, or runs out of memory or descriptors, this raises StorageFailed with a true

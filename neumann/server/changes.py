@@ -15,13 +15,18 @@ from neumann.env.child import is_frozen
 from neumann.env.files import read_file
 from neumann.env.scratch import scratch_directory
 from neumann.errors import RefusedByState, StorageFailed
+from neumann.format.helper_messages import (
+    HelperJob,
+    SummarizeChangesRequest,
+    SummarizeChangesResult,
+)
 from neumann.node.admin.inputs import Inputs, Text
 from neumann.node.node import Node
 from neumann.server.http import Response
 from neumann.server.request import Request, while_connected
 from neumann.server.routes import route
 
-SUMMARIZE_CHANGES = "summarize_changes"
+SUMMARIZE_CHANGES = HelperJob[SummarizeChangesRequest, SummarizeChangesResult]("summarize_changes")
 
 
 class ChangeRoutes:
@@ -88,7 +93,7 @@ class ChangeRoutes:
             try:
                 scratch = await self._io_thread.run(lambda: files.enter_context(scratch_directory()))
                 self._progress_file = f"{scratch}/progress"
-                params = {**inputs, **self._repository(), "scratch": scratch, "progress": self._progress_file}
+                params = self._job_request(inputs, scratch)
                 result = await self._node.env.jobs.run(SUMMARIZE_CHANGES, params, is_idle=True)
             except OSError as error:
                 raise StorageFailed(f"cannot summarize the changes: {error}") from error
@@ -96,8 +101,18 @@ class ChangeRoutes:
                 await self._io_thread.run(files.close)
         return bytes(result["summary"])
 
-    def _repository(self) -> dict[str, str]:
-        """Where the helper finds the log, and the timeline that "latest" means."""
+    def _job_request(self, inputs: Inputs, scratch: str) -> SummarizeChangesRequest:
         config, replica = self._node.config.backup, self._node.replica
         running = "" if replica is None else str(replica.identity.timeline)
-        return {"location": config.repo, "key_file": config.encryption_key_file, "running": running}
+        return {
+            "table": inputs["table"],
+            "writer": inputs["writer"],
+            "field": inputs["field"],
+            "since": inputs["since"],
+            "until": inputs["until"],
+            "location": config.repo,
+            "key_file": config.encryption_key_file,
+            "running": running,
+            "scratch": scratch,
+            "progress": self._progress_file,
+        }

@@ -12,10 +12,10 @@ import asyncio
 import posixpath
 import shlex
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 import msgpack
 
@@ -25,6 +25,11 @@ from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import CommandEnd, Disk, DoneCallback, FileStat, ReadableFile
 from neumann.env.worker import function_of
 from neumann.errors import NeumannError, StorageFailed
+from neumann.format.helper_messages import (
+    HelperJob,
+    RequestT,
+    ResultT,
+)
 from neumann.format.rpc import error_from_wire, error_to_wire
 from tests.sim.disk import SimDisk
 from tests.sim.loop import Process, SimLoop
@@ -222,8 +227,8 @@ class SimJobs:
         self._turn = asyncio.Lock()
 
     async def run(
-        self, function: str, params: Mapping[str, object], *, is_idle: bool = False
-    ) -> dict[str, Any]:
+        self, function: HelperJob[RequestT, ResultT], params: RequestT, *, is_idle: bool = False
+    ) -> ResultT:
         request = msgpack.packb(params, use_bin_type=True)
         async with self._turn:
             await asyncio.sleep(self._pace.job_s(self._random))
@@ -231,7 +236,7 @@ class SimJobs:
         failure, result = msgpack.unpackb(answer, use_list=False, strict_map_key=False)
         if failure is not None:
             raise error_from_wire(failure)
-        return dict(result)
+        return cast(ResultT, dict(result))
 
     async def close(self) -> None:
         """Nothing is left to end: the jobs die with the process."""

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from neumann.backends.location import resolve
 from neumann.backup.archive.targets import LATEST
@@ -20,10 +19,16 @@ from neumann.backup.restore.path import snapshots_in
 from neumann.config import BackupConfig
 from neumann.env.interfaces import Env
 from neumann.errors import NeumannError
+from neumann.format.helper_messages import (
+    HelperJob,
+    SearchMembersRequest,
+    SearchMembersResult,
+)
 from neumann.format.ids import Timeline, configuration_from_plain
 from neumann.format.names import Paths
 from neumann.runtime import EnvJob
 
+SEARCH_MEMBERS = HelperJob[SearchMembersRequest, SearchMembersResult]("search_members")
 SEARCH_TIMEOUT_S = 10.0
 
 
@@ -35,7 +40,7 @@ async def find_membership(
     local = newest_membership(env.disk, paths, cluster_id, snapshots)
     if not backup.repo:
         return local
-    params = {
+    params: SearchMembersRequest = {
         "repo": backup.repo,
         "key_file": backup.encryption_key_file,
         "data_dir": paths.root,
@@ -44,7 +49,7 @@ async def find_membership(
     }
     try:
         async with asyncio.timeout(SEARCH_TIMEOUT_S):
-            result = await env.jobs.run("search_members", params, is_idle=True)
+            result = await env.jobs.run(SEARCH_MEMBERS, params, is_idle=True)
     except TimeoutError:
         problem = f"{backup.repo} could not be read within {SEARCH_TIMEOUT_S:g} s"
     except (NeumannError, OSError) as error:
@@ -56,7 +61,7 @@ async def find_membership(
 
 
 @EnvJob
-def search_members(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
+def search_members(env: Env, params: SearchMembersRequest) -> SearchMembersResult:
     """The helper's side of `find_membership`. The result has the fields of `Recorded`."""
     cluster_id = params["cluster_id"]
     snapshots = [

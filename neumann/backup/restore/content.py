@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from operator import ge
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from neumann.backends.remote import AHEAD_BYTES, ReadAhead
 from neumann.backends.router import is_plain_file, open_exact
@@ -16,6 +16,13 @@ from neumann.env.interfaces import Disk, Files, ReadableFile
 from neumann.errors import Corrupt
 from neumann.format import table as table_format
 from neumann.format.checksum import DIGEST_BYTES
+from neumann.format.helper_messages import (
+    CountContentRequest,
+    CountContentResult,
+    EmptyResult,
+    HelperJob,
+    VerifyTablesRequest,
+)
 from neumann.format.manifest import Manifest, TableRef
 from neumann.format.table import Columns
 from neumann.storage.snapshot.publish import open_published, table_path
@@ -28,7 +35,7 @@ _AHEAD_BYTES_TOTAL = 32 * 1024 * 1024
 """All table files are read at once, and a backup during an import can have a hundred of them."""
 HELPED_ROWS = 200_000
 """A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
-COUNT = "count_content"
+COUNT = HelperJob[CountContentRequest, CountContentResult]("count_content")
 
 
 class ContentSummary(NamedTuple):
@@ -64,8 +71,8 @@ def read_content(
     ]
     if sum(ref.rows for ref in manifest.tables) < HELPED_ROWS or not helpers.useful_count(disk):
         return _summarize([_verified(table) for table in tables])
-    with contextlib.closing(helpers.Helpers(1)) as helper:
-        helper.submit(VERIFY, {"tables": [(table.path, table.ref) for table in tables]})
+    with contextlib.closing(helpers.Helpers[EmptyResult](1)) as helper:
+        helper.submit(VERIFY, VerifyTablesRequest(tables=[(table.path, table.ref) for table in tables]))
         summary = _summarize([_in_order(table) for table in tables])
         helper.results()
         return summary
@@ -88,7 +95,7 @@ def _summarize(sources: Sequence[Iterator[Columns]]) -> ContentSummary:
     return ContentSummary(rows, digest.digest())
 
 
-def count_content(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+def count_content(disk: Disk, params: CountContentRequest) -> CountContentResult:
     """A job for env/worker.py: `read_content` of the published snapshot in `directory`, and its time."""
     directory = params["directory"]
     manifest = open_published(disk, directory)

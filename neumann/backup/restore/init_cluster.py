@@ -57,6 +57,11 @@ from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import names, node_files
 from neumann.format.counts import entry_count, row_count
+from neumann.format.helper_messages import (
+    CheckStateRequest,
+    EmptyResult,
+    HelperJob,
+)
 from neumann.format.history import HistoryRecord, Seen
 from neumann.format.ids import ID_BYTES, LogPoint
 from neumann.format.manifest import Manifest
@@ -68,7 +73,7 @@ from neumann.storage.wal.segment_file import End
 from neumann.storage.wal.slots import TwoSlotFile
 
 _RESTORE = f"restore from the archive: {admin_command('restore')}"
-CHECK = "check_state"
+CHECK = HelperJob[CheckStateRequest, EmptyResult]("check_state")
 
 
 class InitOutcome(Enum):
@@ -343,7 +348,7 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
     return InitReport(InitOutcome.ADOPTED, text, adopted.base, adopted, roster.notes, tuple(warnings))
 
 
-def check_state(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+def check_state(disk: Disk, params: CheckStateRequest) -> EmptyResult:
     """A job for env/worker.py: Corrupt if --new-timeline can't continue with the state in `data_dir`."""
     old = Paths(params["data_dir"])
     _own_state(disk, old, Catalog(disk, old.wal))

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from neumann.env.interfaces import Disk
 from neumann.format import names
-from neumann.format.manifest import Manifest
+from neumann.format.helper_messages import MergeRequest
+from neumann.format.manifest import Manifest, TableRef
 from neumann.storage.store import compaction, helper_jobs
 
 OVERDUE_FILES = 2 * compaction.FAN
@@ -36,13 +37,14 @@ def finish_compaction(
         return reached
     if disk.free_bytes(directory) < spare + 2 * sum(table.raw_bytes for table in inputs):
         return reached
-    params = {
+    params: MergeRequest = {
         "directory": directory,
         "block_bytes": backup.block_bytes,
         "inputs": [table.digest.hex() for table in inputs],
         "drop_tombstones": compaction.drops_tombstones(backup),
     }
-    tables = compaction.install(reached.tables, backup.compaction, helper_jobs.merge(disk, params)["table"])
+    fields = helper_jobs.merge(disk, params)["table"]
+    tables = compaction.install(reached.tables, backup.compaction, TableRef(*fields) if fields else None)
     for table in sorted(set(inputs) - set(tables)):
         disk.unlink(f"{directory}/{names.table_name(table.digest)}")
     return reached._replace(tables=tables)

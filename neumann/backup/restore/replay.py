@@ -33,6 +33,10 @@ from neumann.format import names
 from neumann.format import special as special_format
 from neumann.format.command import decode_body
 from neumann.format.frame import HEADER_BYTES, Frame, FrameHeader, Kind
+from neumann.format.helper_messages import (
+    FlushFramesRequest,
+    TableResult,
+)
 from neumann.format.history import History
 from neumann.format.manifest import Archiving, Manifest, TableRef
 from neumann.format.special import Marker, check_level
@@ -97,7 +101,7 @@ class Replay:
         self._base = base
         self._refs = () if base else snapshot.tables
         self._tables = [Table(disk, self._path(ref.digest), ref, self._cache) for ref in self._refs]
-        self._helpers = helpers.Helpers(helpers.useful_count(disk))
+        self._helpers = helpers.Helpers[TableResult](helpers.useful_count(disk))
         self._frames: list[tuple[bytes, Sequence[int]]] = []  # since the last flush, until there are `_rows`
         self._rows: Rows | None = None
         self._unflushed_rows = self._unflushed_bytes = 0
@@ -229,7 +233,7 @@ class Replay:
             runs = sorted_runs(rows) if self._has_older_rows else map(without_tombstones, sorted_runs(rows))
             self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
         elif self._frames:
-            params = {
+            params: FlushFramesRequest = {
                 "directory": self._directory,
                 "block_bytes": self._block_bytes,
                 "label": f"replay-{self._flushed}",

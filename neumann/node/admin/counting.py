@@ -12,6 +12,9 @@ from typing import Any
 from neumann.backup.restore.content import COUNT
 from neumann.errors import BadInput, NeumannError, NotFound
 from neumann.format import names
+from neumann.format.helper_messages import (
+    CountContentRequest,
+)
 from neumann.node.lifecycle.host import Host
 from neumann.node.reads.row_gauge import RowGauge, RowSample
 
@@ -64,7 +67,9 @@ class SnapshotCounts:
         with replica.snapshots.pruner.pinned(snapshot_id):
             if not await self._host.io_thread.run(lambda: self._host.env.disk.exists(directory)):
                 raise NotFound(f"this node has no snapshot {snapshot_id}", remedy="GET /admin/snapshots")
-            count = await self._host.env.jobs.run(COUNT, {"directory": directory}, is_idle=True)
+            count = await self._host.env.jobs.run(
+                COUNT, CountContentRequest(directory=directory), is_idle=True
+            )
         if time_ns := count.pop("time_ns", None):  # A helper process of an earlier release returns none.
             index, _term = point
             self._gauge.record(RowSample(replica.manifest.history.timeline, index, time_ns, count["rows"]))

@@ -10,10 +10,9 @@ import asyncio
 import contextlib
 import itertools
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
-from typing import Any
 
 from neumann.backends.location import resolve
 from neumann.backup.archive import claim
@@ -28,6 +27,11 @@ from neumann.env.files import read_file
 from neumann.env.interfaces import IoThread
 from neumann.errors import NeumannError, Unavailable
 from neumann.format import names
+from neumann.format.helper_messages import (
+    HelperJob,
+    RestoreLatestRequest,
+    RestoreLatestResult,
+)
 from neumann.format.names import Paths
 from neumann.format.system_files import has_content
 from neumann.node.discovery.decision import Action, Decision
@@ -36,6 +40,7 @@ from neumann.node.lifecycle.unused_store import unused_cluster_id
 from neumann.remedy import admin_command
 from neumann.runtime import EnvJob
 
+RESTORE_LATEST = HelperJob[RestoreLatestRequest, RestoreLatestResult]("restore_latest")
 _POLL_S = 0.25
 _empty_start_log = logging.getLogger("neumann.empty_start")
 """embedded/shared.py mutes this logger by its name."""
@@ -191,7 +196,8 @@ async def stage(
     root = f"{swap.staging(paths).root}/{env.entropy.token(8).hex()}"
     following = asyncio.get_running_loop().create_task(_follow(env.disk, root, io_thread, advanced))
     try:
-        result = await env.jobs.run("restore_latest", {"config": encode_config(config), "to": root})
+        request = RestoreLatestRequest(config=encode_config(config), to=root)
+        result = await env.jobs.run(RESTORE_LATEST, request)
     finally:
         following.cancel()
         await env.jobs.close()  # no replica runs, so this is the only helper
@@ -220,7 +226,7 @@ def _progress_path(root: str) -> str:
 
 
 @EnvJob
-def restore_latest(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
+def restore_latest(env: Env, params: RestoreLatestRequest) -> RestoreLatestResult:
     """The helper's side of `stage`."""
     config, root, numbers = decode_config(params["config"]), params["to"], itertools.count()
     env.disk.make_dirs(root)

@@ -11,6 +11,9 @@ import logging
 from neumann.backup.restore.init_cluster import CHECK
 from neumann.error_flags import TRANSIENT
 from neumann.errors import InternalError, NeumannError
+from neumann.format.helper_messages import (
+    CheckStateRequest,
+)
 from neumann.format.history import History
 from neumann.node.lifecycle.host import Host
 
@@ -45,7 +48,7 @@ class StateCheck:
         host = self._host
         failure = None
         try:
-            await host.env.jobs.run(CHECK, {"data_dir": host.paths.root}, is_idle=True)
+            await host.env.jobs.run(CHECK, CheckStateRequest(data_dir=host.paths.root), is_idle=True)
         except NeumannError as error:
             failure = error
         if self._is_led or host.on_disk.history != history:

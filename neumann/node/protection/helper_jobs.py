@@ -26,6 +26,21 @@ from neumann.config.by_name import decode_config, encode_config
 from neumann.env.interfaces import Disk, Env, Openable, ReadableFile
 from neumann.errors import Corrupt, NeumannError
 from neumann.format import names
+from neumann.format.helper_messages import (
+    ExpireBackupsRequest,
+    ExpireBackupsResult,
+    HelperJob,
+    ListBackupsRequest,
+    ListBackupsResult,
+    ListingParams,
+    RepositoryRequest,
+    RequestT,
+    ResultT,
+    TakeBackupRequest,
+    TakeBackupResult,
+    VerifyBackupRequest,
+    VerifyBackupResult,
+)
 from neumann.format.ids import LogPoint
 from neumann.node.protection import expiry_schedule
 from neumann.node.protection.hedging import storage_error
@@ -34,20 +49,24 @@ from neumann.runtime import EnvJob
 if TYPE_CHECKING:  # a helper does not load the node
     from neumann.node.node import Node
 
-TAKE_BACKUP = "take_backup"
-VERIFY_BACKUP = "verify_backup"
-EXPIRE_BACKUPS = "expire_backups"
-LIST_BACKUPS = "list_backups"
+TAKE_BACKUP = HelperJob[TakeBackupRequest, TakeBackupResult]("take_backup")
+VERIFY_BACKUP = HelperJob[VerifyBackupRequest, VerifyBackupResult]("verify_backup")
+EXPIRE_BACKUPS = HelperJob[ExpireBackupsRequest, ExpireBackupsResult]("expire_backups")
+LIST_BACKUPS = HelperJob[ListBackupsRequest, ListBackupsResult]("list_backups")
 _LISTING = "listing"
 LARGE_FILES = 100
 """The listing of a repository with more log files is worth storing."""
 
 
-async def submit(env: Env, config: Config, location: str, job: str, **params: object) -> dict[str, Any]:
-    """Run a job on the repository at `location`. Cancelling this kills the helper. A listing has a helper
-    of its own, so it does not wait for a backup."""
-    request = {"config": encode_config(config), "location": location, **params}
-    return await env.jobs.run(job, request, is_idle=True)
+async def submit(env: Env, job: HelperJob[RequestT, ResultT], params: RequestT) -> ResultT:
+    """Run a job on a repository. Cancelling this kills the helper. A listing has a helper of its own, so it
+    does not wait for a backup."""
+    return await env.jobs.run(job, params, is_idle=True)
+
+
+def repository_request(config: Config, location: str) -> RepositoryRequest:
+    """Return the part of a request that lets the helper open the repository at `location`."""
+    return {"config": encode_config(config), "location": location}
 
 
 def open_backend(env: Env, config: BackupConfig, location: str) -> Backend:
@@ -56,9 +75,9 @@ def open_backend(env: Env, config: BackupConfig, location: str) -> Backend:
 
 
 @contextlib.contextmanager
-def _opened(env: Env, params: Mapping[str, Any]) -> Iterator[tuple[RepositoryFiles, Config]]:
-    """The helper's side of `submit`. Jobs that share a process share no connection or cache: a check must
-    read what the repository has, with the current credentials."""
+def _opened(env: Env, params: RepositoryRequest) -> Iterator[tuple[RepositoryFiles, Config]]:
+    """The helper's side of `repository_request`. Jobs that share a process share no connection or cache: a
+    check must read what the repository has, with the current credentials."""
     config = decode_config(params["config"])
     try:
         yield open_repository(env, params["location"], config.backup.encryption_key_file), config
@@ -69,22 +88,18 @@ def _opened(env: Env, params: Mapping[str, Any]) -> Iterator[tuple[RepositoryFil
 
 
 @EnvJob
-def take_backup(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
-    """Copy a published snapshot. The leader has verified that the repository's log is a prefix of its own.
+def take_backup(env: Env, params: TakeBackupRequest) -> TakeBackupResult:
+    """Copy a published snapshot.
 
-    params: directory, count (see `take.RowCount`), info. Result: id, rows, moved_bytes, repaired.
-    """
+    The leader has verified that the repository's log is a prefix of its own."""
     with _opened(env, params) as (repository, config):
         taken = take.take_backup(repository, _LocalCluster(params, env.disk), env.clock, config=config)
     return {"id": taken.id, "rows": taken.rows, "moved_bytes": taken.moved_bytes, "repaired": taken.repaired}
 
 
 @EnvJob
-def verify_backup(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
-    """Read every row of one backup, and record the result.
-
-    params: backup. Result: problems, in one line.
-    """
+def verify_backup(env: Env, params: VerifyBackupRequest) -> VerifyBackupResult:
+    """Read every row of one backup, and record the result."""
     with _opened(env, params) as (repository, config):
         scope = verify.Scope(backup=params["backup"], record=True, data_dir=config.node.data_dir)
         report = verify.verify(repository, scope, env=env)
@@ -93,11 +108,8 @@ def verify_backup(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
 
 
 @EnvJob
-def expire_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
-    """Apply the retention policy, unless an earlier timeline did so within the interval of backups.
-
-    params: timeline. Result: confirmed and held (see `Expiry`), and the number of files that were deleted.
-    """
+def expire_backups(env: Env, params: ExpireBackupsRequest) -> ExpireBackupsResult:
+    """Apply the retention policy, unless an earlier timeline did so within the interval of backups."""
     timeline = params["timeline"]
     with _opened(env, params) as (repository, config):
         try:
@@ -122,7 +134,7 @@ def expire_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
     return {"confirmed": expiry.confirmed, "held": expiry.held, "deleted": len(expiry.deleted)}
 
 
-def listing_params(node: Node) -> dict[str, Any]:
+def listing_params(node: Node) -> ListingParams:
     """The params of `list_backups` for this node's [backup] repo."""
     if node.replica is None:
         return {"cluster_id": b"", "timeline": "", "is_serving": False, "is_stored": False}
@@ -136,11 +148,10 @@ def listing_params(node: Node) -> dict[str, Any]:
 
 
 @EnvJob
-def list_backups(env: Env, params: Mapping[str, Any]) -> dict[str, Any]:
-    """Make the JSON document of `backup-list`. With `is_stored`, that of a large repository is cached there.
+def list_backups(env: Env, params: ListBackupsRequest) -> ListBackupsResult:
+    """Make the JSON document of `backup-list`.
 
-    params: cluster_id, timeline ("" if no replica runs), is_serving, is_stored. Result: listing, as JSON.
-    """
+    With `is_stored`, that of a large repository is cached there."""
     timeline = params["timeline"]
     is_serving = params.get("is_serving", bool(timeline))  # During an upgrade in place, the node is older.
     cluster = ClusterView(None, Running(timeline, is_serving, params["cluster_id"]))
@@ -186,7 +197,7 @@ class _Folder(NamedTuple):
 class _LocalCluster:
     """See take.Cluster. The leader has taken and counted the snapshot, and it archives its log itself."""
 
-    def __init__(self, params: Mapping[str, Any], disk: Disk) -> None:
+    def __init__(self, params: TakeBackupRequest, disk: Disk) -> None:
         self._directory: str = params["directory"]
         count = params["count"]
         self._count = take.RowCount(count["rows"], count["content_digest"], count["node_id"])

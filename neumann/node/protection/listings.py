@@ -14,6 +14,9 @@ from functools import partial
 from typing import Any
 
 from neumann.errors import NeumannError
+from neumann.format.helper_messages import (
+    ListBackupsRequest,
+)
 from neumann.node.node import Node
 from neumann.node.protection import helper_jobs
 from neumann.node.protection.hedging import Calls
@@ -68,9 +71,9 @@ class Listings:
 
     async def _list(self) -> dict[str, Any]:
         node, params = self._node, helper_jobs.listing_params(self._node)
-        result = await helper_jobs.submit(
-            node.env, node.config, node.config.backup.repo, helper_jobs.LIST_BACKUPS, **params
-        )
+        repository = helper_jobs.repository_request(node.config, node.config.backup.repo)
+        request: ListBackupsRequest = {**repository, **params}
+        result = await helper_jobs.submit(node.env, helper_jobs.LIST_BACKUPS, request)
         return dict(json.loads(result["listing"]))
 
     async def _renew(self) -> None:

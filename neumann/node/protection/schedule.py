@@ -9,12 +9,20 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from neumann.backup.files.check_records import DRILL
 from neumann.errors import Corrupt, NeumannError
 from neumann.format import names
 from neumann.format.counts import row_count
+from neumann.format.helper_messages import (
+    CountedSnapshot,
+    ExpireBackupsRequest,
+    ListBackupsRequest,
+    RepositoryRequest,
+    TakeBackupRequest,
+    VerifyBackupRequest,
+)
 from neumann.format.special import Publish
 from neumann.format.status import StepResult
 from neumann.node import leader_operations, status
@@ -284,7 +292,14 @@ class Schedule:
             pass  # each call waits for some seconds
         info = status.cluster_info(self._replica, counted["rows"])
         directory = f"{node.paths.snapshots}/{snapshot}"
-        taken = await self._submit(helper_jobs.TAKE_BACKUP, directory=directory, count=counted, info=info)
+        count = cast(CountedSnapshot, counted)  # Once it has `rows`, no field is None.
+        request: TakeBackupRequest = {
+            **self._repository_request(),
+            "directory": directory,
+            "count": count,
+            "info": info,
+        }
+        taken = await helper_jobs.submit(self._node.env, helper_jobs.TAKE_BACKUP, request)
         rows = row_count(taken["rows"])
         _log.info("backup: %s, %s, %d bytes copied", taken["id"], rows, taken["moved_bytes"])
         if repaired := taken.get("repaired"):
@@ -294,7 +309,8 @@ class Schedule:
         self.failed_backup, self.steps = None, [("verify", taken["id"]), ("expire", taken["id"])]
 
     async def _verify(self, backup: str) -> None:
-        problems = (await self._submit(helper_jobs.VERIFY_BACKUP, backup=backup))["problems"]
+        request: VerifyBackupRequest = {**self._repository_request(), "backup": backup}
+        problems = (await helper_jobs.submit(self._node.env, helper_jobs.VERIFY_BACKUP, request))["problems"]
         if is_own := ("verify", backup) in self.steps:
             self.steps.remove(("verify", backup))
         if problems:
@@ -304,7 +320,11 @@ class Schedule:
         _log.info("backup-verify: %s is intact", backup)
 
     async def _expire(self) -> None:
-        expiry = await self._submit(helper_jobs.EXPIRE_BACKUPS, timeline=str(self._history.timeline))
+        request: ExpireBackupsRequest = {
+            **self._repository_request(),
+            "timeline": str(self._history.timeline),
+        }
+        expiry = await helper_jobs.submit(self._node.env, helper_jobs.EXPIRE_BACKUPS, request)
         self.steps.clear()
         self._has_expired = True
         self._is_listing_due = self._replica.archiving.archiver.status.files_total > helper_jobs.LARGE_FILES
@@ -317,17 +337,19 @@ class Schedule:
         """Prepare the listing for the web console. Protection does not depend on it."""
         self._has_listed, self._is_listing_due = True, False
         try:
-            await self._submit(helper_jobs.LIST_BACKUPS, **helper_jobs.listing_params(self._node))
+            request: ListBackupsRequest = {
+                **self._repository_request(),
+                **helper_jobs.listing_params(self._node),
+            }
+            await helper_jobs.submit(self._node.env, helper_jobs.LIST_BACKUPS, request)
         except NeumannError as error:
             _log.warning("%s could not be listed: %s", self._location, error)
 
-    async def _submit(self, job: str, **params: object) -> dict[str, Any]:
+    def _repository_request(self) -> RepositoryRequest:
         config = self._node.config
         # A reload may already have named the key of another repository.
         backup = replace(config.backup, encryption_key_file=self._settings.encryption_key_file)
-        return await helper_jobs.submit(
-            self._node.env, replace(config, backup=backup), self._location, job, **params
-        )
+        return helper_jobs.repository_request(replace(config, backup=backup), self._location)
 
     def _publish(self, view: View) -> None:
         """Update the metrics that a node keeps after it has stopped leading."""

@@ -6,7 +6,7 @@ Values are shortened JSON text, so that the document stays small, and JavaScript
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
 from typing import Any, TypeVar
@@ -21,6 +21,10 @@ from neumann.env.interfaces import Disk
 from neumann.env.scratch import use_for_scratch
 from neumann.errors import BadInput, BeyondArchive
 from neumann.format import values
+from neumann.format.helper_messages import (
+    SummarizeChangesRequest,
+    SummarizeChangesResult,
+)
 from neumann.format.naming import UNNAMED, WITHOUT_SESSION
 from neumann.format.times import time_text
 from neumann.offline.changes.bounds import Bound, parse_bound
@@ -41,10 +45,8 @@ _CONTEXT_CHARS = 20
 _FIELDS_MAX = 8
 
 
-def summarize_changes(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-    """params: location, key_file, running (a timeline), scratch (a directory), table, since and until ("" for
-    the default), and optionally writer, field and progress (a file to keep current). Result: summary, as
-    JSON in UTF-8. Without a table and a writer, that is the list of writers."""
+def summarize_changes(disk: Disk, params: SummarizeChangesRequest) -> SummarizeChangesResult:
+    """Summarize the changes of a table or a writer. Without either, list the writers."""
     use_for_scratch(params["scratch"])
     table, writer, field = params["table"], params.get("writer"), params.get("field")
     if field and not (table or writer):

@@ -21,7 +21,7 @@ import contextlib
 import logging
 import posixpath
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
@@ -29,6 +29,13 @@ from neumann.env import Disk, IoThread, Jobs
 from neumann.env.files import is_full, remove_temporaries
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names
+from neumann.format.helper_messages import (
+    FlushRequest,
+    HelperJob,
+    MergeRequest,
+    RequestT,
+    TableResult,
+)
 from neumann.format.manifest import Compaction, Manifest, TableRef, layout_digest
 from neumann.format.special import Marker
 from neumann.storage.machine.state import MachineState
@@ -280,7 +287,7 @@ class Checkpointer:
         frozen = work.frozen
         if not frozen.size_bytes:
             return None
-        params = {
+        params: FlushRequest = {
             "directory": self._store.directory,
             "block_bytes": block_bytes,
             "pieces": list(work.pieces),
@@ -300,7 +307,7 @@ class Checkpointer:
         manifest = self._store.manifest
         if manifest.compaction is None or self._merge is not None or self._has_ended:
             return
-        params = {
+        params: MergeRequest = {
             "directory": self._store.directory,
             "block_bytes": manifest.block_bytes,
             "inputs": [digest.hex() for digest in manifest.compaction.inputs],
@@ -310,7 +317,7 @@ class Checkpointer:
         task.add_done_callback(self._merge_ended)
         self._merge = _Merge(manifest.compaction, task)
 
-    async def _merging(self, params: Mapping[str, object]) -> TableRef | None:
+    async def _merging(self, params: MergeRequest) -> TableRef | None:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         polls, free_bytes = 1, 0
@@ -354,7 +361,7 @@ class Checkpointer:
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             self._fail(error)
 
-    async def _job(self, job: str, params: Mapping[str, object]) -> TableRef | None:
+    async def _job(self, job: HelperJob[RequestT, TableResult], params: RequestT) -> TableRef | None:
         """Run a job that writes a table. Run it again if its helper died, or if a file that it reads was
         corrupt and is repaired. Attempts are counted for each file, because many may be corrupt."""
         attempts: Counter[object] = Counter()
@@ -372,7 +379,7 @@ class Checkpointer:
                 if attempts[corrupt] == ATTEMPTS_MAX or not await self._owner.repair_file(error):
                     raise
 
-    async def _attempt(self, job: str, params: Mapping[str, object]) -> TableRef | None:
+    async def _attempt(self, job: HelperJob[RequestT, TableResult], params: RequestT) -> TableRef | None:
         async with self._unlinking:
             self._running_jobs += 1
         try:

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import posixpath
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from neumann.env import Disk
 from neumann.env.files import is_full
@@ -20,6 +19,15 @@ from neumann.format import frame as frame_format
 from neumann.format import names
 from neumann.format.command import decode_body
 from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
+from neumann.format.helper_messages import (
+    EmptyResult,
+    FlushFramesRequest,
+    FlushRequest,
+    HelperJob,
+    MergeRequest,
+    TableResult,
+    VerifyTablesRequest,
+)
 from neumann.format.manifest import TableRef
 from neumann.storage.machine.apply import Rows, derive_rows
 from neumann.storage.store.memtable import sorted_runs
@@ -28,19 +36,15 @@ from neumann.storage.store.merge import merge as merge_runs
 from neumann.storage.store.table_reader import Table, UnverifiedTable
 from neumann.storage.store.table_writer import write_runs
 
-FLUSH = "flush"
-FLUSH_FRAMES = "flush_frames"
-MERGE = "merge"
-VERIFY = "verify_tables"
+FLUSH = HelperJob[FlushRequest, TableResult]("flush")
+FLUSH_FRAMES = HelperJob[FlushFramesRequest, TableResult]("flush_frames")
+MERGE = HelperJob[MergeRequest, TableResult]("merge")
+VERIFY = HelperJob[VerifyTablesRequest, EmptyResult]("verify_tables")
 _READ_BYTES = 1024 * 1024
 
 
-def flush(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-    """Write the table of the log's entries `first` to `last`.
-
-    params: directory, block_bytes, first, last, skipped (indexes of entries without effect), pieces: (segment
-    path, offset, length) of the frames, in order. Result: `table`, a TableRef or None.
-    """
+def flush(disk: Disk, params: FlushRequest) -> TableResult:
+    """Write the table of the log's entries `first` to `last`."""
     rows: Rows = {}
     skipped = frozenset(params["skipped"])
     behind = params["first"] - 1
@@ -57,11 +61,8 @@ def flush(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     return _job_result(write)
 
 
-def flush_frames(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-    """The same for a replay, whose log may be on another machine.
-
-    params: directory, block_bytes, label (of the temporary file), drop_tombstones, frames: see `rows_of`.
-    """
+def flush_frames(disk: Disk, params: FlushFramesRequest) -> TableResult:
+    """The same for a replay, whose log may be on another machine."""
     runs = sorted_runs(rows_of(params["frames"]))
     if params["drop_tombstones"]:
         runs = map(without_tombstones, runs)
@@ -79,12 +80,8 @@ def rows_of(frames: Iterable[tuple[bytes, Sequence[int]]]) -> Rows:
     return rows
 
 
-def merge(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge tables into one.
-
-    params: directory, block_bytes, drop_tombstones, inputs (hexadecimal digests, newest first). Result:
-    `table`, a TableRef, or None if no row was left.
-    """
+def merge(disk: Disk, params: MergeRequest) -> TableResult:
+    """Merge tables into one."""
     directory = params["directory"]
 
     def write() -> TableRef | None:
@@ -101,14 +98,14 @@ def merge(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
     return _job_result(write)
 
 
-def verify(disk: Disk, params: Mapping[str, Any]) -> dict[str, Any]:
+def verify(disk: Disk, params: VerifyTablesRequest) -> EmptyResult:
     """`Table.verify` of `tables`: (path, TableRef) of each. It writes nothing, and has no result."""
     for path, fields in params["tables"]:
         Table(disk, path, TableRef(*fields)).verify()
     return {}
 
 
-def _job_result(write: Callable[[], TableRef | None]) -> dict[str, Any]:
+def _job_result(write: Callable[[], TableRef | None]) -> TableResult:
     try:
         return {"table": write()}
     except OSError as error:

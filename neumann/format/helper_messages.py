@@ -1,0 +1,210 @@
+"""Declares the request and the result of each job that a helper process runs (env/worker.py).
+
+After an upgrade in place, a node and its helper are of different releases. So no key is renamed or removed,
+and a new key is `NotRequired`. tests/format/test_helper_messages.py pins the keys.
+
+The messages travel as MessagePack, so a list or a NamedTuple arrives as a plain tuple.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Generic, NotRequired, TypedDict, TypeVar
+
+RequestT = TypeVar("RequestT", bound=Mapping[str, object])
+ResultT = TypeVar("ResultT", bound=Mapping[str, object])
+
+TableFields = tuple[bytes, int, int, int, str, str]
+"""The fields of a `TableRef`."""
+ConfigurationFields = tuple[object, ...]
+"""The fields of a `Configuration`, which `configuration_from_plain` validates."""
+MembershipFields = tuple[tuple[int, int], int, int, ConfigurationFields]
+"""The fields of a `Membership`: timeline, term, index and configuration."""
+
+
+class HelperJob(str, Generic[RequestT, ResultT]):
+    """The name of a job, which also tells mypy the types of its request and its result."""
+
+
+class EmptyResult(TypedDict):
+    """The result of a check, which raises an error if it fails."""
+
+
+class TableRequest(TypedDict):
+    """Says where and how a job writes its table."""
+
+    directory: str
+    block_bytes: int
+
+
+class FlushRequest(TableRequest):
+    """Asks for the table of the log's entries `first` to `last`."""
+
+    pieces: Sequence[tuple[str, int, int]]
+    """The segment path, offset and length of the frames, in order."""
+    first: int
+    last: int
+    skipped: Sequence[int]
+    """The indexes of the entries that had no effect."""
+
+
+class FlushFramesRequest(TableRequest):
+    """Asks for the table of the frames that it contains."""
+
+    label: str
+    """Names the temporary file."""
+    drop_tombstones: bool
+    frames: Sequence[tuple[bytes, Sequence[int]]]
+    """The bytes of each frame, and the indexes of its entries that had no effect."""
+
+
+class MergeRequest(TableRequest):
+    inputs: Sequence[str]
+    """The hexadecimal digests of the tables, newest first."""
+    drop_tombstones: bool
+
+
+class TableResult(TypedDict):
+    table: TableFields | None
+    """None if there was no row to write."""
+
+
+class VerifyTablesRequest(TypedDict):
+    tables: Sequence[tuple[str, TableFields]]
+    """The path and the reference of each table."""
+
+
+class CountContentRequest(TypedDict):
+    directory: str
+
+
+class CountContentResult(TypedDict):
+    rows: int
+    content_digest: str
+    time_ns: NotRequired[int]
+
+
+class CheckStateRequest(TypedDict):
+    data_dir: str
+
+
+class SearchMembersRequest(TypedDict):
+    repo: str
+    key_file: str
+    data_dir: str
+    cluster_id: bytes
+    snapshots: Sequence[MembershipFields]
+
+
+class SearchMembersResult(TypedDict):
+    configuration: ConfigurationFields
+    errors: Sequence[str]
+
+
+class RestoreLatestRequest(TypedDict):
+    config: str
+    """The result of `encode_config`."""
+    to: str
+    """The directory to restore into."""
+
+
+class RestoreLatestResult(TypedDict):
+    notes: Sequence[str]
+
+
+class RepositoryRequest(TypedDict):
+    """Says which repository a job opens, and with which settings."""
+
+    config: str
+    """The result of `encode_config`."""
+    location: str
+
+
+class CountedSnapshot(TypedDict):
+    """The rows of the snapshot `id`, as the member `node_id` counted them."""
+
+    id: str
+    rows: int
+    content_digest: str
+    node_id: str
+
+
+class TakeBackupRequest(RepositoryRequest):
+    """Asks for a backup of the published snapshot in `directory`."""
+
+    directory: str
+    count: CountedSnapshot
+    info: Mapping[str, object]
+    """The description of the cluster, which the repository stores as `cluster/info`."""
+
+
+class TakeBackupResult(TypedDict):
+    id: str
+    rows: int
+    moved_bytes: int
+    repaired: NotRequired[Sequence[str]]
+    """The backups whose corrupt table files were replaced."""
+
+
+class VerifyBackupRequest(RepositoryRequest):
+    backup: str
+
+
+class VerifyBackupResult(TypedDict):
+    problems: str
+    """All problems in one line, or "" if the backup is intact."""
+
+
+class ExpireBackupsRequest(RepositoryRequest):
+    timeline: str
+
+
+class ExpireBackupsResult(TypedDict):
+    """Has `confirmed` and `held` of an `Expiry`, and the number of files that were deleted."""
+
+    confirmed: bool
+    held: str
+    deleted: int
+
+
+class ListingParams(TypedDict):
+    """Describes the node that asks for a listing."""
+
+    cluster_id: bytes
+    timeline: str
+    """Empty if no replica runs."""
+    is_serving: NotRequired[bool]
+    is_stored: bool
+    """Whether the listing of a large repository is cached in that repository."""
+
+
+class ListBackupsRequest(RepositoryRequest, ListingParams):
+    """Asks for the document that `backup-list` prints."""
+
+
+class ListBackupsResult(TypedDict):
+    listing: str
+    """The document as JSON."""
+
+
+class SummarizeChangesRequest(TypedDict):
+    """Asks for the document of GET /admin/changes. An empty filter or bound means the default."""
+
+    table: str
+    writer: NotRequired[str]
+    field: NotRequired[str]
+    since: str
+    until: str
+    location: str
+    key_file: str
+    running: str
+    """The timeline that "latest" means, or "" if no replica runs."""
+    scratch: str
+    """A directory for temporary files."""
+    progress: NotRequired[str]
+    """A file in which the job reports its progress."""
+
+
+class SummarizeChangesResult(TypedDict):
+    summary: bytes
+    """The document as JSON in UTF-8."""
