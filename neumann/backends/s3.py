@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NotRequired, TypedDict, cast
 
 from neumann.backends.activity import note_received
 from neumann.backends.base import (
@@ -47,6 +47,7 @@ from neumann.backends.location import parse
 from neumann.backends.outages import Retries, Transient
 from neumann.backends.per_process import PerProcess
 from neumann.backends.s3_client import CONNECTIONS_MAX, Client
+from neumann.backends.s3_listing import ListedObject
 from neumann.backends.s3_secrets import without_password
 from neumann.env.interfaces import ReadableFile
 from neumann.errors import AccessDenied, ColdObject, DiskFull, NotFound, Unavailable
@@ -84,6 +85,24 @@ _PERMISSIONS = {
 _PIECE_BYTES_MIN, _PIECE_BYTES_MAX = 4 * 1024, 128 * 1024
 _PIECE_S = 0.1
 _log = logging.getLogger("neumann.s3")
+
+
+class _UploadedPart(TypedDict):
+    PartNumber: int
+    ETag: str
+
+
+class _CommonPrefix(TypedDict):
+    Prefix: str
+
+
+class _Page(TypedDict):
+    """One page of a listing. `_is_from_store` has checked that a truncated page has a token."""
+
+    IsTruncated: bool
+    NextContinuationToken: NotRequired[str]
+    Contents: NotRequired[list[ListedObject]]
+    CommonPrefixes: NotRequired[list[_CommonPrefix]]
 
 
 class _Unsupported(Unavailable):
@@ -176,8 +195,8 @@ class S3Backend(Backend):
         options = {"OptionalObjectAttributes": ["RestoreStatus"], "MaxKeys": min(limit or 1000, 999) + 1}
         while True:
             page = self._page(key, **options, **more)
-            for one in page.get("CommonPrefixes", ()):
-                if (name := one["Prefix"][len(prefix) : -1]) > after:
+            for directory in page.get("CommonPrefixes", ()):
+                if (name := directory["Prefix"][len(prefix) : -1]) > after:
                     entries[name] = DIRECTORY
             for one in page.get("Contents", ()):
                 if (name := one["Key"][len(prefix) :]) > after:
@@ -260,13 +279,15 @@ class S3Backend(Backend):
             for request, group in requests.items()
         )
 
-    def _page(self, key: str, **options: object) -> dict[str, Any]:
-        return self._request("list_objects_v2", key, Prefix=self._prefix(key), Delimiter="/", **options)
+    def _page(self, key: str, **options: object) -> _Page:
+        return cast(
+            _Page, self._request("list_objects_v2", key, Prefix=self._prefix(key), Delimiter="/", **options)
+        )
 
     def _first_key(self, key: str, prefix: str, **more: str) -> str:
         """The first key of the bucket with this prefix, or "". Delete markers can leave a page empty."""
         while True:
-            page = self._request("list_objects_v2", key, Prefix=prefix, MaxKeys=1, **more)
+            page = cast(_Page, self._request("list_objects_v2", key, Prefix=prefix, MaxKeys=1, **more))
             if (keys := _keys(page)) or not page.get("IsTruncated"):
                 return min(keys, default="")
             more = {"ContinuationToken": page["NextContinuationToken"]}
@@ -520,7 +541,7 @@ class _MultipartUpload:
         self._part_bytes = part_bytes
         self._held = io.BytesIO()  # Unlike a bytearray, it becomes bytes without a copy.
         self._id = ""
-        self._parts: list[dict[str, Any]] = []
+        self._parts: list[_UploadedPart] = []
 
     def write(self, data: bytes) -> None:
         rest = memoryview(data)
@@ -588,13 +609,13 @@ def _receive(body: Any) -> bytes:
     return received.getvalue()
 
 
-def _entry(listed: dict[str, Any]) -> Entry:
+def _entry(listed: ListedObject) -> Entry:
     is_thawed = "RestoreExpiryDate" in listed.get("RestoreStatus", {})
     is_cold = listed.get("StorageClass") in _COLD_CLASSES and not is_thawed
     return Entry(listed["Size"], "file", is_cold, listed.get("ETag", ""))
 
 
-def _keys(page: dict[str, Any]) -> list[str]:
+def _keys(page: _Page) -> list[str]:
     keys = [one["Key"] for one in page.get("Contents", ())]
     return keys + [one["Prefix"] for one in page.get("CommonPrefixes", ())]
 

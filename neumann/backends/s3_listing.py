@@ -7,10 +7,20 @@ files, that would be most of the CPU time of a start. It still parses the rest o
 from __future__ import annotations
 
 from http import HTTPStatus
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 from xml.etree import ElementTree
 
 EVENT = "before-parse.s3.ListObjectsV2"
+
+
+class ListedObject(TypedDict):
+    """The fields of an object in a listing that s3.py reads, with botocore's names."""
+
+    Key: str
+    Size: int
+    ETag: NotRequired[str]
+    StorageClass: NotRequired[str | None]
+    RestoreStatus: NotRequired[dict[str, str | None]]
 
 
 def parse_objects(
@@ -31,11 +41,11 @@ def parse_objects(
         customized_response_dict["Contents"] = objects
 
 
-def _object(element: ElementTree.Element, namespace: str) -> dict[str, Any]:
-    """The fields that s3.py reads. ValueError if the key or the size is missing."""
+def _object(element: ElementTree.Element, namespace: str) -> ListedObject:
+    """Parse one object. Raises ValueError if the key or the size is missing."""
     if (key := element.findtext(f"{namespace}Key")) is None:
         raise ValueError("an object without a key")
-    fields = {
+    fields: ListedObject = {
         "Key": key,
         "Size": int(element.findtext(f"{namespace}Size", "")),
         "ETag": element.findtext(f"{namespace}ETag", ""),

@@ -10,8 +10,8 @@ import contextlib
 import logging
 import ssl
 import time
-from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, NamedTuple, TypedDict, TypeVar, cast
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.config.keys import Config, SecurityConfig, split_address
@@ -31,6 +31,17 @@ _HOSTNAME_MISMATCH = 62  # X509_V_ERR_HOSTNAME_MISMATCH
 T = TypeVar("T")
 
 
+_DistinguishedName = tuple[tuple[tuple[str, str], ...], ...]
+
+
+class _Certificate(TypedDict):
+    """The fields that this module reads from a certificate that `ssl` has decoded."""
+
+    subject: _DistinguishedName
+    issuer: _DistinguishedName
+    notAfter: str
+
+
 class Certificates(NamedTuple):
     """A process's own certificate and trusted authorities. `mode` is [security] tls. `expires_s`: when the
     first certificate of its own chain expires, including the authority, in seconds since 1970. `chain` and
@@ -40,7 +51,7 @@ class Certificates(NamedTuple):
     server: ssl.SSLContext | None = None
     client: ssl.SSLContext | None = None
     expires_s: int = 0
-    chain: tuple[Mapping[str, Any], ...] = ()
+    chain: tuple[_Certificate, ...] = ()
     authorities: frozenset[bytes] = frozenset()
 
     @property
@@ -128,7 +139,7 @@ def load_certificates(security: SecurityConfig, node_id: str = "") -> Certificat
     except ssl.SSLError as error:
         text = f"{security.tls_cert_file} is refused by {security.tls_ca_file}: {describe(error)}"
         raise ConfigError(f"security.tls_cert_file: {text}", remedy=_REMEDY) from error
-    own = dialler.getpeercert() or {}
+    own = cast(_Certificate, dialler.getpeercert() or {})
     if node_id and _common_name(own) != node_id:
         text = (
             f"{security.tls_cert_file} is the certificate of {_common_name(own)}, and this node is {node_id}"
@@ -208,12 +219,12 @@ def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, host: str | None 
     return dialler
 
 
-def _chain(dialler: ssl.SSLObject, trusting: ssl.SSLContext) -> Iterator[Mapping[str, Any]]:
+def _chain(dialler: ssl.SSLObject, trusting: ssl.SSLContext) -> Iterator[_Certificate]:
     """The verified chain, then its issuers in the trusted file, where verification stops early."""
     # The public get_verified_chain() needs Python 3.13, and returns DER, which we could not parse.
     chain = [each.get_info() for each in dialler._sslobj.get_verified_chain()]  # type: ignore[attr-defined]
     yield from chain
-    last, authorities = chain[-1], trusting.get_ca_certs()
+    last, authorities = chain[-1], cast(list[_Certificate], trusting.get_ca_certs())
     while last["issuer"] != last["subject"] and (
         issuers := [each for each in authorities if each["subject"] == last["issuer"]]
     ):
@@ -222,7 +233,7 @@ def _chain(dialler: ssl.SSLObject, trusting: ssl.SSLContext) -> Iterator[Mapping
         yield last
 
 
-def _expiry_s(certificate: Mapping[str, Any]) -> int:
+def _expiry_s(certificate: _Certificate) -> int:
     return int(ssl.cert_time_to_seconds(certificate["notAfter"]))
 
 
@@ -263,7 +274,7 @@ def name_of_peer(transport: asyncio.BaseTransport) -> str:
     return _common_name(certificate) if certificate else ""
 
 
-def _common_name(certificate: Mapping[str, Any]) -> str:
+def _common_name(certificate: _Certificate) -> str:
     names = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
     return names[0] if names else ""
 

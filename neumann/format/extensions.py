@@ -7,26 +7,35 @@ that is repeated after a failover may reach a node of another release.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, Final, TypedDict, cast
 
 from neumann.errors import BadInput, RefusedByState
 
-ONE_OF = "one_of"
+ONE_OF: Final = "one_of"
 """For `find`, `count` and `view.find`: the prefixes whose rows are merged (one_of.py)."""
-ORDER_TYPES = "order_types"
+ORDER_TYPES: Final = "order_types"
 """For `find` and `view.find`: where the `order_by` field begins in a position. The node reports its types."""
-TABLE_MODELS = "table_models"
+TABLE_MODELS: Final = "table_models"
 """For `query`: the fields of the tables that exist even without a row."""
-QUERY_WARNINGS = "query_warnings"
+QUERY_WARNINGS: Final = "query_warnings"
 """For `query`: the fields of each table that have a default. The result gets a fourth item, the warnings."""
 SUPPORTED = (ONE_OF, ORDER_TYPES, TABLE_MODELS, QUERY_WARNINGS)
 
 
-class _Extensions(dict[str, Any]):
+class Extensions(TypedDict, total=False):
+    """The value of each extension that a client sends."""
+
+    one_of: Collection[bytes]
+    order_types: int
+    table_models: dict[str, list[str]]
+    query_warnings: dict[str, list[str]]
+
+
+class _Extensions(dict[str, object]):
     """Its type tells it from a map that is an ordinary param."""
 
 
-def as_params(extensions: Mapping[str, Any]) -> tuple[object, ...]:
+def as_params(extensions: Extensions) -> tuple[object, ...]:
     """Return what to append to the params of a request."""
     return (_Extensions(extensions),) if extensions else ()
 
@@ -42,7 +51,8 @@ def for_node(params: Sequence[Any], announced: Collection[str]) -> Sequence[Any]
             remedy="upgrade every node to a release after 0.6.0, or make one call for each value",
             detail={"reason": "node_too_old"},
         )
-    return (*ordinary, *as_params({name: value for name, value in extensions.items() if name in announced}))
+    supported = {name: value for name, value in extensions.items() if name in announced}
+    return (*ordinary, *as_params(cast(Extensions, supported)))
 
 
 def split(params: Sequence[Any], accepted: Collection[str]) -> tuple[Sequence[Any], Mapping[str, Any]]:

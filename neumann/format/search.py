@@ -51,7 +51,7 @@ class Search(NamedTuple):
     @property
     def last_params(self) -> tuple[object, ...]:
         """The suspicions and the extensions, with which each request ends."""
-        wanted: dict[str, object] = {}
+        wanted: extensions.Extensions = {}
         if self.one_of:
             wanted[extensions.ONE_OF] = self.one_of
         if self.checks_types:
