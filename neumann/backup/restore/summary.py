@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TypedDict
 
 from neumann.backup.archive.catalog import restore_points
 from neumann.backup.archive.timelines import left_out_since
@@ -15,7 +15,74 @@ from neumann.errors import NeumannError
 from neumann.format.times import time_text
 
 
-def window_json(window: Window) -> dict[str, Any]:
+class RangeJson(TypedDict):
+    """A range of entries on one timeline."""
+
+    timeline: str
+    first_index: int
+    last_index: int
+
+
+class WindowJson(RangeJson):
+    first_time: str | None
+    last_time: str | None
+
+
+class LogRangeJson(RangeJson):
+    first_time: str
+    last_time: str
+    files: int
+    bytes: int
+
+
+class ClockErrorJson(RangeJson):
+    first_time: str
+    last_time: str | None
+    error_seconds: float
+
+
+class TimelineJson(TypedDict):
+    timeline: str
+    made: str
+    restored_to: str | None
+    last_time: str | None
+    writes: int
+    state: str
+    left_out_since: str | None
+    parent: str | None
+
+
+class RestorePointJson(TypedDict):
+    name: str
+    index: int
+    time: str
+    timeline: str
+
+
+class TailJson(TypedDict):
+    """A partial log file."""
+
+    path: str
+    first_index: int
+    last_index: int
+
+
+class SurveyJson(TypedDict):
+    """The document of `wal-list`. `lines` are the timelines, and `wrong` has the problems."""
+
+    clusters: list[str]
+    lines: list[TimelineJson]
+    windows: list[WindowJson]
+    log: list[LogRangeJson]
+    restore_points: list[RestorePointJson]
+    clock_errors: list[ClockErrorJson]
+    tails: list[TailJson]
+    wrong: list[str]
+    notes: list[str]
+    unknown_files: list[str]
+
+
+def window_json(window: Window) -> WindowJson:
     return {
         "timeline": window.timeline,
         "first_index": window.first_index,
@@ -25,7 +92,7 @@ def window_json(window: Window) -> dict[str, Any]:
     }
 
 
-def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> dict[str, Any]:
+def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> SurveyJson:
     """The survey and its problems, as `wal-list` prints them."""
     catalog = survey.catalog
     points = restore_points(catalog, catalog.files)
@@ -80,7 +147,7 @@ def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> dict[str, A
     }
 
 
-def _timeline_json(survey: Survey, number: int) -> dict[str, Any]:
+def _timeline_json(survey: Survey, number: int) -> TimelineJson:
     """One timeline: where it came from, how far it goes, and whether it lives."""
     lineage = survey.lineages[number]
     made = lineage.history.records[-1]

@@ -27,4 +27,5 @@ rates.py          splits a group where its rate changes
 lines.py          writes and reads them as JSON Lines
 exact_numbers.py  protects their numbers from tools that round
 helper_jobs.py    the list and the summary for the web console, made in a helper process
+documents.py      declares the JSON of both
 """

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import asdict
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import Target
@@ -28,11 +27,31 @@ from neumann.format.helper_messages import (
 from neumann.format.naming import UNNAMED, WITHOUT_SESSION
 from neumann.format.times import time_text
 from neumann.offline.changes.bounds import Bound, parse_bound
+from neumann.offline.changes.documents import (
+    BoundJson,
+    BucketJson,
+    DifferenceJson,
+    GroupJson,
+    LogWindowJson,
+    OmittedJson,
+    SampleJson,
+    SummaryJson,
+    WriterJson,
+    WriterListJson,
+)
 from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.log_window import Query
 from neumann.offline.changes.selection import Selection
 from neumann.offline.changes.steps import NO_STEPS, timed_steps
-from neumann.offline.changes.summary import Bucket, Group, Summary, revert_options, summarize, writer_options
+from neumann.offline.changes.summary import (
+    Bucket,
+    Group,
+    Omitted,
+    Summary,
+    revert_options,
+    summarize,
+    writer_options,
+)
 from neumann.offline.changes.writer_list import WriterList, folded, list_writers, run_json
 from neumann.remedy import repository_options
 
@@ -64,6 +83,7 @@ def summarize_changes(disk: Disk, params: SummarizeChangesRequest) -> SummarizeC
             running=Running(params["running"]) if params["running"] else NOT_RUNNING,
             command_options=repository_options(params["location"], params["key_file"]),
         )
+        document: SummaryJson | WriterListJson
         if table or writer:
             document = _summary_json(_read(partial(summarize, env, files, steps=steps), query))
         else:
@@ -90,20 +110,25 @@ def save_progress(disk: Disk, path: str, step: str, done: int, total: int, elaps
     write_durable(disk, path, json.dumps(progress).encode())
 
 
-def _window_json(result: Summary | WriterList) -> dict[str, Any]:
+def _window_json(result: Summary | WriterList) -> LogWindowJson:
     return {"since": _bound_json(result.since), "until": _bound_json(result.until), "notes": result.notes}
 
 
-def _list_json(listing: WriterList) -> dict[str, Any]:
-    writers = [
-        run_json(one.selector, one.attempts)
-        | {"title": one.title, "lines": [line._asdict() for line in one.lines]}
+def _list_json(listing: WriterList) -> WriterListJson:
+    writers: list[WriterJson] = [
+        {
+            **run_json(one.selector, one.attempts),
+            "title": one.title,
+            "lines": [
+                {"tables": line.tables, "puts": line.puts, "deletes": line.deletes} for line in one.lines
+            ],
+        }
         for one in folded(listing.runs)
     ]
     return {**_window_json(listing), "writers": writers}
 
 
-def _summary_json(summary: Summary) -> dict[str, Any]:
+def _summary_json(summary: Summary) -> SummaryJson:
     return {
         "table": next(iter(summary.tables), ""),
         "writer": next(iter(summary.filter.writers), ""),
@@ -113,22 +138,24 @@ def _summary_json(summary: Summary) -> dict[str, Any]:
         "revert_options": writer_options(summary),
         "groups": [_group_json(summary, group) for group in summary.groups],
         "omitted_groups": sum(one.groups for one in summary.omitted),
-        "omitted": [asdict(one) for one in summary.omitted],
+        "omitted": [_omitted_json(one) for one in summary.omitted],
         "buckets": [_bucket_json(bucket) for bucket in summary.buckets],
         "samples": [_sample_json(change, summary.filter.field) for change in summary.samples],
     }
 
 
-def _bound_json(bound: Bound) -> dict[str, Any]:
+def _bound_json(bound: Bound) -> BoundJson:
     """The state before the first entry has no time."""
     time = time_text(bound.time_ns) if bound.time_ns else None
     return {"index": bound.index, "time": time, "timeline": bound.timeline}
 
 
-def _group_json(summary: Summary, group: Group) -> dict[str, Any]:
+def _group_json(summary: Summary, group: Group) -> GroupJson:
     return {
-        **group.likeness._asdict(),
+        "table": group.likeness.table,
         "writer": UNNAMED if group.likeness.writer == WITHOUT_SESSION else group.likeness.writer,
+        "kind": group.likeness.kind,
+        "fields": group.likeness.fields,
         "usual": {name: _shortened(_json_text(value)) for name, value in group.usual.items()},
         "changes": group.changes,
         "entries": group.entries,
@@ -145,7 +172,18 @@ def _group_json(summary: Summary, group: Group) -> dict[str, Any]:
     }
 
 
-def _bucket_json(bucket: Bucket) -> dict[str, Any]:
+def _omitted_json(omitted: Omitted) -> OmittedJson:
+    return {
+        "table": omitted.table,
+        "kind": omitted.kind,
+        "fields": omitted.fields,
+        "has_more_fields": omitted.has_more_fields,
+        "groups": omitted.groups,
+        "changes": omitted.changes,
+    }
+
+
+def _bucket_json(bucket: Bucket) -> BucketJson:
     return {
         "start_time": time_text(bucket.start_ns),
         "end_time": time_text(bucket.end_ns),
@@ -155,7 +193,7 @@ def _bucket_json(bucket: Bucket) -> dict[str, Any]:
     }
 
 
-def _sample_json(change: RowChange, field: str | None) -> dict[str, Any]:
+def _sample_json(change: RowChange, field: str | None) -> SampleJson:
     changed = _differences(change) if field is None else _differences_inside(change, field)
     return {
         "table": change.table,
@@ -201,7 +239,7 @@ def _text_if_present(value: object) -> str | None:
     return None if value is MISSING else _json_text(value)
 
 
-def _difference_json(field: str | None, before: str | None, after: str | None) -> dict[str, Any]:
+def _difference_json(field: str | None, before: str | None, after: str | None) -> DifferenceJson:
     """Long values are shown from where they start to differ."""
     start = 0
     if before is not None and after is not None and max(len(before), len(after)) > _VALUE_CHARS:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 from msgspec import json
 
@@ -26,9 +26,34 @@ LINE_BYTES_MAX = 20 * limits.VALUE_BYTES_MAX
 _time_text = lru_cache(256)(time_text)  # All rows of a batch have one time.
 
 
+class _SideJson(TypedDict):
+    """A row before or after a change."""
+
+    value: object
+    revision: int
+    time: str
+    expires: str | None
+    exact_numbers: NotRequired[list[list[object]]]
+
+
+class _ChangeJson(TypedDict):
+    table: str
+    key: str
+    kind: str
+    before: _SideJson | None
+    after: _SideJson | None
+    writes: int
+    index: int
+    time: str
+    cluster_id: str
+    before_postponed_ns: int
+    writer: str | None
+    pending: NotRequired[bool]
+
+
 def change_line(change: RowChange) -> str:
     """Return the line of a change, without the line break."""
-    fields = {
+    fields: _ChangeJson = {
         "table": change.table,
         "key": change.key,
         "kind": change.kind,
@@ -48,7 +73,7 @@ def change_line(change: RowChange) -> str:
 
 def committed_line(pending_line: str, index: int) -> str:
     """Return the line of a pending change that has committed, without converting its values again."""
-    fields = json.decode(pending_line)
+    fields: _ChangeJson = json.decode(pending_line)
     del fields["pending"]
     fields["index"] = index
     if fields["after"] is not None:
@@ -56,7 +81,7 @@ def committed_line(pending_line: str, index: int) -> str:
     return _line(fields)
 
 
-def _line(fields: dict[str, Any]) -> str:
+def _line(fields: _ChangeJson) -> str:
     # The spaces after colons and commas are for scripts that select lines with grep.
     return json.format(json.encode(fields), indent=0).decode()
 
@@ -98,11 +123,11 @@ def with_pending(changes: Iterable[RowChange], pending: Iterable[RowChange]) -> 
     yield from missing.values()
 
 
-def _side_json(row: Row | None, expires_ns: int | None) -> dict[str, Any] | None:
+def _side_json(row: Row | None, expires_ns: int | None) -> _SideJson | None:
     if row is None:
         return None
     value = values.plain(row.value)
-    fields = {
+    fields: _SideJson = {
         "value": value,
         "revision": row.revision,
         "time": _time_text(row.time_ns),

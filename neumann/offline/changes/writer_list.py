@@ -6,13 +6,16 @@ import math
 from collections import defaultdict
 from functools import reduce
 from operator import add
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.env.interfaces import Env
 from neumann.format.naming import UNNAMED, Writer, exact_selector
 from neumann.format.times import time_text
 from neumann.offline.changes.bounds import Bound, Planner, bound_of
+from neumann.offline.changes.documents import (
+    RunJson,
+)
 from neumann.offline.changes.earlier import EarlierLog
 from neumann.offline.changes.log_window import Query, find_window
 from neumann.offline.changes.names import Names
@@ -135,7 +138,7 @@ def _lines_of(attempts: Attempts, limit: int) -> list[TableCounts]:
     ]
 
 
-def run_json(writer: str | None, attempts: Attempts) -> dict[str, Any]:
+def run_json(writer: str | None, attempts: Attempts) -> RunJson:
     """Return a run as the command and the route show it."""
     return {
         "writer": writer,
