@@ -14,6 +14,9 @@ process ended or the connection was reset, but not after a loss of power.
 
 A firewall drops what one host sends on the connections that it dials to another, and leaves those that the
 other dials. A stale name leads to another address, and counts only when a connection is made.
+
+On a host with a slow name server, each new connection waits for a lookup, as in env/net.py. Peer messages are
+lost meanwhile. The lookup outlasts a call that times out, and opens the connection for the next call.
 """
 
 from __future__ import annotations
@@ -113,6 +116,8 @@ class Network:
         self.firewalls: set[tuple[str, str]] = set()
         """(the host that dials, the host that it cannot reach)."""
         self.stale_names: dict[str, str] = {}
+        self.lookup_s: dict[str, float] = {}
+        """Host -> how long its name server needs for a lookup. Other hosts do not wait."""
         self.certified: set[str] = set()
         """The hosts that present a node's certificate. As with TLS, a listener admits only its members."""
         self.sniffers: list[Sniffer] = []
@@ -191,7 +196,8 @@ class Network:
             self._carry_stalled()
 
     def heal(self) -> None:
-        """Take back all cuts, firewalls and stale names, and end bad weather. Delayed messages arrive."""
+        """Take back all cuts, firewalls and faults of names, and end bad weather. Delayed messages arrive."""
+        self.lookup_s.clear()
         self.firewalls.clear()
         self.stale_names.clear()
         self._cuts.clear()
@@ -402,6 +408,8 @@ class SimNet:
         self.resolved: dict[str, _Listener] = {}
         self.mute_since_s: dict[str, float] = {}
         self._paused_until_s: dict[str, float] = {}
+        self._lookups: dict[str, asyncio.Future[None]] = {}  # The newest slow lookup of each address.
+        self._known_addresses: set[str] = set()  # Their names have resolved at least once.
         self._network = network
         self._connected: dict[str, _Listener] = {}
 
@@ -409,7 +417,8 @@ class SimNet:
         self.handler = handler
 
     def send(self, address: str, payload: bytes) -> None:
-        if address in self.resolved or self._network.loop.time() >= self._paused_until_s.get(address, 0.0):
+        is_paused = self._network.loop.time() < self._paused_until_s.get(address, 0.0)
+        if (address in self.resolved or not is_paused) and self._look_up(address) is None:
             self._network.send(self, address, payload)
 
     def connection(self, address: str) -> object | None:
@@ -432,18 +441,47 @@ class SimNet:
         if known and is_alive and network.can_dial(self.host, host_of(known.address)):
             return known.address
         self.resolved.pop(address, None)
+        self._known_addresses.add(address)
         target = network.stale_names.get(address, address)
         if (listener := network.listener(target)) and network.can_dial(self.host, host_of(target)):
             self.resolved[address] = listener
             self.mute_since_s[address] = network.loop.time()
         return target
 
+    def _look_up(self, address: str) -> asyncio.Future[None] | None:
+        """Return the slow lookup that a message to this address must wait for, and start it if necessary."""
+        running = self._lookups.get(address)
+        if running is not None and not running.done():
+            return running
+        lookup_s = self._network.lookup_s.get(self.host)
+        if not lookup_s or self.connection(address) is not None:
+            return None
+
+        def connect() -> None:
+            self.resolve(address)
+            self._lookups[address].set_result(None)
+
+        self._lookups[address] = self._network.loop.create_future()
+        self._network.later(lookup_s, connect)
+        return self._lookups[address]
+
     async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
+        if (lookup := self._look_up(address)) is not None:
+            began_s = self._network.loop.time()
+            await asyncio.wait([lookup], timeout=timeout_s)
+            if not lookup.done():
+                raise Unavailable(f"the name {host_of(address)} does not resolve", detail={"cause": "lookup"})
+            timeout_s -= self._network.loop.time() - began_s
+        return await self._call_at(address, self.resolve(address), method, params, timeout_s)
+
+    async def _call_at(
+        self, address: str, target: str, method: str, params: list[object], timeout_s: float
+    ) -> Any:
+        """Call `address`, whose name has resolved to `target`."""
         loop = self._network.loop
         deadline_s = loop.time() + timeout_s
         request = rpc.pack([method, params])
         self.asked_for.update(param for param in params if isinstance(param, str))
-        target = self.resolve(address)
         await self._connect(target, deadline_s)
         answer: asyncio.Future[Any] = loop.create_future()
         self._network.begin_call(self, target, request, answer)
@@ -461,8 +499,17 @@ class SimNet:
                 self.mute_since_s.pop(address, None)
 
     async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
-        """A refused message never breaks a simulated call, so this needs no second connection."""
-        return await self.call(address, method, params, timeout_s)
+        """A refused message never breaks a simulated call, so only slow lookups make this differ."""
+        lookup_s = self._network.lookup_s.get(self.host)
+        if not lookup_s:
+            return await self.call(address, method, params, timeout_s)
+
+        # As in env/net.py, an earlier answer is reused, and the timeout starts after the lookup.
+        if address not in self._known_addresses:
+            await asyncio.sleep(lookup_s)
+            self._known_addresses.add(address)
+        target = self._network.stale_names.get(address, address)
+        return await self._call_at(address, target, method, params, timeout_s)
 
     async def close(self) -> None:
         self._connected.clear()

@@ -208,6 +208,27 @@ def test_a_call_that_a_cut_held_up_is_not_doubled_either(pair: Pair) -> None:
     pair.run(script)
 
 
+def test_each_new_connection_waits_for_a_slow_lookup(pair: Pair) -> None:
+    async def script(pair: Pair) -> None:
+        net = pair.a.net
+        pair.network.lookup_s["a"] = 2.5
+
+        # The second call continues to wait for the lookup of the first, and the third needs none.
+        with pytest.raises(Unavailable):
+            await net.call("b:7878", "echo", [0], 2.0)
+        await net.call("b:7878", "echo", [0], 1.0)
+        await net.call("b:7878", "echo", [0], 0.1)
+
+        # Once the connection is closed, only a separate call reuses the answer.
+        net.drop_wrong_peer("b:7878")
+        await net.call_separately("b:7878", "echo", [0], 0.1)
+        with pytest.raises(Unavailable):
+            await net.call("b:7878", "echo", [0], 2.0)
+        assert pair.b.served == 3
+
+    pair.run(script)
+
+
 def test_the_seed_decides_everything() -> None:
     async def script(pair: Pair) -> None:
         pair.network.weather = Weather(loss=0.1, duplication=0.1, reorder=True)
