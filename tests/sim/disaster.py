@@ -18,6 +18,7 @@ from neumann.backup.restore.execute import RestoreReport
 from neumann.env.interfaces import Env
 from neumann.errors import NotFound, Unavailable
 from neumann.storage.store.manifests import load_newest
+from tests.sim.checkers.timelines import is_fenced
 from tests.sim.checkers.violation import require
 from tests.sim.disk import SimCrash
 from tests.sim.machine import Machine
@@ -41,13 +42,38 @@ _TYPED_AGAIN_S = 0.05
 
 async def strike(world: World, random: Random) -> Machine:
     """Stop all nodes, restore one, and bring the others back. Returns the one that is still as it was."""
+    crash_all(world, random)
+    order = random.sample(world.machines, len(world.machines))
+    first, *others = order
+    stale = await restore_in_outage(world, random, first, others)
+    for machine in others:
+        await asyncio.sleep(random.uniform(0.0, APART_S))
+        machine.is_held = False
+    if len(stale) == len(others) and random.random() < _ENDED_SHARE:
+        await world.until(lambda: all(map(is_fenced, stale)), STARTED_LIMIT_S, "the old timeline ends")
+        world.note("ended")
+    await asyncio.sleep(random.uniform(0.0, WATCHED_S))
+    for machine in stale[:-1]:
+        await rejoin(world, machine)
+    return stale[-1]
+
+
+def crash_all(world: World, random: Random) -> None:
+    """Crash every machine, and keep it down."""
     for machine in world.machines:
         machine.is_held = True
         if machine.is_up:
             world.crash(machine, random.random() < 0.5)
     world.check_files()
-    order = random.sample(world.machines, len(world.machines))
-    first, *others = order
+
+
+async def restore_in_outage(
+    world: World, random: Random, first: Machine, others: list[Machine]
+) -> list[Machine]:
+    """Restore and start `first` while all machines are down. The world's checkers move to its timeline.
+
+    Returns those of `others` that have data of the old timeline.
+    """
     report = await _restore(world, random, first)
     base = load_newest(first.disk, first.paths.store)
     assert base is not None
@@ -60,16 +86,7 @@ async def strike(world: World, random: Random) -> Machine:
     await world.start(first)
     first.is_held = False
     await world.until(lambda: world.leader() is not None, STARTED_LIMIT_S, "the restored node leads")
-    for machine in others:
-        await asyncio.sleep(random.uniform(0.0, APART_S))
-        machine.is_held = False
-    if len(stale) == len(others) and random.random() < _ENDED_SHARE:
-        await world.until(lambda: all(map(_has_ended, stale)), STARTED_LIMIT_S, "the old timeline ends")
-        world.note("ended")
-    await asyncio.sleep(random.uniform(0.0, WATCHED_S))
-    for machine in stale[:-1]:
-        await rejoin(world, machine)
-    return stale[-1]
+    return stale
 
 
 def _has_true_time(world: World) -> bool:
@@ -81,6 +98,20 @@ async def restore_apart(world: World, random: Random) -> None:
     """Restore one node that the others can't reach, while they run on. When they meet, its timeline ends, and
     it joins again. No client talks to it meanwhile."""
     apart = random.choice(world.machines)
+    ways = await restore_in_isolation(world, random, apart)
+    process, node = world.leading().running
+    await process.call(node.snapshot(STARTED_LIMIT_S))
+    await asyncio.sleep(random.uniform(0.0, WATCHED_S))
+    for way in ways:
+        world.network.mend(*way)
+    await world.until(lambda: is_fenced(apart), 2 * STARTED_LIMIT_S, "the restored timeline ends")
+    apart.is_apart = False
+    world.note("restored apart", apart.name)
+    await rejoin(world, apart)
+
+
+async def restore_in_isolation(world: World, random: Random, apart: Machine) -> list[tuple[str, str]]:
+    """Cut `apart` off, and restore and start it while the others keep running. Returns the cuts."""
     ways = world.network.isolate(apart.name, [machine.name for machine in world.machines])
     apart.is_held = apart.is_stale = apart.is_apart = True
     world.crash(apart, random.random() < 0.5)
@@ -91,21 +122,7 @@ async def restore_apart(world: World, random: Random) -> None:
     await _restore(world, random, apart)
     await world.start(apart)
     apart.is_held = False
-    process, node = world.leading().running
-    await process.call(node.snapshot(STARTED_LIMIT_S))
-    await asyncio.sleep(random.uniform(0.0, WATCHED_S))
-    for way in ways:
-        world.network.mend(*way)
-    await world.until(lambda: _has_ended(apart), 2 * STARTED_LIMIT_S, "the restored timeline ends")
-    apart.is_apart = False
-    world.note("restored apart", apart.name)
-    await rejoin(world, apart)
-
-
-def _has_ended(machine: Machine) -> bool:
-    """Whether the timeline of the node there has ended, and it knows."""
-    replica = machine.node.replica if machine.node is not None else None
-    return replica is not None and replica.state.ended is not None
+    return ways
 
 
 def _has_vote(machine: Machine) -> bool:

@@ -21,6 +21,7 @@ Each seed draws how soon frames overlap, and how many bytes count as a heartbeat
 - About one in seven has a disaster: one machine is restored from the archive, and the others return with
   their old state.
 - In one in ten, a partitioned node is restored while the others keep running.
+- A quarter of those with drawn faults end with a restore whose two timelines meet under faults (meeting.py).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from typing import Any
 from neumann.config import NodeConfig
 from neumann.errors import OutcomeUnknown, RefusedByState, Unavailable
 from neumann.node.node import Node
-from tests.sim import distance, memtables, merges, replacing
+from tests.sim import distance, meeting, memtables, merges, replacing
 from tests.sim.callers import SHORT_PATHS
 from tests.sim.clients import THINK_S, Client
 from tests.sim.disaster import rejoin, restore_apart, strike
@@ -96,6 +97,7 @@ EVENTS = (
     "restores",
     "ended",
     "restored apart",
+    *meeting.EVENTS,
     "watched",
     "turns",
     "cancelled turns",
@@ -142,7 +144,13 @@ def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> 
         merges.scaled_down(world.random("merges"), world.counts),
         memtables.scaled_down(world.random("memtables"), world.counts),
     ):
-        script = _script(world, drawn, begins_alone(seed), replaces_members(seed) and not kinds)
+        script = _script(
+            world,
+            drawn,
+            is_alone=begins_alone(seed),
+            replaces=replaces_members(seed) and not kinds,
+            may_meet=not kinds,
+        )
         return simulate(world, script, seed, drawn, options, RUN_LIMIT_S)
 
 
@@ -245,7 +253,9 @@ async def _replace_members(world: World) -> None:
         group.create_task(world.client(1, is_reader=False).run(replaced.done, lambda: THINK_AHEAD_S))
 
 
-async def _script(world: World, kinds: tuple[str, ...], is_alone: bool, replaces: bool = False) -> None:
+async def _script(
+    world: World, kinds: tuple[str, ...], *, is_alone: bool, replaces: bool, may_meet: bool
+) -> None:
     if is_alone:
         await live_alone(world, kinds)
     for machine in world.machines:
@@ -268,6 +278,9 @@ async def _script(world: World, kinds: tuple[str, ...], is_alone: bool, replaces
         await recover(world, OPERATIONS_MIN)
     elif world.is_archived and world.random("apart").random() < APART_SHARE:
         await restore_apart(world, world.random("apart/what"))
+        await recover(world, OPERATIONS_MIN)
+    elif world.is_archived and may_meet:
+        await meeting.restore_and_meet(world, meeting.draw(world.random("meeting")))
         await recover(world, OPERATIONS_MIN)
     for task in watching:
         task.cancel()

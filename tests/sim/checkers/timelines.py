@@ -2,12 +2,16 @@
 
 A node with data of a timeline that the cluster left in a restore takes no writes. If a majority of such nodes
 comes back, it elects a leader, and that one ends the timeline.
+
+The restored timeline wins if the old one was inactive during the restore, and otherwise the old one does.
+The winner is never fenced, neither instead of the loser nor together with it.
 """
 
 from __future__ import annotations
 
 from neumann.node.node import Node
 from tests.sim.checkers.violation import require
+from tests.sim.machine import Machine
 
 
 def check_stale(node_id: str, node: Node) -> None:
@@ -15,3 +19,15 @@ def check_stale(node_id: str, node: Node) -> None:
     replica = node.replica
     takes_writes = replica is not None and replica.leads and replica.write_gate() is None
     require(not takes_writes, f"{node_id} takes writes on a timeline that was left")
+
+
+def check_winners(winners: list[Machine]) -> None:
+    """Check that no node of the timeline that must win is fenced."""
+    for machine in winners:
+        require(not is_fenced(machine), f"{machine.name} is fenced, although its timeline must win")
+
+
+def is_fenced(machine: Machine) -> bool:
+    """Return whether a node runs there, and has applied the end of its timeline."""
+    replica = machine.node.replica if machine.node is not None else None
+    return replica is not None and replica.state.ended is not None

@@ -1,0 +1,56 @@
+"""The right timeline wins under each fault of meeting.py, and its checks find planted bugs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.sim import meeting
+from tests.sim.keeping import form, keep_all_up
+from tests.sim.meeting import LIMIT_S, Situation
+from tests.sim.world import World
+
+pytestmark = pytest.mark.integration
+
+ARCHIVED_SEED = "disaster/0"
+FAULTS = {
+    "lagging-voter": Situation(has_lagging_voter=True),
+    "old-side-cannot-dial": Situation(cannot_dial="old", firewall_stays=True),
+    "restored-side-cannot-dial": Situation(cannot_dial="restored", firewall_stays=True),
+    "slow-lookups-on-old-side": Situation(slow_lookups=("old",)),
+    "slow-lookups-on-restored-side": Situation(slow_lookups=("restored",)),
+}
+
+
+def simulate(world: World, situation: Situation) -> None:
+    """Form a cluster, take it through the situation, and require that all nodes end on one timeline."""
+    assert world.is_archived, "choose another seed"
+
+    async def script() -> None:
+        world.is_calm = True
+        process, node = (await form(world)).running
+        await process.call(node.archive_flush(LIMIT_S))
+        keeping = keep_all_up(world)
+
+        await meeting.restore_and_meet(world, situation)
+
+        await world.until(world.is_formed, LIMIT_S, "three voters and a leader")
+        await world.until(world.is_converged, LIMIT_S, "all replicas equal")
+        world.finish_checks()
+        for task in keeping:
+            task.cancel()
+
+    with world:
+        world.loop.run(script())
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_restore_wins_against_an_inactive_cluster(fault: str) -> None:
+    """Bug: the restore fenced itself if the old leader needed over ten seconds to commit, or to reach it."""
+    simulate(World(ARCHIVED_SEED), FAULTS[fault])
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_an_active_cluster_wins_against_a_restore(fault: str) -> None:
+    simulate(World(ARCHIVED_SEED), replace(FAULTS[fault], was_active=True))
