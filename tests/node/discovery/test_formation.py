@@ -29,7 +29,7 @@ async def test_a_truncated_report_is_ignored(tmp_path: Path, monkeypatch: pytest
     try:
         formation = probed.node.host.formation
         report = probed.node.life_cycle.peer_watch.who()
-        monkeypatch.setattr(formation, "who", lambda *_: report | {"data": ["1-51d0c3a29f5b7e11"]})
+        monkeypatch.setattr(formation, "who", lambda *_, **__: report | {"data": ["1-51d0c3a29f5b7e11"]})
         probing = await start(second)
         try:
             assert "waiting for a response from n1" in probing.node.serving()[1]
