@@ -6,8 +6,10 @@ Releases compare each other's reports, so the names and values of the settings m
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from neumann.format.peer_replies import BackupSetupFields
 
 STEP = "backup-setup"
 """The step of the note in the status."""
@@ -45,7 +47,7 @@ class BackupSetup(NamedTuple):
     obstacles: tuple[str, ...] | None = None
 
     @classmethod
-    def from_wire(cls, fields: Sequence[Any]) -> BackupSetup:
+    def from_wire(cls, fields: BackupSetupFields) -> BackupSetup:
         """Raises TypeError or ValueError for an invalid report. A later release may append fields."""
         settings, retention, obstacles, *_ = fields
         return cls(
@@ -55,7 +57,7 @@ class BackupSetup(NamedTuple):
         )
 
 
-def _number(value: Any) -> float:
+def _number(value: float) -> float:
     return value if isinstance(value, int) else float(value)
 
 

@@ -22,7 +22,7 @@ import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog, LogPart
@@ -66,6 +66,7 @@ from neumann.format.history import HistoryRecord, Seen
 from neumann.format.ids import ID_BYTES, LogPoint
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
+from neumann.format.peer_replies import WhoReply
 from neumann.format.times import time_text
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
@@ -229,13 +230,13 @@ async def _roster(env: Env, request: InitRequest, manifest: Manifest) -> Roster:
     return roster_of(request.node_id, request.address, request.peers, recorded)
 
 
-async def _query_peers(env: Env, request: InitRequest) -> dict[str, Mapping[str, Any]]:
+async def _query_peers(env: Env, request: InitRequest) -> dict[str, WhoReply]:
     """The reports of the configured peers that respond. All are queried concurrently."""
     peers = sorted(request.peers.items())
     results = await asyncio.gather(
         *(query_peer(env.net, address) for _, address in peers), return_exceptions=True
     )
-    reports: dict[str, Mapping[str, Any]] = {}
+    reports: dict[str, WhoReply] = {}
     for (node_id, address), result in zip(peers, results, strict=True):
         if isinstance(result, NeumannError):
             raise access_denied(f"{node_id} at {address} ({result.message})") from result
@@ -246,7 +247,7 @@ async def _query_peers(env: Env, request: InitRequest) -> dict[str, Mapping[str,
     return reports
 
 
-def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, Mapping[str, Any]]) -> None:
+def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, WhoReply]) -> None:
     """Refuse if a configured peer belongs to a cluster, with or without a leader, or has data to begin one
     with. A peer that does not respond does not block: on the first machine of a new cluster, the others have
     not started yet."""
@@ -280,6 +281,7 @@ async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
         raise leftover_log_error(paths.root)
     reports = await _query_peers(env, request)
     _refuse_another_cluster(request, reports)
+    levels = {node_id: report.get("supported_level", 0) for node_id, report in reports.items()}
     storage_id = env.entropy.token(ID_BYTES)
     base = empty_base(
         request.node_id,
@@ -289,7 +291,7 @@ async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
         env.entropy.token(ID_BYTES),
         int.from_bytes(env.entropy.token(8), "big"),
         request.block_bytes,
-        initial_level(reports.get(node_id, {}).get("supported_level", 0) for node_id in request.peers),
+        initial_level(levels.get(node_id, 0) for node_id in request.peers),
     )
     write_member(env.disk, paths, base, request.node_id, storage_id, request.segment_bytes, 0)
     text = f"created a NEW, EMPTY cluster {base.history.cluster_id.hex()}; there were no data to adopt"

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 from neumann.backup.restore.roster import Roster
 from neumann.env.interfaces import Net
@@ -16,6 +15,7 @@ from neumann.errors import (
 )
 from neumann.format import history as history_format
 from neumann.format.history import Seen
+from neumann.format.peer_replies import WhoReply
 
 _QUERY_TIMEOUT_S = 2.0
 
@@ -66,7 +66,7 @@ async def refuse_living_cluster(net: Net, roster: Roster, cluster_id: bytes) -> 
     return replies.seen
 
 
-async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
+async def query_peer(net: Net, address: str) -> WhoReply | None:
     """The peer's report of its state, or None if nothing at the address reacts. Any other outcome, such as a
     failed TLS handshake, is a NeumannError: it is not evidence that the peer is down."""
     try:
@@ -77,7 +77,7 @@ async def query_peer(net: Net, address: str) -> Mapping[str, Any] | None:
         raise
     match report:
         case {"cluster_id": bytes(), "serves": bool()}:
-            return dict(report)
+            return cast("WhoReply", report)
     raise Unavailable("its response is not that of a neumann node")
 
 

@@ -42,7 +42,7 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from neumann.backup.restore import swap
 from neumann.backup.restore.adopt import read_identity
@@ -63,6 +63,7 @@ from neumann.errors import (
 from neumann.format import node_files
 from neumann.format.ids import Incarnation
 from neumann.format.names import Paths
+from neumann.format.peer_replies import LeaveReply
 from neumann.node.discovery.decision import (
     Action,
     Decision,
@@ -365,7 +366,7 @@ async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> N
     # A leader of the first release does not know the last field.
     params = [*departure] if departure.address else [*departure[:-1]]
     try:
-        response = await net.call(peer.leader_address, "leave", params, _CONSENT_TIMEOUT_S)
+        response: LeaveReply = await net.call(peer.leader_address, "leave", params, _CONSENT_TIMEOUT_S)
     except (Unavailable, OutcomeUnknown) as error:
         raise Unavailable(
             f"{peer.leader} did not confirm that this node's state can be set aside: {error.message}; "
@@ -382,7 +383,7 @@ async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> N
     raise Unavailable(f"{peer.leader} sent an invalid response to leave", remedy="try again")
 
 
-async def respond_to_departure(replica: Replica, departure: Departure) -> Mapping[str, Any]:
+async def respond_to_departure(replica: Replica, departure: Departure) -> LeaveReply:
     """The leader's response. `text` is "" for consent, or else the reason against it. The leader first waits
     half an election timeout for the reason to pass. It waits no longer, because it may need this very node to
     continue to lead."""

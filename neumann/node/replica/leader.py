@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from typing import Any
 
 from neumann.errors import DiskFull, Unavailable
 from neumann.format.ids import LEARNER, VOTER, Configuration, Member
 from neumann.format.limits import AUTOMATIC_LEVEL_MAX, PAUSE_MAX_S
+from neumann.format.peer_replies import AnnounceReply
 from neumann.format.special import Marker, Pause, Publish, Resume
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.context import Context
@@ -334,7 +334,7 @@ class Membership:
 
     # --- taking in -------------------------------------------------------------------------------
 
-    async def announce(self, node_id: str, storage_id: bytes, address: str) -> dict[str, Any]:
+    async def announce(self, node_id: str, storage_id: bytes, address: str) -> AnnounceReply:
         """Reply to a node without state that wants to join: `accepted` and the term, or the reason in `text`.
 
         If the configuration has to change for it, the change is committed when this returns.

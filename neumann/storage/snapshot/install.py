@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from neumann.env.files import link_over, read_file, sync_and_link, write_durable
 from neumann.env.interfaces import Disk, IoThread, Net
@@ -25,6 +25,7 @@ from neumann.format.journal import Journal
 from neumann.format.manifest import Manifest, TableRef
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
+from neumann.format.peer_replies import DescribeSnapshotReply
 from neumann.progress import Progress
 from neumann.storage.snapshot import renames
 from neumann.storage.snapshot.fetch import HighWaterMarks, Part, call, fetch_part
@@ -136,11 +137,13 @@ def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: 
 
 
 def _understand(
-    described: object, offer: SnapshotOffer | None, address: str
+    response: object, offer: SnapshotOffer | None, address: str
 ) -> tuple[Manifest, dict[str, int], list[tuple[str, int]]]:
     invalid = f"invalid response from {address} to snapshot.describe"
-    if not isinstance(described, dict):
+    if not isinstance(response, dict):
         raise Corrupt(invalid)
+
+    described = cast("DescribeSnapshotReply", response)
     try:
         manifest = manifest_format.decode(bytes(described["manifest"]), f"the manifest from {address}")
         tables = {str(name): int(size) for name, size in described["tables"]}

@@ -12,6 +12,7 @@ from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.names import Paths
+from neumann.format.peer_replies import DescribeSnapshotReply
 from neumann.storage.snapshot import publish
 from neumann.storage.wal import SegmentInfo
 
@@ -25,7 +26,7 @@ def describe(
     snapshot_id: str,
     segments: list[SegmentInfo],
     archived_through: int | None,
-) -> dict[str, object]:
+) -> DescribeSnapshotReply:
     """The manifest, its tables, and the sealed segments above archived-through, up to the snapshot.
 
     Only snapshots that this node published on this timeline count, because users put copies of others beside
@@ -41,7 +42,7 @@ def describe(
     if chosen is None or chosen.manifest is None:
         raise NotFound(f"no complete published snapshot {snapshot_id or 'at all'} here")
     tables = [
-        [ref.name, disk.stat(publish.table_path(disk, chosen.path, ref.digest)).size_bytes]
+        (ref.name, disk.stat(publish.table_path(disk, chosen.path, ref.digest)).size_bytes)
         for ref in chosen.manifest.tables
     ]
     needed: list[SegmentInfo] = []
@@ -52,7 +53,7 @@ def describe(
         "id": chosen.id,
         "manifest": manifest_format.encode(publish.open_published(disk, chosen.path)),
         "tables": tables,
-        "segments": [[s.name, s.bytes] for s in needed],
+        "segments": [(s.name, s.bytes) for s in needed],
     }
 
 

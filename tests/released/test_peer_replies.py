@@ -1,0 +1,54 @@
+"""Nodes of different releases read each other's replies, so the keys stay, and a new one is optional."""
+
+from pathlib import Path
+from typing import is_typeddict
+
+import pytest
+
+from neumann.format import peer_replies
+from neumann.format.peer_replies import AnnounceReply, DescribeSnapshotReply, LeaveReply, WhoReply
+from neumann.node.discovery.formation import _parse_report
+from tests.support.nodes import configs_of, start
+
+# The required keys of each reply, which never change, and its optional keys, which may only grow.
+KEYS = {
+    WhoReply: (
+        "node_id start vote cluster_id history leader leader_address serves sole_voter data peers members "
+        "spares",
+        "data_dir log_end votes whole given_up log_alone supported_level is_empty progress ended problems "
+        "activity successor sync_s term incarnation rolled_back flags repository backup_setup",
+    ),
+    AnnounceReply: ("accepted text term", "remedy"),
+    LeaveReply: ("text", ""),
+    DescribeSnapshotReply: ("id manifest tables segments", ""),
+}
+
+
+@pytest.mark.parametrize("reply", [value for value in vars(peer_replies).values() if is_typeddict(value)])
+def test_a_reply_keeps_its_keys(reply: type) -> None:
+    required, optional = KEYS[reply]
+
+    assert reply.__required_keys__ == set(required.split())
+    assert reply.__optional_keys__ == set(optional.split())
+
+
+async def test_a_probe_looks_for_exactly_the_optional_keys_of_who(tmp_path: Path) -> None:
+    """mypy accepts `.get` with a misspelled key, and the probe would silently use the default."""
+    wanted = set()
+
+    class RecordingReply(dict):
+        def get(self, key, default=None):
+            wanted.add(key)
+            return super().get(key, default)
+
+        def __contains__(self, key):
+            wanted.add(key)
+            return super().__contains__(key)
+
+    running = await start(configs_of(tmp_path, 1)[0])
+    try:
+        _parse_report(RecordingReply(await running.node.call("who", ())), "n2")
+    finally:
+        await running.stop()
+
+    assert wanted == WhoReply.__optional_keys__
