@@ -17,7 +17,7 @@ def backup_setup_notes(replica: Replica, heard: Collection[str]) -> list[Problem
     """The leader's note, if one is due. `heard` are the members that respond to it."""
     if replica.protector is None:
         return []
-    setups = {n: setup for n, setup in replica.peers.setups.of_voters().items() if setup and n in heard}
+    setups = {n: setup for n, setup in replica.reports.setups.of_voters().items() if setup and n in heard}
     if not setups:
         return []
     setups[replica.identity.node_id] = replica.protector.backup_setup()

@@ -18,7 +18,7 @@ _START = "start {}, or check the network; if a disk is lost, start that node wit
 
 def other_timeline_problems(replica: Replica, missing: Collection[str]) -> list[Problem]:
     """Name those of the missing nodes that run on another timeline, as after a restore without `rejoin`."""
-    is_fenced = {n: fenced for n, fenced in replica.peers.other_timeline.items() if n in missing}
+    is_fenced = {n: fenced for n, fenced in replica.reports.other_timeline.items() if n in missing}
     return [diagnosis.of_other_timeline(is_fenced)] if is_fenced else []
 
 
@@ -51,7 +51,7 @@ def remedy_for_few_voters(replica: Replica, heard: Collection[str]) -> str:
     absent = [n for n in missing if n not in heard]
     remedies = []
     if replica.leads:
-        stopped = [n for n in absent if n in replica.peers.unreachable and not has_answered(replica, n)]
+        stopped = [n for n in absent if n in replica.reports.unreachable and not has_answered(replica, n)]
         if stopped:
             remedies.append(f"start {', '.join(stopped)}, or correct `peers`")
         remedies += remedies_from_probe(replica, absent)
@@ -72,23 +72,23 @@ def _promotion(replica: Replica, learners: list[str]) -> str:
 
 def has_answered(replica: Replica, node_id: str) -> bool:
     """Whether anything answered this leader's latest probe of that node, even with a refusal."""
-    failure = replica.peers.unreachable.get(node_id)
-    return node_id in replica.peers.responding or (failure is not None and diagnosis.is_running(failure))
+    failure = replica.reports.unreachable.get(node_id)
+    return node_id in replica.reports.responding or (failure is not None and diagnosis.is_running(failure))
 
 
 def remedies_from_probe(replica: Replica, node_ids: list[str]) -> list[str]:
     """The steps for those of the nodes about which the latest probe found more than silence."""
     remedies = [problem.remedy for problem in other_timeline_problems(replica, node_ids)]
     remedies += [problem.remedy for problem in _failures(replica, node_ids)]
-    peers = replica.peers
-    if running := [n for n in node_ids if n in peers.responding and n not in peers.other_timeline]:
+    reports = replica.reports
+    if running := [n for n in node_ids if n in reports.responding and n not in reports.other_timeline]:
         remedies.append(f"{_are(running)} running: read /health and the log there, and check the network")
     return remedies
 
 
 def _failures(replica: Replica, node_ids: list[str]) -> list[Problem]:
     """The failed probes of these nodes that have a known cause."""
-    failures = replica.peers.unreachable
+    failures = replica.reports.unreachable
     return [failures[n] for n in node_ids if n in failures and failures[n].step != diagnosis.SILENT]
 
 

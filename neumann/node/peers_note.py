@@ -14,7 +14,8 @@ def peers_notes(replica: Replica, heard: Collection[str]) -> list[Problem]:
     """The leader's note, if one is due. `heard` are the members that respond to it."""
     own, configuration = replica.config.node, replica.raft.configuration
     expected = expected_peers(configuration, own.peers)
-    configured = {**replica.peers.configured, own.id: own.peers}
+    configured = {node_id: polled.peers for node_id, polled in replica.reports.polled.items()}
+    configured[own.id] = own.peers
     causes = []
     for member in configuration.members:
         node_id = member.node_id

@@ -380,7 +380,7 @@ class World:
             self.expiry.leads(raft.term)
         self.expiry.look(self.loop.time())
         if raft.role == "leader":
-            accused = member.peers.rolled_back.keys() - self._rolled_back
+            accused = member.reports.rolled_back.keys() - self._rolled_back
             require(not accused, f"{name} reports a rollback of {accused} that did not happen")
             self.matches.saw(name, raft.term, raft.last.index, raft.progress)
             if before is None or (before.role, before.term) != (raft.role, raft.term):

@@ -189,10 +189,12 @@ class TimelineGuard:
         """Probe the nodes that may be on another timeline, and note for the status what they belong to."""
         reports = await self._formation.probe(self._unheard(replica))
         # With a slow name server, only an occasional probe would reach the nodes of another timeline.
-        reports |= await self._probe_again(replica, replica.peers.other_timeline.keys() - reports.keys())
+        reports |= await self._probe_again(replica, replica.reports.other_timeline.keys() - reports.keys())
 
-        replica.peers.foreign = _foreign_members(replica.identity.cluster_id, reports)
-        replica.peers.other_timeline = fencing.members_beside(replica.manifest.history, reports)
+        replica.reports.record_other_histories(
+            foreign=_foreign_members(replica.identity.cluster_id, reports),
+            other_timeline=fencing.members_beside(replica.manifest.history, reports),
+        )
         await self._check_refusals(replica, reports)
         return reports
 
@@ -232,7 +234,7 @@ class TimelineGuard:
         # Announce the end before the last look: if the other side is ending too, one of the two sees that.
         self._enter_term(replica)
         self._is_ending = self._winner(replica) is not None
-        reached = replica.peers.other_timeline.keys()
+        reached = replica.reports.other_timeline.keys()
         confirmed = {n: report for n, report in reports.items() if n not in reached}
         confirmed |= await self._probe_again(replica, reached)
         if still_leads():

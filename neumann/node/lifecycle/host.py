@@ -148,9 +148,9 @@ class Host:
         self.replica = replica
         replica.page = self.page
         self.formation.expect_members_of(replica)
-        replica.peers.responding = self.formation.responding.keys()
-        replica.peers.unreachable = self.formation.unreachable
-        replica.peers.address_problems = self.formation.addresses.problems
+        replica.reports.follow_probes(
+            self.formation.responding.keys(), self.formation.unreachable, self.formation.addresses.problems
+        )
         self.env.net.bind(replica.peers)
         try:
             self.directory.watch_state(replica.wal)
@@ -283,7 +283,7 @@ class Host:
     @property
     def follower_problem(self) -> Problem | None:
         """Why this node cannot serve although it follows a leader."""
-        return self.replica.peers.follower_problem if self.replica is not None else None
+        return self.replica.reports.follower_problem if self.replica is not None else None
 
     def not_serving(self, *, is_anonymous: bool = False) -> NeumannError:
         """The error for a request that this node can't serve now."""

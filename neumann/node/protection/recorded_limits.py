@@ -76,7 +76,7 @@ class RecordedLimits:
     def _reported_limits(self) -> limits.VoterLimits | None:
         """Return the limits of the nodes that can hold a limit back, or None until the voters were polled."""
         replica = self._replica
-        setups = replica.peers.setups
+        setups = replica.reports.setups
         voters = setups.retention_of_voters()
         if voters is None or len(replica.raft.voters) >= voters_configured(replica):
             return voters

@@ -5,6 +5,7 @@ proposer.py    turns client commands into frames
 log_time.py    the timestamp of the next frame
 peers.py       sends and receives the messages of other members
 leader_traffic.py  counts the bytes from the leader as heartbeats
+member_reports.py  what the polls and probes have found out about the other nodes
 reported_members.py  the members that only other nodes have reported so far
 reported_setups.py  the backup settings that the other members have reported
 durability.py  writes and syncs the vote and the log; sync_mark.py records how far the log is durable

@@ -56,6 +56,7 @@ from neumann.node.replica.full_merge import FullMerges
 from neumann.node.replica.leader import Duties, Membership
 from neumann.node.replica.log_retention import LogRetention
 from neumann.node.replica.log_time import LogTime
+from neumann.node.replica.member_reports import MemberReports
 from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.opening import DurableState
 from neumann.node.replica.peers import Peers
@@ -138,6 +139,7 @@ class Replica(Context):
         segments = SealedSegments(self)
         self.repair = ReplicaRepair(self, segments)
         self.peers = Peers(self, self.repair)
+        self.reports = MemberReports(self.raft)
         self.log_time = LogTime(self, self.peers)
         self.log_time.seen(opened.last_time_ns)
         self.proposer = Proposer(self, self.log_time)
@@ -482,6 +484,7 @@ class Replica(Context):
         leads = self.raft.role == "leader"
         if leads and not self._was_leader:
             log.info("leader of term %d after index %d", self.raft.term, self.raft.last.index)
+            self.reports.became_leader()
             self.duties.became_leader()
             self.full_merges.became_leader()
             self.expiry.became_leader()

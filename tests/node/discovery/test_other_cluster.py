@@ -151,6 +151,6 @@ def test_a_peer_that_is_not_needed_may_serve_another_cluster(was_member):
             leading.set_peers([*world.machines, spare])
         await start_alone(world, spare)
         assert await steps_of(leading) == [[]]
-        assert spare.name in leading.node.replica.peers.foreign
+        assert spare.name in leading.node.replica.reports.foreign
 
     simulate(script)
