@@ -68,6 +68,8 @@ OS_CALLS = re.compile(
     r"|asyncio\.(open_(unix_)?connection|start_(unix_)?server|create_subprocess_\w+|to_thread)"
 )
 BACKEND_KINDS = re.compile(r"neumann\.backends\.(directory|ssh|sftp|s3|encrypted)(\..+)?|botocore.*")
+# What lies inside a host or a replica, by the names that the code gives them and their shared parts.
+NODE_STATE = re.compile(r"(.+[._])?(host|replica|peers|reports)(\(\))?\..+")
 
 TEST_MODULE = re.compile(r"test_\w+")
 
@@ -255,6 +257,18 @@ def only_backends_know_their_kinds(modules: list[Module]) -> list[str]:
     return wrong
 
 
+def only_owners_assign_node_state(modules: list[Module]) -> list[str]:
+    """Other code changes a host or a replica through a method, so that its class shows every transition."""
+    return [
+        f"{module.name}:{node.lineno}: assigns to {ast.unparse(node)}; call a method of its owner"
+        for module in modules
+        for node in module.nodes
+        if isinstance(node, ast.Attribute | ast.Subscript)
+        and not isinstance(node.ctx, ast.Load)
+        and NODE_STATE.fullmatch(ast.unparse(node).partition("[")[0])
+    ]
+
+
 def sizes_are_bounded(modules: list[Module]) -> list[str]:
     wrong = []
     for module in modules:
@@ -311,6 +325,7 @@ ON_THE_PRODUCT: tuple[Rule, ...] = (
     pure_packages_do_no_io,
     only_the_io_layer_touches_the_os,
     only_backends_know_their_kinds,
+    only_owners_assign_node_state,
 )
 ON_EVERYTHING: tuple[Rule, ...] = (
     sizes_are_bounded,
@@ -374,6 +389,10 @@ LONG_FUNCTION = "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX
         (only_the_io_layer_touches_the_os, "neumann.node.rpc", "asyncio.start_server(serve)"),
         (only_backends_know_their_kinds, "neumann.backup.x", "from neumann.backends.s3 import S3Backend"),
         (only_backends_know_their_kinds, "neumann.cli.x", "location.startswith('s3://')"),
+        (only_owners_assign_node_state, "neumann.node.x", "self._host.decision = decision"),
+        (only_owners_assign_node_state, "neumann.node.x", "replica.snapshots.requested_index += 1"),
+        (only_owners_assign_node_state, "neumann.node.x", "self._reports.polled[node_id] = member"),
+        (only_owners_assign_node_state, "neumann.node.x", "host.running_replica().page, x = pair"),
         (sizes_are_bounded, "m", "x = 1\n" * (FILE_LINES_MAX + 1)),
         (sizes_are_bounded, "m", LONG_FUNCTION),
         (sizes_are_bounded, "m", "async " + LONG_FUNCTION),
@@ -394,6 +413,7 @@ def test_rule_bites(rule: Rule, name: str, source: str) -> None:
             "from neumann import __version__\nimport asyncio\nfrom pathlib import PurePath",
         ),
         ("neumann.env.disk", "import os\nopen('x')"),
+        ("neumann.node.x", "self.replica = replica\nterms[self.replica.raft.leader] = 1"),
         ("neumann.cli.admin", "import sys, time"),
         ("neumann.storage.wal.log", "async def f(disk):\n    await disk.open('x')"),
         ("neumann.raft.core", "import enum\nfrom neumann.format import frame"),

@@ -58,7 +58,7 @@ async def snapshot(replica: Replica, timeout_s: float) -> dict[str, Any]:
     check_leads(replica)
     index = replica.duties.propose_marker(snapshot=True, publish=Publish.REQUESTED)
     result = await wait_for_snapshot(replica, index, replica.raft.term, timeout_s)
-    replica.snapshots.requested_index = max(replica.snapshots.requested_index, index)
+    replica.snapshots.record_requested(index)
     return result
 
 

@@ -165,7 +165,7 @@ class TimelineGuard:
             flags=replica.config.node_flags,
             successor=replica.state.ended.successor,
         )
-        replica.remedy_if_both_fenced = fencing_advice.if_both_fenced(own, reports)
+        replica.record_remedy_if_both_fenced(fencing_advice.if_both_fenced(own, reports))
 
     async def probe(self, replica: Replica) -> dict[str, PeerReport]:
         """Probe the peers once as the leader, act on their reports and return them."""

@@ -113,6 +113,18 @@ class Host:
         """Finish or undo an interrupted swap of the state, and bring `on_disk` up to date."""
         self.on_disk = await self.io_thread.run(self._finish_and_look)
 
+    def record_state_check(self, *, is_intact: bool) -> None:
+        """Record whether a cluster could be bootstrapped from the state on disk, as far as is known."""
+        self.on_disk = self.on_disk._replace(intact=is_intact)
+
+    def record_corruption(self, message: str) -> None:
+        """Record that a corrupt file other than a table keeps the replica from opening."""
+        self.on_disk = self.on_disk._replace(corruption=message)
+
+    def record_corrupt_table(self, message: str, log_end: tuple[int, int]) -> None:
+        """Record that the replica cannot open until a peer supplies a table. `log_end` is (term, index)."""
+        self.on_disk = self.on_disk._replace(unopened=message, end=log_end)
+
     def refuse_member_of_cluster(self) -> None:
         """Raise ConfigError if the cluster has other voters. An embedded node without peers would advise a
         new timeline while that cluster runs."""
@@ -140,13 +152,29 @@ class Host:
 
     # --- the replica ------------------------------------------------------------------------------
 
+    def record_decision(self, decision: Decision) -> None:
+        """Record what the node does or waits for. The status reports it while no replica runs."""
+        self.decision = decision
+
+    def wait_because(self, reason: str, remedy: str = "") -> None:
+        """Record the decision to wait without a replica."""
+        self.decision = Decision(Action.WAIT, reason, remedy)
+
+    def begin_install(self) -> None:
+        """Record that a snapshot is being installed, so that other parts leave the replica open."""
+        self.is_installing = True
+
+    def end_install(self) -> None:
+        self.is_installing = False
+
     async def run_replica(self, opened: opening.DurableState) -> None:
         """Start a replica on this state. If that fails, everything that was opened is closed."""
+        self.on_disk = self.on_disk._replace(unopened="")
         for kind, outcome in opened.corruption:
             self.metrics.count_corruption(kind, outcome)
         replica = Replica(self.env, self.config, self.paths, opened, self.metrics, self)
         self.replica = replica
-        replica.page = self.page
+        replica.use_page(self.page)
         self.formation.expect_members_of(replica)
         replica.reports.follow_probes(
             self.formation.responding.keys(), self.formation.unreachable, self.formation.addresses.problems
@@ -206,14 +234,17 @@ class Host:
         """Have this replica and all later ones keep the page up to date."""
         self.page = page
         if self.replica is not None:
-            self.replica.page = page
+            self.replica.use_page(page)
             self.replica.update_page()
+
+    def use_protector(self, protector: Protector) -> None:
+        """Attach the service for automatic backups. `stop` closes it after the replica."""
+        self.protector = protector
 
     def take_config(self, config: Config) -> None:
         self.config = self.formation.config = config
         if self.replica is not None:
-            self.replica.config = config
-            self.replica.space.update_refusal()
+            self.replica.take_config(config)
             self.replica_changed()
 
     def replica_changed(self) -> None:
@@ -236,6 +267,10 @@ class Host:
         """Ignored, like `on_message`."""
 
     # --- whether it serves ------------------------------------------------------------------------
+
+    def enter_service(self) -> None:
+        """Record that the node has been found ready."""
+        self.was_in_service = True
 
     def running_replica(self) -> Replica:
         """The replica that runs here; Unavailable says why there is none, or why it has failed."""

@@ -16,7 +16,6 @@ from neumann.errors import (
     Unavailable,
 )
 from neumann.format.message import SnapshotOffer
-from neumann.node.discovery.decision import Action, Decision
 from neumann.node.lifecycle.host import Host
 from neumann.node.lifecycle.starter import Starter
 from neumann.node.replica.replica import Replica
@@ -38,7 +37,7 @@ class Installer:
         """Start to install this snapshot, unless the node is busy. The leader repeats its offer."""
         host = self._host
         if not host.is_installing and not host.transition.locked() and host.replica is not None:
-            host.is_installing = True
+            host.begin_install()
             host.spawn(self._install(host.replica, leader, offer))
 
     async def _install(self, replica: Replica, leader: str, offer: SnapshotOffer) -> None:
@@ -50,7 +49,7 @@ class Installer:
             point = fetched.manifest.point
             if replica.failure is not None or replica.holds(point):
                 return
-            host.decision = Decision(Action.WAIT, f"installing the snapshot of {leader}", "wait")
+            host.wait_because(f"installing the snapshot of {leader}", "wait")
             await host.close_replica(hand_over=False)
             if host.failed.done():  # while the archiver was closed
                 return
@@ -75,7 +74,7 @@ class Installer:
             log.warning("snapshot %d could not be fetched: %s", offer.index, error)
             await asyncio.sleep(_INSTALL_AGAIN_S)
         finally:
-            host.is_installing = False
+            host.end_install()
 
     async def _fetch(self, replica: Replica, leader: str, offer: SnapshotOffer) -> install.FetchedSnapshot:
         """Try each source in turn. The error of the last one reaches the caller."""

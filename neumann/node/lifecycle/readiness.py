@@ -37,5 +37,5 @@ def problem(host: Host, *, is_embedded: bool) -> Unavailable | None:
         return Unavailable(f"{own.id} is a learner that has not been promoted yet", remedy="wait")
     if is_embedded and own.others and host.formation.progress.is_replaying(host.replica):
         return Unavailable(f"{own.id} is replaying its log", remedy="wait")
-    host.was_in_service = True
+    host.enter_service()
     return None

@@ -65,8 +65,6 @@ from neumann.format.ids import Incarnation
 from neumann.format.names import Paths
 from neumann.format.peer_replies import LeaveReply
 from neumann.node.discovery.decision import (
-    Action,
-    Decision,
     DiskState,
     PeerReport,
     look,
@@ -134,9 +132,7 @@ class Rejoin:
         """Close the replica, so that no quorum counts on it, and ask the leader that `peer` knows for its
         final consent. If the leader refuses, the replica is opened again."""
         host = self._host
-        host.decision = Decision(
-            Action.WAIT, "waiting for the leader to confirm that this node's state can be set aside"
-        )
+        host.wait_because("waiting for the leader to confirm that this node's state can be set aside")
         replica = host.replica
         try:
             await host.close_replica(hand_over=True)
@@ -170,7 +166,7 @@ class Rejoin:
         except (NeumannError, OSError) as error:
             raise self._rejoin_failed(error) from error
         log.warning("set aside as %s/%s: this node joins as new", host.paths.aside, aside_id)
-        host.decision = Decision(Action.WAIT, "its state was set aside, and it joins as new")
+        host.wait_because("its state was set aside, and it joins as new")
         self._starter.start_probing()
         return aside_id
 

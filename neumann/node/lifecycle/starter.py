@@ -89,7 +89,7 @@ class Starter:
             if host.replica is not replica or host.is_installing or replica.failure is not None:
                 return
             log.warning("not serving: %s; %s", decision.reason, decision.remedy)
-            host.decision = decision
+            host.record_decision(decision)
             await host.close_replica(hand_over=False)
         self.start_probing()
 
@@ -105,7 +105,7 @@ class Starter:
                     async with host.transition:
                         again = host.replica is None and await self._act(reports)
                 except (Unavailable, OutcomeUnknown) as error:
-                    host.decision = host.decision._replace(reason=error.message, advice=error.remedy)
+                    host.record_decision(host.decision._replace(reason=error.message, advice=error.remedy))
                     log.debug("not a member yet: %s", error)
                     await host.read_disk()
                 except NeumannError as error:
@@ -139,7 +139,7 @@ class Starter:
         decision = Decision(Action.WAIT, reason, FREE_SPACE_AND_WAIT)
         if decision != host.decision:
             log.error("%s; %s", decision.reason, decision.remedy)
-        host.decision = decision
+        host.record_decision(decision)
 
     async def _execute(self, reports: dict[str, PeerReport]) -> bool:
         host = self._host
@@ -188,7 +188,7 @@ class Starter:
         reason, remedy = f"joining: {decision.reason}", ""
         if (last := self._join_error) is not None:
             reason, remedy = f"joining again, because {last.message}", last.remedy
-        self._host.decision = decision._replace(reason=reason, advice=remedy)
+        self._host.record_decision(decision._replace(reason=reason, advice=remedy))
         try:
             await self._host.formation.join(on_disk, decision.leader)
         except Unavailable as error:
@@ -233,7 +233,7 @@ class Starter:
             # An embedded store reacts to `has_backups` at once: it restores, or raises an error.
             is_warning = decision.is_about_repository and not decision.has_backups
             log.log(logging.WARNING if is_warning else logging.INFO, "%s", line)
-        self._host.decision = decision
+        self._host.record_decision(decision)
 
     async def _is_confirmed(self, decision: Decision) -> bool:
         """Probe the peers again immediately before forming a cluster. The decision has to be the same."""
@@ -275,7 +275,7 @@ class Starter:
                 [*host.formation.peers.values()],
             )
         except (RefusedByState, NotFound) as error:
-            host.decision = Decision(Action.WAIT, error.message, host.config.node_flags.add_to(error.remedy))
+            host.wait_because(error.message, host.config.node_flags.add_to(error.remedy))
             log.error("%s", error)
             return False
         except Corrupt as error:
@@ -285,14 +285,13 @@ class Starter:
                 raise with_remedy(error, host.on_disk, own, repo) from error
             if not repair.is_of_table(host.paths, error):
                 await host.read_disk()
-                host.on_disk = host.on_disk._replace(corruption=error.message)
+                host.record_corruption(error.message)
                 return True
             end = await host.io_thread.run(partial(log_end, host.env.disk, host.paths))
-            host.on_disk = host.on_disk._replace(unopened=error.message, end=end)
+            host.record_corrupt_table(error.message, end)
             remedy = remedy_for_corruption(host.on_disk, own, host.formation.peers, self.reports, repo)
-            host.decision = self._revised(Decision(Action.WAIT, error.message, remedy))
+            host.record_decision(self._revised(Decision(Action.WAIT, error.message, remedy)))
             self._retry_s = _OPEN_AGAIN_S
             return True
-        host.on_disk = host.on_disk._replace(unopened="")
         await host.run_replica(opened)
         return False

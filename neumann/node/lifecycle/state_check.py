@@ -39,7 +39,7 @@ class StateCheck:
         if is_led != self._is_led:
             self._is_led = is_led
             self._check_after(_UNLED_S)
-            host.on_disk = host.on_disk._replace(intact=True)
+            host.record_state_check(is_intact=True)
         elif not is_led and 0 < self._check_at_ns <= now_ns and host.on_disk.has_member_state:
             self._check_at_ns = 0
             host.spawn(self._try_state(host.on_disk.history))
@@ -54,7 +54,7 @@ class StateCheck:
         if self._is_led or host.on_disk.history != history:
             return
         if failure is None:
-            host.on_disk = host.on_disk._replace(intact=True)
+            host.record_state_check(is_intact=True)
         elif failure.detail.get(TRANSIENT):
             # That says nothing about the files. Calling them corrupt would make the remedy choose an older
             # state and lose writes, whereas init-cluster refuses a state that turns out to be corrupt.
@@ -64,7 +64,7 @@ class StateCheck:
             log.error("the state of this node could not be checked: %s", failure)
             self._check_after(_CHECK_AGAIN_S)
         else:
-            host.on_disk = host.on_disk._replace(intact=False)
+            host.record_state_check(is_intact=False)
             log.error("no cluster can be bootstrapped from the state of this node: %s", failure.message)
             self._check_after(_CHECK_AGAIN_S)
 

@@ -284,7 +284,7 @@ class Schedule:
         with replica.snapshots.pruner.pinned(snapshot):
             await leader_operations.wait_for_snapshot(replica, index, term, _SNAPSHOT_TIMEOUT_S)
             await self._upload_snapshot(snapshot)
-        replica.snapshots.requested_index = max(replica.snapshots.requested_index, index)
+        replica.snapshots.record_requested(index)
 
     async def _upload_snapshot(self, snapshot: str) -> None:
         node = self._node

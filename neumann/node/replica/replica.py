@@ -37,6 +37,7 @@ from neumann.errors import (
     directory_lost,
 )
 from neumann.format import node_files
+from neumann.format.change_page import ChangePage
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import Candidate, Configuration, Incarnation, LogPoint
 from neumann.format.limits import FEATURE_LEVEL, FENCING_LEVEL
@@ -65,6 +66,7 @@ from neumann.node.replica.protector import Protector
 from neumann.node.replica.reader import Reader
 from neumann.node.replica.reclaimer import Reclaimer
 from neumann.node.replica.repair import ReplicaRepair, SealedSegments
+from neumann.node.replica.reported_members import ReportedMembers
 from neumann.node.replica.responses import Sink, end_all
 from neumann.node.replica.scrub import CorruptFiles, Scrub
 from neumann.node.replica.snapshots import Snapshots
@@ -547,6 +549,27 @@ class Replica(Context):
         self.update_page()
         self.waiters.notify()
         self._owner.replica_changed()
+
+    def take_config(self, config: Config) -> None:
+        """Continue with a reloaded configuration."""
+        self.config = config
+        self.space.update_refusal()
+
+    def permit_removal_campaign(self, *, until_ns: int) -> None:
+        """Let this node campaign to finish its own removal until that elapsed time. Zero forbids it."""
+        self.may_finish_removal_until_ns = until_ns
+
+    def record_reported_members(self, members: ReportedMembers) -> None:
+        """Record the newest committed membership that other nodes have reported."""
+        self.reported_members = members
+
+    def record_remedy_if_both_fenced(self, remedy: str) -> None:
+        """Replace the remedy of `timeline_error`. An empty one brings the usual remedy back."""
+        self.remedy_if_both_fenced = remedy
+
+    def use_page(self, page: ChangePage | None) -> None:
+        """Report later changes to this page, which validates the row caches of a shared store."""
+        self.page = page
 
     def update_page(self) -> None:
         """Tell the applications of a shared store whether they may serve reads from their row caches.

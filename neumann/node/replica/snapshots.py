@@ -118,6 +118,10 @@ class Snapshots:
         """Whether a snapshot or a merge is running."""
         return self.checkpointer.is_busy or self.in_progress
 
+    def record_requested(self, index: int) -> None:
+        """Record that a client, such as a backup, has got the snapshot at `index`."""
+        self.requested_index = max(self.requested_index, index)
+
     def on_marker(self, header: FrameHeader, marker: Marker, state: MachineState) -> None:
         """A marker was applied. If it demands a snapshot, freeze the memtable before the next entry."""
         if marker.name:
