@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, TypedDict
 
 from neumann.format.tuple_keys import key, split_key
 
@@ -13,6 +13,21 @@ FAILED = "neumann_jobs_failed"
 UNIQUE = "neumann_jobs_unique"
 ERROR_BYTES_MAX = 500
 _TIMER_SUFFIX = key("timer")
+
+
+class RetryPolicy(TypedDict):
+    """How often a job is attempted, and the delay after its first failure."""
+
+    attempts_max: int
+    backoff_s: float
+
+
+class TakenJob(RetryPolicy):
+    """The value of a row in `TAKEN`: a running job, with the retry policy of its worker."""
+
+    value: object
+    attempts: int
+    error: str
 
 
 class DueKey(NamedTuple):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Container, Sequence
-from typing import Any
 
 from neumann.client.lifetime import Lifetime
 from neumann.client.locks.lease import CLEANUP_S, Lease
@@ -16,7 +15,7 @@ from neumann.client.rows import Delete, Operation, Put, Row, batch_of
 from neumann.client.transport import Transport
 from neumann.errors import BadInput, ConditionFailed, NeumannError, QueueTimeout
 from neumann.format.command import pack_value, unpack_value
-from neumann.format.job_rows import DUE, LEASES, TAKEN
+from neumann.format.job_rows import DUE, LEASES, TAKEN, RetryPolicy, TakenJob
 from neumann.format.tuple_keys import key, split_key
 
 log = logging.getLogger("neumann.client.queue")
@@ -30,10 +29,10 @@ class Claimer:
         transport: Transport,
         queue: str,
         lease_s: float,
-        policy: dict[str, Any],
+        policy: RetryPolicy,
         handle: Lifetime | None,
     ) -> None:
-        self.taken: dict[str, Any] = {}
+        self.taken: TakenJob | None = None
         self.due_key = ""
         self._transport = transport
         self._context = transport.context
@@ -112,7 +111,7 @@ class Claimer:
         claim.lease.start()
         return job
 
-    async def _write_claim(self, row: Row, job: Job, taken: dict[str, Any]) -> Claim:
+    async def _write_claim(self, row: Row, job: Job, taken: TakenJob) -> Claim:
         name = key(self._queue, job.id)
         timer = new_timer(self._context, self._queue, job.id, self._lease_s, self._lease_s)
         lease = Put(LEASES, name, job.attempts, expires_in=self._lease_s)

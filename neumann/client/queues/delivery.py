@@ -25,7 +25,7 @@ from neumann.client.transport import Transport
 from neumann.client.typed.models import Codec
 from neumann.errors import BadInput, ConditionFailed, ModelMismatch, NeumannError
 from neumann.format.command import EXPIRES_S_MAX, check_expiry
-from neumann.format.job_rows import DUE
+from neumann.format.job_rows import DUE, RetryPolicy
 from neumann.format.tuple_keys import key
 
 log = logging.getLogger("neumann.client.queue")
@@ -56,7 +56,7 @@ class Delivery:
         self._context = transport.context
         self._lease_s = lease_s
         self._wait_s = math.inf if wait_s is None else arguments.seconds("wait_s", wait_s, may_be_zero=True)
-        policy = {"attempts_max": attempts_max, "backoff_s": backoff_s}
+        policy: RetryPolicy = {"attempts_max": attempts_max, "backoff_s": backoff_s}
         self._claimer = Claimer(transport, queue, lease_s, policy, handle)
         self._job: Job | None = None
         self._has_ended = False
@@ -99,6 +99,7 @@ class Delivery:
         if job is None or (claim := _stop_renewing(job)) is None:
             return
         taken = self._claimer.taken
+        assert taken is not None
         value = {"value": taken["value"], "attempts": taken["attempts"] - 1, "error": taken["error"]}
         due_key = self._claimer.due_key if keep_position else key(job.queue, self._context.now_ns(), job.id)
         await self._release(job, claim, Put(DUE, due_key, value), self._lease_s)
@@ -135,6 +136,7 @@ class Delivery:
             raise lease_lost(job) from None
 
     async def _fail(self, job: Job, claim: Claim, error: BaseException) -> None:
+        assert self._claimer.taken is not None
         row = returned_row(job.queue, job.id, self._claimer.taken, repr(error), self._context.now_ns())
         await self._release(job, claim, row, self._lease_s if isinstance(error, Exception) else CLEANUP_S)
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Container, Sequence
-from typing import Any
 
 from neumann.client import reads
 from neumann.client.context import Context
 from neumann.client.rows import Check, Delete, Operation, Put, Row, batch_of
 from neumann.client.transport import Transport
-from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, FAILED, LEASES, TAKEN, DueKey, timer_key
+from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, FAILED, LEASES, TAKEN, DueKey, TakenJob, timer_key
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key, split_key
 
@@ -40,7 +39,7 @@ async def check_on(transport: Transport, timer: Row, running: Container[int]) ->
     await commit_return(transport, operations)
 
 
-def _retry_from_ns(context: Context, taken: dict[str, Any], expired_ns: int, lease_s: float) -> int:
+def _retry_from_ns(context: Context, taken: TakenJob, expired_ns: int, lease_s: float) -> int:
     """Return when the backoff of a job starts, after its lease has expired.
 
     Jobs that die with one worker have the same backoff, so they would meet the job that crashes it in every
@@ -61,7 +60,7 @@ async def commit_return(transport: Transport, operations: Sequence[Operation]) -
             log.warning(message, job_id, queue, row.value["attempts"], row.value["error"])
 
 
-def returned_row(queue: str, job_id: str, taken: dict[str, Any], error: str, failed_ns: int) -> Put:
+def returned_row(queue: str, job_id: str, taken: TakenJob, error: str, failed_ns: int) -> Put:
     """Return the row of a job whose delivery has failed."""
     error = error.encode(errors="backslashreplace")[:ERROR_BYTES_MAX].decode(errors="ignore")
     value = {"value": taken["value"], "attempts": taken["attempts"], "error": error}
