@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypedDict
 
 from neumann.backup.restore.destination import RestorePlan
 from neumann.backup.restore.entries import EntrySummary, entries_around
@@ -45,7 +45,87 @@ def summarize(plan: RestorePlan, more_notes: Sequence[str] = (), *, make_latest:
     return PlanSummary(plan, notes, taken, not_taken, count_later_writes(plan), make_latest)
 
 
-def plan_json(summary: PlanSummary) -> dict[str, Any]:
+class _BaseJson(TypedDict):
+    """The snapshot that a restore starts with."""
+
+    kind: str
+    id: str
+    index: int
+    time: str
+    directory: str
+    timeline: str
+
+
+class _LogJson(TypedDict):
+    """The log that a restore replays."""
+
+    first_index: int
+    last_index: int
+    files: list[str]
+    bytes: int
+    entries: int
+
+
+class _CutJson(TypedDict):
+    """The point at which the replay ends."""
+
+    index: int
+    time: str
+    time_ns: int
+    timeline: str
+    inside_frame: bool
+
+
+class _EntryJson(TypedDict):
+    """An `EntrySummary`, with its time as text too."""
+
+    index: int
+    time_ns: int
+    what: str
+    time: str
+
+
+class _LaterWritesJson(TypedDict):
+    """The writes that a restore leaves out. `LaterWrites` explains the fields."""
+
+    timelines: list[str]
+    is_other_branch: bool
+    since: str
+    until: str | None
+    seconds: float | None
+    first_write: _EntryJson | None
+    is_first_certain: bool
+    puts: int
+    deletes: int
+    tables: list[str]
+    has_conditions: bool
+    read_until: str | None
+    unread: list[str]
+
+
+class PlanJson(TypedDict):
+    """The value of `plan` in the output of `restore --json`."""
+
+    target: str
+    cluster_id: str
+    snapshot: _BaseJson
+    log: _LogJson
+    cut: _CutJson
+    taken: _EntryJson | None
+    not_taken: _EntryJson | None
+    later: _LaterWritesJson
+    directory: str
+    is_copy: bool
+    as_new_cluster: bool
+    becomes: int
+    sole_voter: str
+    set_aside_bytes: int
+    needed_bytes: int
+    free_bytes: int
+    notes: list[str]
+
+
+def plan_json(summary: PlanSummary) -> PlanJson:
     """Return the plan as values for JSON."""
     plan = summary.plan
     destination, path = plan.destination, plan.path
@@ -90,7 +170,7 @@ def plan_json(summary: PlanSummary) -> dict[str, Any]:
     }
 
 
-def _later_json(later: LaterWrites) -> dict[str, object]:
+def _later_json(later: LaterWrites) -> _LaterWritesJson:
     return {
         "timelines": [str(timeline) for timeline in later.timelines],
         "is_other_branch": later.is_other_branch,
@@ -108,8 +188,15 @@ def _later_json(later: LaterWrites) -> dict[str, object]:
     }
 
 
-def _entry_json(entry: EntrySummary | None) -> dict[str, object] | None:
-    return None if entry is None else {**entry._asdict(), "time": time_text(entry.time_ns)}
+def _entry_json(entry: EntrySummary | None) -> _EntryJson | None:
+    if entry is None:
+        return None
+    return {
+        "index": entry.index,
+        "time_ns": entry.time_ns,
+        "what": entry.what,
+        "time": time_text(entry.time_ns),
+    }
 
 
 def report_json(report: RestoreReport) -> dict[str, object]:

@@ -10,7 +10,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 from http import HTTPStatus
-from typing import Any
+from typing import NotRequired, TypedDict
 
 from neumann import __version__
 from neumann.errors import BadInput, Forbidden, NeumannError, TooLarge, Unauthorized, all_error_classes
@@ -37,9 +37,62 @@ _EVENTS = (
 """As a second content type, the stream would make the generated type of every page `Page | string`."""
 
 
+# These two have keys that are not Python names.
+_Reference = TypedDict("_Reference", {"$ref": str})
+_Parameter = TypedDict(
+    "_Parameter",
+    {
+        "name": str,
+        "in": str,
+        "required": NotRequired[bool],
+        "description": NotRequired[str],
+        "schema": Schema,
+    },
+)
+
+
+class _Header(TypedDict):
+    """OpenAPI's Header Object."""
+
+    description: str
+    schema: Schema
+
+
+class _MediaType(TypedDict):
+    """OpenAPI's Media Type Object."""
+
+    schema: Schema
+
+
+class _RequestBody(TypedDict):
+    """OpenAPI's Request Body Object."""
+
+    required: bool
+    content: dict[str, _MediaType]
+
+
+class _Response(TypedDict):
+    """OpenAPI's Response Object."""
+
+    description: str
+    headers: NotRequired[dict[str, _Header]]
+    content: NotRequired[dict[str, _MediaType]]
+
+
+class _Operation(TypedDict):
+    """OpenAPI's Operation Object."""
+
+    operationId: str
+    summary: str
+    parameters: list[_Parameter]
+    responses: dict[str, _Response | _Reference]
+    requestBody: NotRequired[_RequestBody]
+    security: NotRequired[list[dict[str, list[str]]]]
+
+
 def document(routes: Iterable[Route]) -> bytes:
     """The document, as JSON."""
-    paths: dict[str, dict[str, Any]] = {}
+    paths: dict[str, dict[str, _Operation]] = {}
     for route in routes:
         paths.setdefault(route.plain_path, {})[route.method.lower()] = _operation(route)
     spec = {
@@ -64,8 +117,8 @@ _TOKEN = {
 }
 
 
-def _operation(route: Route) -> dict[str, Any]:
-    operation: dict[str, Any] = {
+def _operation(route: Route) -> _Operation:
+    operation: _Operation = {
         "operationId": route.name,
         "summary": route.text,
         "parameters": list(_parameters(route)),
@@ -79,23 +132,25 @@ def _operation(route: Route) -> dict[str, Any]:
     return operation
 
 
-def _parameters(route: Route) -> Iterator[dict[str, Any]]:
+def _parameters(route: Route) -> Iterator[_Parameter]:
     for name, pattern in route.placeholders:
         slashes = pattern and re.fullmatch(pattern[1:], "a/b")
-        parameter = {
+        parameter: _Parameter = {
             "name": name,
             "in": "path",
             "required": True,
             "schema": {"type": "string", "minLength": 1},
         }
-        yield parameter | ({"description": "May hold slashes, encoded or not."} if slashes else {})
+        if slashes:
+            parameter["description"] = "May hold slashes, encoded or not."
+        yield parameter
     for each in route.query:
         schema = each.schema()
         if not isinstance(route.body, Input) and any(key.name == each.name for key in route.body):
             schema.pop("default", None)  # A generated client would send it, which overrides the body.
         yield {"name": each.name, "in": "query", "required": each.needed, "schema": schema}
     for header in route.headers:
-        yield {"name": header.name, "in": "header", **_header(header)}
+        yield {"name": header.name, "in": "header", "description": header.text, "schema": {"type": "string"}}
 
 
 def _body(route: Route) -> tuple[Schema, bool]:
@@ -116,7 +171,7 @@ def _key(of_body: Input) -> Schema:
     return {"anyOf": [schema, {"type": "null"}]} if of_body.takes_null else schema
 
 
-def _responses_of(route: Route) -> Iterator[tuple[str, dict[str, Any]]]:
+def _responses_of(route: Route) -> Iterator[tuple[str, _Response | _Reference]]:
     for status in route.statuses:
         yield str(status), _success(route, status)
     shared: list[type[NeumannError]] = [BadInput]
@@ -129,22 +184,22 @@ def _responses_of(route: Route) -> Iterator[tuple[str, dict[str, Any]]]:
     yield "default", {"$ref": "#/components/responses/default"}
 
 
-def _success(route: Route, status: int) -> dict[str, Any]:
+def _success(route: Route, status: int) -> _Response:
     content_type, schema, headers = route.returns
-    response: dict[str, Any] = {"description": _SUCCESS[status] + (_EVENTS if route.streams else "")}
+    response: _Response = {"description": _SUCCESS[status] + (_EVENTS if route.streams else "")}
     response["headers"] = {header.name: _header(header) for header in (*headers, _NODE)}
     if status != HTTPStatus.NOT_MODIFIED:
         response["content"] = {content_type: {"schema": schema}}
     return response
 
 
-def _header(header: Header) -> dict[str, Any]:
+def _header(header: Header) -> _Header:
     return {"description": header.text, "schema": {"type": "string"}}
 
 
-def _shared_responses() -> Iterator[tuple[str, dict[str, Any]]]:
+def _shared_responses() -> Iterator[tuple[str, _Response]]:
     """A response for each status that an error can have."""
-    content = {"application/json": {"schema": bodies.ERROR.schema}}
+    content: dict[str, _MediaType] = {"application/json": {"schema": bodies.ERROR.schema}}
     codes: dict[int, list[str]] = {}
     for code, error in sorted(all_error_classes().items()):
         codes.setdefault(error.http_status, []).append(code)
