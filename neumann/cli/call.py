@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 from click.core import ParameterSource
@@ -29,6 +29,7 @@ if TYPE_CHECKING:  # loaded by the commands that need a node; wal-push runs for 
     from neumann.cli.http_client import Endpoint
     from neumann.env.tls import Tls
     from neumann.format.status import StatusView
+    from neumann.format.status_replies import BackupSettingsJson
 
 DEFAULT_TIMEOUT_S = 60.0
 
@@ -159,11 +160,12 @@ class Call:
         configured = self.config.backup if self.config is not None else BackupConfig()
         if not self.is_local or (self.config_path and configured.repo):
             return configured
-        reported = self._first_status.backup_settings or {}  # releases up to 0.4.0 report none
-        if not reported.get("repo"):
+        reported = self._first_status.backup_settings  # releases up to 0.4.0 report none
+        if reported is None or not reported.get("repo"):
             return configured
         known = {field.name for field in fields(BackupConfig)}
-        return BackupConfig(**{name: value for name, value in reported.items() if name in known})
+        known_settings = {name: value for name, value in reported.items() if name in known}
+        return BackupConfig(**cast("BackupSettingsJson", known_settings))
 
     def status(self) -> StatusView:
         """Request the node's status."""

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, cast
 
 import click
 from click.core import ParameterSource
 
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import CompactReply
 
 _DEFAULT_TIMEOUT_S = 3600.0
 
@@ -27,11 +30,11 @@ def compact(call: Call, upgrade: bool) -> None:
     """
     if click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.DEFAULT:
         call = replace(call, timeout_s=_DEFAULT_TIMEOUT_S)
-    reply = call.node.post("/admin/compact", {"upgrade": upgrade}).body
+    reply = cast("CompactReply", call.node.post("/admin/compact", {"upgrade": upgrade}).body)
     call.show(reply, lambda: _text(reply, upgrade))
 
 
-def _text(reply: dict[str, Any], upgrade: bool) -> str:
+def _text(reply: CompactReply, upgrade: bool) -> str:
     lines = [f"the store is at feature level {reply['feature_level']}"] if upgrade else []
     before, after = output.size(reply["bytes_before"]), output.size(reply["bytes_after"])
     lines.append(f"compacted the table files from {before} to {after}")

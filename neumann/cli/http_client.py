@@ -40,10 +40,13 @@ _SHOWN = {
 
 
 class Reply(NamedTuple):
-    """A successful response. The names in `headers` are in lower case."""
+    """A successful response. The names in `headers` are in lower case.
+
+    Cast `body` to the type of the route's reply, such as one of format/admin_replies.py.
+    """
 
     status: int
-    body: Any
+    body: object
     headers: dict[str, str]
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -25,6 +25,9 @@ from neumann.offline.tools.stopped_store import StoppedStore, read_stopped
 from neumann.remedy import admin_command
 from neumann.storage.store.job_counts import count_jobs, counts_to_json
 from neumann.sync.queue import SyncQueue
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import JobsReply, QueueJson
 
 
 @subcommand("jobs")
@@ -114,18 +117,18 @@ def _stopped_store(call: Call) -> StoppedStore | None:
     return None
 
 
-def _counts(call: Call, queue: str) -> dict[str, Any]:
+def _counts(call: Call, queue: str) -> JobsReply:
     if stopped := _stopped_store(call):
         return counts_to_json(count_jobs(stopped.view, time.time_ns(), queue))
     try:
-        return dict(call.node.get("/admin/jobs", {"queue": queue}).body)
+        return cast("JobsReply", call.node.get("/admin/jobs", {"queue": queue}).body)
     except BadInput as error:
         if not error.message.endswith(": Not Found"):  # An unknown route has no error code of its own.
             raise
         raise node_cannot_count() from error
 
 
-def _counts_text(queues: Sequence[Mapping[str, Any]]) -> str:
+def _counts_text(queues: Sequence[QueueJson]) -> str:
     if not queues:
         return "no jobs"
     rows = []

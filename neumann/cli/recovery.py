@@ -10,7 +10,7 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -36,6 +36,9 @@ from neumann.format.names import Paths
 from neumann.node.discovery.formation import find_roster, recorded_members, remedy_elsewhere
 from neumann.node.lifecycle.rejoin import request_consent_offline, with_recorded_peers
 from neumann.runtime import real_env
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import RejoinReply
 
 
 @subcommand("init-cluster")
@@ -188,7 +191,7 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
     notes: list[str] = []
     if _is_running(paths):
         request = {"data_dir": root, "timeout_s": call.timeout_s}
-        body = call.node.post("/admin/rejoin", request).body
+        body = cast("RejoinReply", call.node.post("/admin/rejoin", request).body)
         then = "the node joins as new"
     else:
         with changing(root):
@@ -203,7 +206,7 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
         then = "start the node: it joins as new"
     lines = [f"set aside as {body['path']} ({output.size(size)}); {then}"]
     lines += [f"note  {note}" for note in notes]
-    call.show(body | {"bytes": size, "notes": notes}, lambda: "\n".join(lines))
+    call.show({**body, "bytes": size, "notes": notes}, lambda: "\n".join(lines))
 
 
 def _is_running(paths: Paths) -> bool:

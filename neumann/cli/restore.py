@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -45,6 +45,9 @@ from neumann.env.owner import give_to_owner
 from neumann.errors import ConfigError, NeumannError
 from neumann.format.counts import row_count
 from neumann.runtime import file_env
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import StatsReply
 
 
 @subcommand("restore", "wal-replay", "backup-restore")
@@ -255,7 +258,7 @@ def _compare_rows(call: Call, report: RestoreReport) -> None:
     if call.admin is None and call.config is None:
         return
     try:
-        stats = call.node.get("/admin/stats").body
+        stats = cast("StatsReply", call.node.get("/admin/stats").body)
         status = call.status()
     except NeumannError as error:
         call.note(f"not compared with the running cluster: {error.message}")

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from itertools import groupby
-from typing import Any
+from typing import TYPE_CHECKING, TypedDict, cast
 
 import click
 
@@ -25,9 +25,13 @@ from neumann.format.status import (
     ProtectionStatus,
     StatusView,
     StepResult,
+    as_reply,
     assess,
 )
 from neumann.format.times import time_text
+
+if TYPE_CHECKING:
+    from neumann.format.status_replies import StatusReply, WindowJson
 
 _POLL_S, _REPOSITORY_POLL_S = 0.2, 2.0
 _REPOSITORY_STEP = "repository"
@@ -92,10 +96,10 @@ def _report(call: Call, wait_s: float, goal: str, text_of: Callable[[StatusView]
         click.get_current_context().exit(_EXIT[report.verdict])
 
 
-def _request_status(call: Call) -> Any:
+def _request_status(call: Call) -> StatusReply:
     """Return the node's status as JSON. Raises Unavailable if no node responds, also behind a proxy."""
     try:
-        return call.node.get("/admin/status").body
+        return cast("StatusReply", call.node.get("/admin/status").body)
     except NeumannError as error:
         if not is_gateway_error(error):
             raise
@@ -122,30 +126,43 @@ def _is_healthy(report: StatusView) -> bool:
     return report.verdict == "SAFE" or {problem.step for problem in report.problems} == {COPY_STEP}
 
 
-def _check_repo(call: Call, reply: dict[str, Any]) -> None:
+class _RepositoryCheck(TypedDict, total=False):
+    """What the command has found in the repository. An error with a `remedy` makes the cluster DEGRADED."""
+
+    is_good: bool
+    windows: list[WindowJson]
+    error: str
+    remedy: str
+
+
+def _check_repo(call: Call, reply: StatusReply) -> None:
     """The leader does not know where an archive_command writes, so this reads [backup] repo for it, and adds
     the result to the reply."""
     report = StatusView.from_json(reply)
     repo, leader = call.config.backup.repo if call.config else "", report.leader
     if not repo or leader is None or leader.repository is not None or leader.recoverable_age_s is None:
         return
-    results: list[dict[str, Any]] = []
+    results: list[_RepositoryCheck] = []
     reading = threading.Thread(target=lambda: results.append(_read_repo(call, report)), daemon=True)
     reading.start()
     reading.join(_READ_TIMEOUT_S)
-    result = (
+    result: _RepositoryCheck = (
         results[0]
         if results
         else {"error": f"not read within {_READ_TIMEOUT_S:g} s; run neumann-admin wal-verify"}
     )
-    remedy = result.pop("remedy", "")
-    reply["archive"]["repo"] = {"place": repo, "windows": [], "is_good": None, "error": ""} | result
-    if remedy:
+    reply["archive"]["repo"] = {
+        "place": repo,
+        "windows": result.get("windows", []),
+        "is_good": result.get("is_good"),
+        "error": result.get("error", ""),
+    }
+    if remedy := result.get("remedy"):
         problem = Problem(_REPOSITORY_STEP, result["error"], remedy)
-        reply.update(assess([*report.problems, problem], report.redundancy or ""))
+        reply.update(as_reply(assess([*report.problems, problem], report.redundancy or "")))
 
 
-def _read_repo(call: Call, report: StatusView) -> dict[str, Any]:
+def _read_repo(call: Call, report: StatusView) -> _RepositoryCheck:
     from neumann.backup.restore.coverage import archived_in, recoverable
     from neumann.backup.restore.summary import window_json
     from neumann.cli.options import ArchiveOptions, find_source, open_backends

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from neumann.client.arguments import seconds
 from neumann.client.transport import Transport
 from neumann.errors import BadInput, Forbidden, OutcomeUnknown, RefusedByState, Unavailable
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import WaitProtectedReply
 
 _RETRY_S = 0.05
 
@@ -19,7 +23,7 @@ async def wait_protected(transport: Transport, timeout_s: float) -> None:
         async with asyncio.timeout(seconds("timeout_s", timeout_s)):
             while True:
                 try:
-                    reply = await transport.request("op.wait_protected", (inputs,))
+                    reply: WaitProtectedReply = await transport.request("op.wait_protected", (inputs,))
                 except (Unavailable, OutcomeUnknown) as error:
                     if not inputs and isinstance(error, Unavailable):
                         raise  # as any call does, for example on a closed store

@@ -7,13 +7,27 @@ or null in JSON. `StatusView` and its parts are private: commands read a reply t
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.format.times import NS_PER_S, time_text
 from neumann.pickling import accepts_older_pickles
+
+if TYPE_CHECKING:
+    from neumann.format.status_replies import (
+        BackupSettingsJson,
+        CopyJson,
+        DamageJson,
+        MemberJson,
+        ProblemJson,
+        ProtectionJson,
+        RepositoryJson,
+        StatusReply,
+        StepResultJson,
+        WindowJson,
+    )
 
 Verdict = Literal["SAFE", "DEGRADED", "DOWN"]
 COPY_STEP = "copy"
@@ -110,53 +124,26 @@ class ProtectionStatus:
 
     def to_json(self) -> dict[str, Any]:
         """The value of `protection` in /admin/status."""
-        window = self.window and {
-            "timeline": self.window.timeline,
-            "first_index": self.window.first_index,
-            "last_index": self.window.last_index,
-            "first_time": _text(self.window.first_time_ns),
-            "last_time": _text(self.window.last_time_ns),
-        }
-        return {
-            "repository": self.repository,
-            "problems": [asdict(problem) for problem in self.problems],
-            "window": window,
-            "lag_seconds": self.lag_s,
-            "lag_limit_seconds": self.lag_limit_s,
-            "broken": self.broken,
-            "last_upload": _text(self.last_upload_ns),
-            "last_probe": _text(self.last_probe_ns),
-            "last_backup": _result_to_json(self.last_backup),
-            "last_verification": _result_to_json(self.last_verification),
-            "last_drill": _result_to_json(self.last_drill),
-            "copy": _copy_to_json(self.copy),
-            "damage": _damage_to_json(self.damage),
-        }
+        return dict(protection_to_json(self))
 
     @classmethod
     def from_json(cls, body: Mapping[str, Any]) -> ProtectionStatus:
         """The inverse of `to_json`."""
-        window = body["window"] and RestorableWindow(
-            body["window"]["timeline"],
-            body["window"]["first_index"],
-            body["window"]["last_index"],
-            _ns(body["window"]["first_time"]),
-            _ns(body["window"]["last_time"]),
-        )
+        fields = cast("ProtectionJson", body)
         return cls(
-            body["repository"],
-            _problems_from_json(body["problems"]),
-            window,
-            body["lag_seconds"],
-            body["lag_limit_seconds"],
-            body["broken"],
-            _ns(body["last_upload"]),
-            _ns(body["last_probe"]),
-            _result_from_json(body["last_backup"]),
-            _result_from_json(body["last_verification"]),
-            _result_from_json(body["last_drill"]),
-            _copy_from_json(body.get("copy")),
-            _damage_from_json(body.get("damage")),
+            fields["repository"],
+            _problems_from_json(fields["problems"]),
+            _window_from_json(fields["window"]),
+            fields["lag_seconds"],
+            fields["lag_limit_seconds"],
+            fields["broken"],
+            _ns(fields["last_upload"]),
+            _ns(fields["last_probe"]),
+            _result_from_json(fields["last_backup"]),
+            _result_from_json(fields["last_verification"]),
+            _result_from_json(fields["last_drill"]),
+            _copy_from_json(fields.get("copy")),
+            _damage_from_json(fields.get("damage")),
         )
 
 
@@ -178,34 +165,34 @@ class Status(dict[str, Any]):
     @property
     def verdict(self) -> Verdict:
         """SAFE, DEGRADED or DOWN."""
-        return cast("Verdict", self["verdict"])
+        return as_reply(self)["verdict"]
 
     @property
     def reason(self) -> str:
         """The causes of the verdict, in one line."""
-        return str(self["reason"])
+        return str(as_reply(self)["reason"])
 
     @property
     def remedy(self) -> str:
         """What an operator should do; "" if the cluster is SAFE."""
-        return str(self.get("remedy", ""))
+        return str(as_reply(self).get("remedy", ""))
 
     @property
     def problems(self) -> tuple[Problem, ...]:
         """Every cause of DEGRADED. A 0.3.0 leader reports them as one, with the step "unknown"."""
         if "problems" not in self and self.verdict == "DEGRADED":
             return (Problem("unknown", self.reason, self.remedy),)
-        return _problems_from_json(self.get("problems", ()))
+        return _problems_from_json(as_reply(self).get("problems", ()))
 
     @property
     def notes(self) -> tuple[Problem, ...]:
         """Advice that does not affect the verdict, such as disk space that `compact` could free."""
-        return _problems_from_json(self.get("notes", ()))
+        return _problems_from_json(as_reply(self).get("notes", ()))
 
     @property
     def leader(self) -> str:
         """The node id of the leader; "" if there is none."""
-        return str(self.get("leader", ""))
+        return str(as_reply(self).get("leader", ""))
 
     @property
     def members(self) -> tuple[MemberStatus, ...]:
@@ -219,13 +206,13 @@ class Status(dict[str, Any]):
                 one["contact_age_s"],
                 one["free_bytes"],
             )
-            for one in self.get("members", ())
+            for one in as_reply(self).get("members", ())
         )
 
     @property
     def protection(self) -> ProtectionStatus | None:
         """None without `protect`, and while there is no leader."""
-        body = self.get("protection")
+        body = as_reply(self).get("protection")
         return ProtectionStatus.from_json(body) if body else None
 
 
@@ -245,7 +232,7 @@ class MemberPart:
     free_bytes: int | None
 
     @classmethod
-    def from_json(cls, member: Mapping[str, Any]) -> MemberPart:
+    def from_json(cls, member: MemberJson) -> MemberPart:
         """Also reads a member of `/admin/members`."""
         return cls(
             node_id=member["node_id"],
@@ -293,7 +280,7 @@ class ClusterPart:
     """False up to release 0.9.0. `snapshot` is then None even if there is one."""
 
     @classmethod
-    def from_json(cls, reply: Mapping[str, Any]) -> ClusterPart:
+    def from_json(cls, reply: StatusReply) -> ClusterPart:
         pause, snapshot = reply["paused"], reply.get("snapshot")
         return cls(
             cluster_id=reply["cluster_id"],
@@ -317,7 +304,7 @@ class RepositoryPart:
     error: str
 
     @classmethod
-    def from_json(cls, repo: Mapping[str, Any]) -> RepositoryPart:
+    def from_json(cls, repo: RepositoryJson) -> RepositoryPart:
         windows = repo["windows"]
         return cls(repo["place"], windows[-1]["last_time"] if windows else None, repo["error"])
 
@@ -346,7 +333,7 @@ class LeaderPart:
     batch_rows_max: int | None
 
     @classmethod
-    def from_json(cls, reply: Mapping[str, Any]) -> LeaderPart:
+    def from_json(cls, reply: StatusReply) -> LeaderPart:
         archive = reply["archive"]
         protect, repo = archive.get("protect"), archive.get("repo")
         return cls(
@@ -400,7 +387,7 @@ class StatusView:
     encryption_key_file: str | None
     """Empty if the node has no key."""
     certificate_expires: str | None
-    backup_settings: Mapping[str, Any] | None
+    backup_settings: BackupSettingsJson | None
     """Keys of `[backup]`. Only an embedded store reports them, because it has no configuration file."""
 
     @property
@@ -413,7 +400,8 @@ class StatusView:
         return self.cluster.members if self.cluster is not None else ()
 
     @classmethod
-    def from_json(cls, reply: Mapping[str, Any]) -> StatusView:
+    def from_json(cls, body: Mapping[str, object]) -> StatusView:
+        reply = as_reply(body)
         status, is_member = Status(reply), "cluster_id" in reply
         return cls(
             verdict=status.verdict,
@@ -437,38 +425,98 @@ class StatusView:
 
 def assess(problems: Sequence[Problem], redundancy: str) -> Status:
     """The verdict of a cluster that has a leader. The remedy is that of the first problem."""
-    return Status(
-        verdict="DEGRADED" if problems else "SAFE",
-        reason="; ".join(filter(None, [*(problem.cause for problem in problems), redundancy])),
-        remedy=problems[0].remedy if problems else "",
-        problems=[asdict(problem) for problem in problems],
-        redundancy=redundancy,
-    )
+    status: StatusReply = {
+        "verdict": "DEGRADED" if problems else "SAFE",
+        "reason": "; ".join(filter(None, [*(problem.cause for problem in problems), redundancy])),
+        "remedy": problems[0].remedy if problems else "",
+        "problems": [problem_to_json(problem) for problem in problems],
+        "redundancy": redundancy,
+    }
+    return Status(status)
 
 
 def down(reason: str, remedy: str, steps: Sequence[RemedyStep] = ()) -> Status:
     """The verdict of a node that cannot reach a leader."""
-    status = Status(verdict="DOWN", reason=reason, remedy=remedy, problems=[], redundancy="")
+    status: StatusReply = {
+        "verdict": "DOWN",
+        "reason": reason,
+        "remedy": remedy,
+        "problems": [],
+        "redundancy": "",
+    }
     if steps:
-        status["remedy_steps"] = [asdict(step) for step in steps]
-    return status
+        status["remedy_steps"] = [{"text": step.text, "condition": step.condition} for step in steps]
+    return Status(status)
 
 
-def _problems_from_json(problems: Sequence[Mapping[str, str]]) -> tuple[Problem, ...]:
+def protection_to_json(protection: ProtectionStatus) -> ProtectionJson:
+    """Return the value of `protection` in /admin/status."""
+    return {
+        "repository": protection.repository,
+        "problems": [problem_to_json(problem) for problem in protection.problems],
+        "window": _window_to_json(protection.window),
+        "lag_seconds": protection.lag_s,
+        "lag_limit_seconds": protection.lag_limit_s,
+        "broken": protection.broken,
+        "last_upload": _text(protection.last_upload_ns),
+        "last_probe": _text(protection.last_probe_ns),
+        "last_backup": _result_to_json(protection.last_backup),
+        "last_verification": _result_to_json(protection.last_verification),
+        "last_drill": _result_to_json(protection.last_drill),
+        "copy": _copy_to_json(protection.copy),
+        "damage": _damage_to_json(protection.damage),
+    }
+
+
+def problem_to_json(problem: Problem) -> ProblemJson:
+    """Return a problem or a note as it appears in a reply."""
+    return {"step": problem.step, "cause": problem.cause, "remedy": problem.remedy}
+
+
+def as_reply(status: Mapping[str, object]) -> StatusReply:
+    """Return the same mapping with the type that declares its keys. It validates nothing."""
+    return cast("StatusReply", status)
+
+
+def _problems_from_json(problems: Sequence[ProblemJson]) -> tuple[Problem, ...]:
     return tuple(Problem(one["step"], one["cause"], one["remedy"]) for one in problems)
 
 
-def _result_to_json(result: StepResult | None) -> dict[str, Any] | None:
+def _window_to_json(window: RestorableWindow | None) -> WindowJson | None:
+    if window is None:
+        return None
+    return {
+        "timeline": window.timeline,
+        "first_index": window.first_index,
+        "last_index": window.last_index,
+        "first_time": _text(window.first_time_ns),
+        "last_time": _text(window.last_time_ns),
+    }
+
+
+def _window_from_json(body: WindowJson | None) -> RestorableWindow | None:
+    if body is None:
+        return None
+    return RestorableWindow(
+        body["timeline"],
+        body["first_index"],
+        body["last_index"],
+        _ns(body["first_time"]),
+        _ns(body["last_time"]),
+    )
+
+
+def _result_to_json(result: StepResult | None) -> StepResultJson | None:
     if result is None:
         return None
     return {"backup": result.backup, "time": _text(result.time_ns), "error": result.error}
 
 
-def _result_from_json(body: Mapping[str, Any] | None) -> StepResult | None:
+def _result_from_json(body: StepResultJson | None) -> StepResult | None:
     return StepResult(body["backup"], _ns(body["time"]), body["error"]) if body else None
 
 
-def _damage_to_json(damage: DamageStatus | None) -> dict[str, Any] | None:
+def _damage_to_json(damage: DamageStatus | None) -> DamageJson | None:
     if damage is None:
         return None
     return {
@@ -479,7 +527,7 @@ def _damage_to_json(damage: DamageStatus | None) -> dict[str, Any] | None:
     }
 
 
-def _damage_from_json(body: Mapping[str, Any] | None) -> DamageStatus | None:
+def _damage_from_json(body: DamageJson | None) -> DamageStatus | None:
     if body is None:
         return None
     return DamageStatus(
@@ -487,7 +535,7 @@ def _damage_from_json(body: Mapping[str, Any] | None) -> DamageStatus | None:
     )
 
 
-def _copy_to_json(copy: CopyStatus | None) -> dict[str, Any] | None:
+def _copy_to_json(copy: CopyStatus | None) -> CopyJson | None:
     if copy is None:
         return None
     return {
@@ -496,11 +544,11 @@ def _copy_to_json(copy: CopyStatus | None) -> dict[str, Any] | None:
         "time": _text(copy.time_ns),
         "backup": copy.backup,
         "data_time": _text(copy.data_time_ns),
-        "problem": asdict(copy.problem) if copy.problem else None,
+        "problem": problem_to_json(copy.problem) if copy.problem else None,
     }
 
 
-def _copy_from_json(body: Mapping[str, Any] | None) -> CopyStatus | None:
+def _copy_from_json(body: CopyJson | None) -> CopyStatus | None:
     if body is None:
         return None
     return CopyStatus(

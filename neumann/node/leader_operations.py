@@ -14,8 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING
 
 from neumann.config import NODE_ID, split_address
 from neumann.env.interfaces import Locality
@@ -34,7 +33,7 @@ from neumann.format.counts import entry_count
 from neumann.format.ids import LEARNER, VOTER, Configuration, Member
 from neumann.format.manifest import layout_digest
 from neumann.format.special import Break, Pause, Publish, Resume
-from neumann.format.status import Problem
+from neumann.format.status import Problem, problem_to_json
 from neumann.format.times import time_text
 from neumann.node import missing_nodes, status
 from neumann.node.discovery.address_check import LISTEN, advertises_loopback
@@ -42,6 +41,22 @@ from neumann.node.replica.replica import Replica
 from neumann.node.replica.waiters import Condition
 from neumann.raft.quorum import majority
 from neumann.remedy import admin_command
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import (
+        ArchiveCheckReply,
+        ArchiveFlushReply,
+        ArchiveStopReply,
+        LeaderTransferReply,
+        MembersReply,
+        PauseReply,
+        RestorePointJson,
+        RestorePointReply,
+        ResumeReply,
+        SnapshotTakenReply,
+        WaitProtectedReply,
+    )
+    from neumann.format.status_replies import MemberJson
 
 _log = logging.getLogger(__name__)
 _DESCRIBE_AGAIN_S = 0.05
@@ -53,7 +68,7 @@ _SECOND_NS = 1_000_000_000
 # --- snapshots, pauses and restore points -------------------------------------------------------------
 
 
-async def snapshot(replica: Replica, timeout_s: float) -> dict[str, Any]:
+async def snapshot(replica: Replica, timeout_s: float) -> SnapshotTakenReply:
     """Publish a snapshot on a majority. On timeout OutcomeUnknown has its id."""
     check_leads(replica)
     index = replica.duties.propose_marker(snapshot=True, publish=Publish.REQUESTED)
@@ -62,7 +77,7 @@ async def snapshot(replica: Replica, timeout_s: float) -> dict[str, Any]:
     return result
 
 
-async def wait_for_snapshot(replica: Replica, index: int, term: int, timeout_s: float) -> dict[str, Any]:
+async def wait_for_snapshot(replica: Replica, index: int, term: int, timeout_s: float) -> SnapshotTakenReply:
     """Wait until a majority has published the snapshot of this leader's marker, and describe it."""
     snapshot_id = f"{index}-{term}"
     replica.pump()
@@ -137,7 +152,7 @@ async def find_holders(
 
 async def pause_writes(
     replica: Replica, owner: str, max_s: float, reason: str, timeout_s: float
-) -> dict[str, Any]:
+) -> PauseReply:
     """Pause client writes, replacing any pause. Returns when every member within reach has applied it."""
     check_leads(replica)
     if not 0 < max_s <= limits.PAUSE_MAX_S:
@@ -163,7 +178,7 @@ async def pause_writes(
     }
 
 
-async def resume_writes(replica: Replica) -> dict[str, Any]:
+async def resume_writes(replica: Replica) -> ResumeReply:
     """End the pause; RefusedByState if it had ended before."""
     check_leads(replica)
     pause = replica.state.pause
@@ -176,7 +191,7 @@ async def resume_writes(replica: Replica) -> dict[str, Any]:
     return {"index": index, "unchanged_since": replica.applier.pause_index}
 
 
-async def restore_point(replica: Replica, name: str) -> dict[str, Any]:
+async def restore_point(replica: Replica, name: str) -> RestorePointJson:
     """Name a point in the log. Its segment is sealed, so it can be archived immediately."""
     check_leads(replica)
     if not name or len(name.encode()) > limits.RESTORE_POINT_BYTES_MAX:
@@ -256,7 +271,7 @@ def check_term(replica: Replica, term: int, what: str) -> None:
 # --- the archive --------------------------------------------------------------------------------------
 
 
-async def archive_flush(replica: Replica, timeout_s: float) -> dict[str, Any]:
+async def archive_flush(replica: Replica, timeout_s: float) -> ArchiveFlushReply:
     """Seal the open segment and wait until it is archived."""
     await _wait_archiving(replica, timeout_s)
     term = replica.raft.term
@@ -266,7 +281,7 @@ async def archive_flush(replica: Replica, timeout_s: float) -> dict[str, Any]:
     return {"sealed": index, "archived_through": replica.state.archiving.through}
 
 
-async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> dict[str, Any]:
+async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> ArchiveCheckReply:
     """Create a restore point, seal its segment, and wait until that `file` is archived. The leader only knows
     the exit code of archive_command, so a caller that can read the archive looks into the file. `begin` lets
     a cluster archive that was made from another one's backup; it archives nothing before."""
@@ -276,7 +291,7 @@ async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> d
     await _wait_archiving(replica, timeout_s)
     term = replica.raft.term
     point = await restore_point(replica, f"archive-check-{time_text(replica.env.clock.wall_ns())}")
-    index = int(point["index"])
+    index = point["index"]
     first = replica.wal.segment_at(index).first_index
     await _wait_archived(replica, index, term, timeout_s)
     return {
@@ -287,11 +302,11 @@ async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> d
     }
 
 
-async def name_restore_point(replica: Replica, name: str, wait_s: float) -> dict[str, Any]:
+async def name_restore_point(replica: Replica, name: str, wait_s: float) -> RestorePointReply:
     """Create a restore point. If the cluster archives, wait up to `wait_s` for the archive. `archived` says
     whether it has the restore point."""
     point = await restore_point(replica, name)
-    index = int(point["index"])
+    index = point["index"]
     term = replica.raft.term
     state = replica.state
     if wait_s > 0 and replica.config.archives and not replica.archiving.archiver.is_held:
@@ -301,7 +316,7 @@ async def name_restore_point(replica: Replica, name: str, wait_s: float) -> dict
     return {**point, "archived": state.archiving.on and is_there}
 
 
-async def wait_protected(replica: Replica, index: int) -> dict[str, Any]:
+async def wait_protected(replica: Replica, index: int) -> WaitProtectedReply:
     """Wait briefly until the repository has the log through `index`; 0 means all acknowledged writes.
 
     While `problem` is not empty, the caller repeats this with the returned `index`, on any leader. A
@@ -351,7 +366,7 @@ def _unprotected(replica: Replica, index: int) -> str:
     return replica.protector.unprotected(index) if replica.protector is not None else pending
 
 
-async def archive_stop(replica: Replica, reason: str) -> dict[str, Any]:
+async def archive_stop(replica: Replica, reason: str) -> ArchiveStopReply:
     """End archiving with a `break` entry that has the reason. From then on the log is no longer kept for the
     archive."""
     check_leads(replica)
@@ -411,7 +426,7 @@ async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
 # --- the members --------------------------------------------------------------------------------------
 
 
-def member_list(replica: Replica) -> dict[str, Any]:
+def member_list(replica: Replica) -> MembersReply:
     """The members as the leader knows them, and the removed ones."""
     check_leads(replica)
     configuration = replica.raft.configuration
@@ -423,7 +438,7 @@ def member_list(replica: Replica) -> dict[str, Any]:
     }
 
 
-async def member_add(replica: Replica, node_id: str, address: str, stays_learner: bool) -> dict[str, Any]:
+async def member_add(replica: Replica, node_id: str, address: str, stays_learner: bool) -> MembersReply:
     """Let a node join. It becomes a learner, with the storage that announces itself from the address."""
     check_leads(replica)
     if not NODE_ID.fullmatch(node_id):
@@ -453,7 +468,7 @@ async def member_add(replica: Replica, node_id: str, address: str, stays_learner
     await _change_members(replica, wanted.holding(node_id) if stays_learner else wanted)
     for note in notes:
         _log.warning("%s; %s", note.cause, note.remedy)
-    return member_list(replica) | {"notes": [asdict(note) for note in notes]}
+    return member_list(replica) | {"notes": [problem_to_json(note) for note in notes]}
 
 
 def _check_loopback_leader(replica: Replica, node_id: str, locality: Locality) -> list[Problem]:
@@ -476,7 +491,7 @@ def _check_loopback_leader(replica: Replica, node_id: str, locality: Locality) -
     return [Problem(LISTEN, cause, remedy)]
 
 
-async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
+async def member_promote(replica: Replica, node_id: str) -> MembersReply:
     """A learner that has caught up becomes a voter."""
     check_leads(replica)
     known = _known_member(replica, node_id)
@@ -489,8 +504,9 @@ async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
         raise _refusal("not_joined", f"{node_id} has not joined yet", remedy)
     if not replica.membership.has_caught_up(node_id):
         member = next(member for member in status.member_statuses(replica) if member["node_id"] == node_id)
+        match = member["match"]
         lag = (
-            f"lacks {entry_count(member['lag_entries'])}" if member["match"] else "has confirmed no entry yet"
+            f"lacks {entry_count(replica.raft.last.index - match)}" if match else "has confirmed no entry yet"
         )
         state = "has not been heard" if member["contact_age_s"] is None else lag
         raise Unavailable(f"{node_id} has not caught up: it {state}", remedy="try again; is it running?")
@@ -498,7 +514,7 @@ async def member_promote(replica: Replica, node_id: str) -> dict[str, Any]:
     return member_list(replica)
 
 
-async def member_remove(replica: Replica, node_id: str) -> dict[str, Any]:
+async def member_remove(replica: Replica, node_id: str) -> MembersReply:
     """Remove a member, and remember that. A leader that removes itself leads until the removal is
     committed."""
     check_leads(replica)
@@ -523,7 +539,7 @@ async def member_remove(replica: Replica, node_id: str) -> dict[str, Any]:
     return _members_after_removal(replica)
 
 
-async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> dict[str, Any]:
+async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> LeaderTransferReply:
     """Make the voter `to` the leader, and wait until it leads."""
     check_leads(replica)
     raft = replica.raft
@@ -563,12 +579,14 @@ def _known_member(replica: Replica, node_id: str) -> Member:
     return known
 
 
-def _members_after_removal(replica: Replica) -> dict[str, Any]:
+def _members_after_removal(replica: Replica) -> MembersReply:
     """The members. A leader that has removed itself does not lead any more, and knows less of them."""
     if replica.leads:
         return member_list(replica)
     configuration = replica.raft.configuration
-    members = [{"node_id": m.node_id, "role": m.role, "address": m.address} for m in configuration.members]
+    members: list[MemberJson] = [
+        {"node_id": m.node_id, "role": m.role, "address": m.address} for m in configuration.members
+    ]
     index = replica.raft.configuration_index
     return {"index": index, "members": members, "removed": list(configuration.removed)}
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, TypedDict
 
 from neumann.node.admin.inputs import Inputs
 from neumann.node.node import Node
@@ -11,7 +11,22 @@ from neumann.server.http import Response, json_response
 from neumann.server.request import Request
 from neumann.server.routes import route
 
-NOTHING: dict[str, Any] = {"repo": None, "lines": [], "windows": [], "backups": []}
+if TYPE_CHECKING:
+    from neumann.backup.listing import BackupJson
+    from neumann.backup.restore.summary import TimelineJson
+    from neumann.format.status_replies import WindowJson
+
+
+class _EmptyListing(TypedDict):
+    """The keys that a listing has even without a repository."""
+
+    repo: None
+    lines: list[TimelineJson]
+    windows: list[WindowJson]
+    backups: list[BackupJson]
+
+
+NOTHING: _EmptyListing = {"repo": None, "lines": [], "windows": [], "backups": []}
 """The response of a node whose configuration names no repository."""
 
 

@@ -10,13 +10,16 @@ import asyncio
 import logging
 from collections.abc import Coroutine, Iterator
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from neumann.config import Changes, Config, SettingChange, changes
 from neumann.env.tls import check_fit_for_peers
 from neumann.errors import NeumannError, RefusedByState
 from neumann.node.node import Node
 from neumann.server.access import Access, Loaded, load
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import ReloadReply, SettingChangeJson
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -48,7 +51,7 @@ class Reload:
         self._lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    async def run(self) -> dict[str, Any]:
+    async def run(self) -> ReloadReply:
         """Apply what has changed; continue even if the caller disconnects.
 
         ConfigError if a start would refuse the configuration; then nothing changes.
@@ -61,7 +64,7 @@ class Reload:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _run(self) -> dict[str, Any]:
+    async def _run(self) -> ReloadReply:
         settings = self._settings
         if settings is None:
             raise RefusedByState("this node has no configuration that could be read again")
@@ -131,7 +134,7 @@ def _changed_files(old: Loaded, new: Loaded) -> Iterator[str]:
         yield "tls_ca_file"
 
 
-def _change_json(change: SettingChange) -> dict[str, object]:
+def _change_json(change: SettingChange) -> SettingChangeJson:
     def plain(value: object) -> object:
         return value if isinstance(value, bool | int | float | str) else dict(value)  # type: ignore[call-overload]
 

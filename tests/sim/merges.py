@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from random import Random
 from typing import Any
@@ -39,19 +39,19 @@ def scaled_down(random: Random, counts: Counter[str]) -> Iterator[None]:
         yield
 
 
-async def compact(machine: Machine, *, upgrade: bool) -> dict[str, Any]:
+async def compact(machine: Machine, *, upgrade: bool) -> Mapping[str, Any]:
     """Request a full merge on that machine, and check its files if it leads. The reply gains `upgraded`."""
     process, node = machine.running
     replica = node.host.running_replica()
     index, level, term = replica.state.applied.index, replica.state.feature_level, replica.raft.term
-    reply: dict[str, Any] = await process.call(
+    reply: Mapping[str, Any] = await process.call(
         node.admin.run("compact", upgrade=upgrade, timeout_s=_TIMEOUT_S)
     )
     require(reply["feature_level"] == FULL_MERGE_LEVEL, f"compact has succeeded with {reply}")
     is_readable = machine.is_up and machine.node is node and not machine.has_rotted
     if is_readable and replica.leads and replica.raft.term == term:
         check_no_dead_rows(replica.store, index)
-    return reply | {"upgraded": level < FULL_MERGE_LEVEL}
+    return {**reply, "upgraded": level < FULL_MERGE_LEVEL}
 
 
 def check_no_dead_rows(store: LsmTree, index: int) -> None:

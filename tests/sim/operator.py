@@ -7,7 +7,7 @@ The answers must be true. For example, an answered snapshot is published, comple
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from random import Random
 from typing import Any
 
@@ -103,8 +103,8 @@ class Operator:
             self._note("operated", verb, machine.name, response)
             self._note(f"operator's {verb}")
 
-    async def _do(self, verb: str, process: Process, node: Node) -> dict[str, Any]:
-        response: dict[str, Any]
+    async def _do(self, verb: str, process: Process, node: Node) -> Mapping[str, Any]:
+        response: Mapping[str, Any]
         match verb:
             case "snapshot":
                 majority = self._majority()
@@ -131,13 +131,13 @@ class Operator:
                 response = await self._take_in(process, node)
         return response
 
-    async def _rejoin(self, machine: Machine, process: Process, node: Node) -> dict[str, Any]:
+    async def _rejoin(self, machine: Machine, process: Process, node: Node) -> Mapping[str, Any]:
         """Ask a node to give up its state. The product has to know whether it can spare that state, so this
         may ask at any time, except when another machine has damage that perhaps nobody has seen yet. If the
         disk fails during it, the rejoin may be done, or will be."""
         asked_before, machine.asked_to_rejoin = machine.asked_to_rejoin, process
         try:
-            response: dict[str, Any] = await process.call(node.rejoin())
+            response: Mapping[str, Any] = await process.call(node.rejoin())
         except NeumannError as error:
             if isinstance(error, DiskFull | StorageFailed):
                 machine.asked_to_rejoin = process
@@ -152,11 +152,11 @@ class Operator:
         )
         return response
 
-    async def _take_in(self, process: Process, node: Node) -> dict[str, Any]:
+    async def _take_in(self, process: Process, node: Node) -> Mapping[str, Any]:
         """Add it again. A removal may still be on its way, so it must be a member twice in a row."""
         again = next(machine for machine in self._machines if machine.name == self.removed)
         try:
-            response = await process.call(node.member_add(again.name, again.address))
+            response: Mapping[str, Any] = await process.call(node.member_add(again.name, again.address))
         except RefusedByState as error:
             response = {"refused": str(error)}
             if self._was_refused:
@@ -170,7 +170,7 @@ class Operator:
         voters = [len(m.raft.configuration.voters) for m in members if m is not None]
         return min(voters, default=1) // 2 + 1
 
-    def _check_snapshot(self, response: dict[str, Any], majority: int, disks: dict[str, int]) -> None:
+    def _check_snapshot(self, response: Mapping[str, Any], majority: int, disks: dict[str, int]) -> None:
         snapshot_id, holders = response["id"], response["durable_on"]
         require(len(holders) >= majority, f"snapshot {snapshot_id} is only on {holders}")
         for machine in self._machines:

@@ -6,8 +6,7 @@ are missing, or that a copy of the cluster wrote them.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.ownership import require_own
@@ -22,6 +21,9 @@ from neumann.format.restored import Restored
 from neumann.format.status import StatusView
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import StatsReply
 
 
 class Archived(NamedTuple):
@@ -79,7 +81,8 @@ def cluster_in(status: StatusView) -> ClusterView:
     archived, leader = archived_in(status), status.leader
     is_archiving = status.cluster is not None and status.cluster.is_archiving
     is_caught_up = is_archiving and leader is not None and leader.lag_entries == 0
-    reported = leader.protect if leader is not None else None, (status.backup_settings or {}).get("repo")
+    repo = status.backup_settings.get("repo") if status.backup_settings else None
+    reported = leader.protect if leader is not None else None, repo
     return ClusterView(
         archived,
         Running(archived.timeline, status.is_serving, archived.cluster_id),
@@ -146,7 +149,7 @@ def check_rows(location: str, catalog: Catalog, own: Archived) -> None:
 
 
 def compare_restored(
-    restored: Restored, cluster_id: str, timeline: str, status: StatusView, stats: Mapping[str, Any]
+    restored: Restored, cluster_id: str, timeline: str, status: StatusView, stats: StatsReply
 ) -> bool:
     """WrongHistory if a running node has other rows than a restore of this cluster and timeline. False if
     they cannot be compared, because the node has no leader, is on another timeline or has written since."""

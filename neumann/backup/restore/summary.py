@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypedDict
+from typing import TYPE_CHECKING, TypedDict
 
 from neumann.backup.archive.catalog import restore_points
 from neumann.backup.archive.timelines import left_out_since
@@ -14,6 +14,9 @@ from neumann.backup.restore.survey import Survey
 from neumann.errors import NeumannError
 from neumann.format.times import time_text
 
+if TYPE_CHECKING:
+    from neumann.format.status_replies import WindowJson
+
 
 class RangeJson(TypedDict):
     """A range of entries on one timeline."""
@@ -21,11 +24,6 @@ class RangeJson(TypedDict):
     timeline: str
     first_index: int
     last_index: int
-
-
-class WindowJson(RangeJson):
-    first_time: str | None
-    last_time: str | None
 
 
 class LogRangeJson(RangeJson):

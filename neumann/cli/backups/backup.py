@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import asdict
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import click
 
@@ -83,4 +83,4 @@ def _over_http(node: Endpoint, operation: str, inputs: Mapping[str, Any]) -> Map
         return {"data": data, "size": size}
     method, path = _ROUTES[operation].format_map(inputs).split()
     flags = {name: value for name, value in inputs.items() if isinstance(value, bool)}
-    return dict(node.request(method, path, params=flags).body)
+    return cast("Mapping[str, object]", node.request(method, path, params=flags).body)

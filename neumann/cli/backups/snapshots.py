@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, cast
 
 import click
 
@@ -14,12 +15,24 @@ from neumann.cli.options import local, open_backends
 from neumann.storage.snapshot import listing
 from neumann.storage.snapshot.publish import list_published
 
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import (
+        ListedSnapshotJson,
+        RestorePointReply,
+        SnapshotListReply,
+        SnapshotStartedReply,
+        SnapshotTakenReply,
+    )
+
 
 @subcommand("snapshot")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the snapshot has started.")
 def snapshot(call: Call, no_wait: bool) -> None:
     """Take and publish a snapshot. Returns when a quorum and the queried node have it."""
-    reply = call.node.post("/admin/snapshot", params={"wait": not no_wait}).body
+    reply = cast(
+        "SnapshotTakenReply | SnapshotStartedReply",
+        call.node.post("/admin/snapshot", params={"wait": not no_wait}).body,
+    )
     call.show(reply, lambda: output.fields(reply))
 
 
@@ -33,7 +46,7 @@ def snapshot(call: Call, no_wait: bool) -> None:
 def snapshot_list(call: Call, directory: str | None) -> None:
     """List the published snapshots of a node, or the copies at another location, newest first."""
     if directory is None:
-        snapshots = call.node.get("/admin/snapshots").body["snapshots"]
+        snapshots = cast("SnapshotListReply", call.node.get("/admin/snapshots").body)["snapshots"]
     else:
         with open_backends() as files:
             path = sources.directory(files, local(directory), "--dir")
@@ -43,11 +56,12 @@ def snapshot_list(call: Call, directory: str | None) -> None:
     call.show({"snapshots": snapshots}, lambda: _list_text(snapshots))
 
 
-def _list_text(snapshots: list[dict[str, Any]]) -> str:
+def _list_text(snapshots: Sequence[ListedSnapshotJson]) -> str:
     if not snapshots:
         return "no snapshots"
     columns = ("id", "index", "time", "bytes", "complete")
-    text = output.table(columns, [[row[column] for column in columns] for row in snapshots])
+    rows = [[row["id"], row["index"], row["time"], row["bytes"], row["complete"]] for row in snapshots]
+    text = output.table(columns, rows)
     corruption = [f"{row['id']}: {row['damage']}" for row in snapshots if row.get("damage")]
     return "\n".join([text, *corruption])
 
@@ -58,5 +72,7 @@ def _list_text(snapshots: list[dict[str, Any]]) -> str:
 def restore_point(call: Call, name: str, no_wait: bool) -> None:
     """Name the current state for restore --until-name, and wait until it is archived."""
     params = {"wait": not no_wait}
-    reply = call.node.post("/admin/restore-points", {"name": name}, params=params).body
+    reply = cast(
+        "RestorePointReply", call.node.post("/admin/restore-points", {"name": name}, params=params).body
+    )
     call.show(reply, lambda: output.fields(reply))

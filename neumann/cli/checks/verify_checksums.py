@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import asdict
-from typing import TypedDict
+from typing import TYPE_CHECKING, cast
 
 import click
 from click.core import ParameterSource
@@ -42,6 +42,9 @@ from neumann.offline.tools.verify_state import (
     read_reference,
 )
 from neumann.storage.snapshot.verify import Summary, summarize
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import ScrubReply, SnapshotDetailReply, SnapshotListReply, StatsReply
 
 _POLL_S = 0.2
 _INTACT = "no corruption found"
@@ -198,31 +201,20 @@ def _snapshot_line(summary: Summary) -> str:
 # --- a running node -------------------------------------------------------------------------------
 
 
-class _NodeCheck(TypedDict):
-    """The fields of `/admin/verify` that the text shows."""
-
-    begun: str
-    scope: dict[str, dict[str, int]]
-    not_read: list[str]
-    damage: list[dict[str, object]]
-    damaged: int
-    unrepaired: int
-
-
 def _verify_node(call: Call, content: bool, reference: Reference | None) -> None:
     """Let the node read its files, and wait until it has read them all."""
-    status = initial = call.node.post("/admin/verify", {}).body
+    status = initial = cast("ScrubReply", call.node.post("/admin/verify", {}).body)
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
         while status["running"]:
             time.sleep(_POLL_S)
-            status = call.node.get("/admin/verify").body
+            status = cast("ScrubReply", call.node.get("/admin/verify").body)
             if advance is not None:
                 advance(status["bytes"], status["expected_bytes"])
     if status["begun"] != initial["begun"]:
         raise Unavailable("the node restarted the check before it finished", remedy="run it again")
     state = None
     if content:
-        stats = call.node.get("/admin/stats").body
+        stats = cast("StatsReply", call.node.get("/admin/stats").body)
         rows = ContentSummary(stats["total_entries"], bytes.fromhex(stats["content_digest"]))
         state = State("", stats["index"], rows, frozenset({stats["index"]}))
     body = {**status, "content": _state_json(state)}
@@ -238,14 +230,15 @@ def _verify_node(call: Call, content: bool, reference: Reference | None) -> None
 
 def _layouts_at(call: Call, wanted: str) -> dict[str, bytes]:
     """The node's snapshots, and the layout digest of the wanted one."""
-    listed = call.node.get("/admin/snapshots").body["snapshots"]
+    listed = cast("SnapshotListReply", call.node.get("/admin/snapshots").body)["snapshots"]
     layouts = {snapshot["id"]: b"" for snapshot in listed if snapshot["complete"]}
     if wanted in layouts:
-        layouts[wanted] = bytes.fromhex(call.node.get(f"/admin/snapshots/{wanted}").body["digest"])
+        detail = cast("SnapshotDetailReply", call.node.get(f"/admin/snapshots/{wanted}").body)
+        layouts[wanted] = bytes.fromhex(detail["digest"])
     return layouts
 
 
-def _node_text(url: str, status: _NodeCheck, state: State | None) -> str:
+def _node_text(url: str, status: ScrubReply, state: State | None) -> str:
     kinds = [[kind, s["files"], output.size(s["bytes"])] for kind, s in status["scope"].items()]
     lines = [url, output.table(("read", "files", "bytes"), kinds), f"since     {status['begun']}"]
     lines += [f"not read  {what}" for what in status["not_read"]]

@@ -6,7 +6,7 @@ import json
 import os
 import sys
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 import click
 
@@ -25,6 +25,8 @@ from neumann.format.times import time_text
 
 if TYPE_CHECKING:
     from neumann.client import Row
+    from neumann.format.admin_replies import PauseReply, ResumeReply, StatsReply
+    from neumann.format.data_replies import RowJson, ScanReply, TablesReply, WriteReply
     from neumann.offline.past import PastState
 
 _PAGE = 1000
@@ -68,7 +70,7 @@ def get(
     call.show({"table": table, **row}, lambda: json.dumps(row["value"], ensure_ascii=False))
 
 
-def _current_row(call: Call, table: str, key: str, stale: bool) -> dict[str, Any]:
+def _current_row(call: Call, table: str, key: str, stale: bool) -> RowJson:
     """The row from the node, or from the files in --data-dir if no node listens."""
     try:
         reply = call.node.get(path_of(table, key), {"stale": stale})
@@ -95,7 +97,7 @@ def _stored_state(data_dir: str) -> PastState:
         raise Unavailable(f"{data_dir} holds no store", remedy="check --data-dir") from error
 
 
-def _stored_row(data_dir: str, table: str, key: str) -> dict[str, Any]:
+def _stored_row(data_dir: str, table: str, key: str) -> RowJson:
     state = _stored_state(data_dir)
     if (row := state.get(table, key)) is None:
         raise NotFound(f"{table}/{key_text(key)} does not exist at index {state.index:,}")
@@ -108,7 +110,7 @@ def _past(call: Call, archive: ArchiveOptions, target: TargetOptions, stale: boo
     return open_state(call, archive, target, stale=stale)
 
 
-def _row_json(row: Row) -> dict[str, Any]:
+def _row_json(row: Row) -> RowJson:
     value = values.to_json(pack_value(row.value))
     return {"key": row.key, "value": value, "revision": row.revision, "time": time_text(row.time_ns)}
 
@@ -158,7 +160,8 @@ def put(
         body=body,
         headers=_conditions(if_absent, if_revision),
     )
-    call.show(reply.body, lambda: f"revision {reply.body['revision']}")
+    written = cast("WriteReply", reply.body)
+    call.show(written, lambda: f"revision {written['revision']}")
 
 
 @subcommand("delete")
@@ -173,7 +176,8 @@ def delete(call: Call, table: str, key: str | None, key_json: str | None, if_rev
         path_of(table, key_of(key, key_json)),
         headers=_conditions(False, if_revision),
     )
-    call.show(reply.body, lambda: f"revision {reply.body['revision']}")
+    written = cast("WriteReply", reply.body)
+    call.show(written, lambda: f"revision {written['revision']}")
 
 
 @subcommand("delete-all")
@@ -208,7 +212,7 @@ def tables(call: Call, stale: bool) -> None:
     --data-dir also reads a stopped store.
     """
     try:
-        reply = call.node.get("/kv", {"stale": stale}).body
+        reply = cast("TablesReply", call.node.get("/kv", {"stale": stale}).body)
     except Unavailable as error:
         if (data_dir := _stopped_directory(call, error)) is None:
             raise
@@ -264,7 +268,7 @@ def scan(
     remaining = limit
     while remaining is None or remaining > 0:
         params["limit"] = _PAGE if remaining is None else min(remaining, _PAGE)
-        page = call.node.get(path_of(table), params).body
+        page = cast("ScanReply", call.node.get(path_of(table), params).body)
         for row in page["rows"]:
             output.write(_row_text(call, row))
         if page["cursor"] is None:
@@ -273,7 +277,7 @@ def scan(
         remaining = None if remaining is None else remaining - len(page["rows"])
 
 
-def _row_text(call: Call, row: dict[str, Any]) -> str:
+def _row_text(call: Call, row: RowJson) -> str:
     if call.as_json:
         return json.dumps(row, ensure_ascii=False)
     # A script passes the first column to other commands, so it gets the stored key.
@@ -284,7 +288,7 @@ def _row_text(call: Call, row: dict[str, Any]) -> str:
 @subcommand("stats")
 def stats(call: Call) -> None:
     """Print statistics of the store. The first is `total_entries`, the exact number of rows."""
-    reply = call.node.get("/admin/stats").body
+    reply = cast("StatsReply", call.node.get("/admin/stats").body)
     call.show(reply, lambda: "\n".join(f"{name} {value}" for name, value in reply.items()))
 
 
@@ -301,11 +305,11 @@ def stats(call: Call) -> None:
 def pause_writes(call: Call, max_duration: str, reason: str) -> None:
     """Refuse writes until resume-writes, so that the files of all nodes stay the same."""
     body = {"max_s": parse_duration(max_duration), "reason": reason}
-    reply = call.node.post("/admin/writes/pause", body).body
+    reply = cast("PauseReply", call.node.post("/admin/writes/pause", body).body)
     call.show(reply, lambda: _paused_text(reply))
 
 
-def _paused_text(reply: dict[str, Any]) -> str:
+def _paused_text(reply: PauseReply) -> str:
     text = f"writes are paused at index {output.count(reply['index'])} until {reply['until']}\n"
     text += f"applied by {', '.join(reply['applied_by']) or 'no node'}"
     if reply["laggards"]:
@@ -316,7 +320,7 @@ def _paused_text(reply: dict[str, Any]) -> str:
 @subcommand("resume-writes")
 def resume_writes(call: Call) -> None:
     """Resume writes. Exits 9 if the pause had already ended: copied files may then be inconsistent."""
-    reply = call.node.post("/admin/writes/resume").body
+    reply = cast("ResumeReply", call.node.post("/admin/writes/resume").body)
     call.show(
         reply,
         lambda: f"writes resumed; nothing was written since index {output.count(reply['unchanged_since'])}",

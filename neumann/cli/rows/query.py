@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, cast
 
 import click
 
@@ -19,7 +19,8 @@ from neumann.format.counts import row_count
 from neumann.offline.past import query_without_logging
 from neumann.storage.query.statement import warnings_of
 
-_Body = dict[str, Any]
+if TYPE_CHECKING:
+    from neumann.format.data_replies import QueryReply
 
 
 @subcommand("query")
@@ -50,7 +51,7 @@ def query(
     """
     if (data_dir is None or call.node_dir) and snapshot is None and not (archive.is_given or target.is_given):
         request = {"sql": sql, "stale": stale, "rows_max": rows_max}
-        body = call.node.post("/query", request).body
+        body = cast("QueryReply", call.node.post("/query", request).body)
     else:
         state = open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot, stale=stale)
         result = query_without_logging(state, sql, (), rows_max, _deadline(call.timeout_s))
@@ -75,7 +76,7 @@ def _deadline(timeout_s: float) -> Callable[[], None]:
     return check
 
 
-def _table(body: _Body) -> str:
+def _table(body: QueryReply) -> str:
     columns, rows = body["columns"], body["rows"]
     return output.table(columns, rows, [[_cell(value) for value in row] for row in rows])
 

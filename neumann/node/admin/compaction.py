@@ -7,9 +7,8 @@ ordered after they arrived.
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from neumann.errors import DiskFull, NeumannError, Paused, RefusedByState
 from neumann.format.compact_result import CompactResult
@@ -22,12 +21,15 @@ from neumann.node.replica.replica import Replica
 from neumann.node.replica.waiters import Condition
 from neumann.remedy import admin_command
 
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import CompactReply
+
 _PRECISE_ROUNDS = 32
 """One round of samples has a margin of 2 to 13% of the table files, which a nearly full disk cannot spare.
 So a request takes this many before it is refused."""
 
 
-async def compact(replica: Replica, *, upgrade: bool) -> dict[str, Any]:
+async def compact(replica: Replica, *, upgrade: bool) -> CompactReply:
     """Return when no reachable member has a value in its table files that was replaced before the call."""
     check_leads(replica)
     level = replica.state.feature_level
@@ -38,7 +40,13 @@ async def compact(replica: Replica, *, upgrade: bool) -> dict[str, Any]:
             remedy=UPGRADE_REMEDY,
             detail={"reason": "feature_level", "feature_level": level},
         )
-    return asdict(await _Request(replica).run())
+    result = await _Request(replica).run()
+    return {
+        "bytes_before": result.bytes_before,
+        "bytes_after": result.bytes_after,
+        "pinned_bytes": result.pinned_bytes,
+        "feature_level": result.feature_level,
+    }
 
 
 class _Request:

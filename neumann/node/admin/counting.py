@@ -7,7 +7,7 @@ difference between the two would be found. It reads every row, in a process of l
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import TYPE_CHECKING, cast
 
 from neumann.backup.restore.content import COUNT
 from neumann.errors import BadInput, NeumannError, NotFound
@@ -17,6 +17,9 @@ from neumann.format.helper_messages import (
 )
 from neumann.node.lifecycle.host import Host
 from neumann.node.reads.row_gauge import RowGauge, RowSample
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import SnapshotContentReply
 
 METHOD = "snapshot.count"
 _TIMEOUT_S = 3600.0
@@ -30,9 +33,9 @@ class SnapshotCounts:
     def __init__(self, host: Host, gauge: RowGauge) -> None:
         self._host = host
         self._gauge = gauge
-        self._asked: dict[str, asyncio.Task[dict[str, Any]]] = {}
+        self._asked: dict[str, asyncio.Task[SnapshotContentReply]] = {}
 
-    async def poll(self, snapshot_id: str, *, wait: bool = True) -> dict[str, Any]:
+    async def poll(self, snapshot_id: str, *, wait: bool = True) -> SnapshotContentReply:
         """Rows and content digest, and the member that counted them. `rows` is None while it counts: call
         again. With `wait`, it first waits some seconds for the result."""
         task = self._asked.get(snapshot_id)
@@ -48,17 +51,18 @@ class SnapshotCounts:
             self._asked.pop(snapshot_id, None)
         return task.result()
 
-    async def _count(self, snapshot_id: str) -> dict[str, Any]:
+    async def _count(self, snapshot_id: str) -> SnapshotContentReply:
         replica = self._host.running_replica()
         others = [m for m in replica.raft.configuration.members if m.node_id != replica.identity.node_id]
         for member in sorted(others, key=lambda m: m.node_id == replica.raft.leader):
             try:
-                return dict(await self._host.env.net.call(member.address, METHOD, [snapshot_id], _TIMEOUT_S))
+                reply = await self._host.env.net.call(member.address, METHOD, [snapshot_id], _TIMEOUT_S)
+                return cast("SnapshotContentReply", reply)
             except NeumannError:
                 continue  # it is away, lacks the snapshot, or is of an older release
         return await self.here(snapshot_id)
 
-    async def here(self, snapshot_id: str) -> dict[str, Any]:
+    async def here(self, snapshot_id: str) -> SnapshotContentReply:
         """The same, counted by this node."""
         if (point := names.parse_snapshot(snapshot_id)) is None:
             raise BadInput(f"invalid snapshot id {snapshot_id!r:.80}", remedy="GET /admin/snapshots")
@@ -73,7 +77,12 @@ class SnapshotCounts:
         if time_ns := count.pop("time_ns", None):  # A helper process of an earlier release returns none.
             index, _term = point
             self._gauge.record(RowSample(replica.manifest.history.timeline, index, time_ns, count["rows"]))
-        return {"id": snapshot_id, **count, "node_id": replica.identity.node_id}
+        return {
+            "id": snapshot_id,
+            "rows": count["rows"],
+            "content_digest": count["content_digest"],
+            "node_id": replica.identity.node_id,
+        }
 
     def close(self) -> None:
         """End all counts."""

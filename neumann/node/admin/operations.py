@@ -18,11 +18,11 @@ import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format.ids import LogPoint
-from neumann.format.status import down
+from neumann.format.status import as_reply, down
 from neumann.node import leader_operations, status
 from neumann.node.admin import compaction, published
 from neumann.node.admin.counting import SnapshotCounts
@@ -50,6 +50,35 @@ from neumann.storage.snapshot import listing
 from neumann.storage.snapshot.transfer import CHUNK_BYTES_MAX
 from neumann.storage.store.job_counts import counts_to_json
 
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import (
+        ArchiveCheckReply,
+        ArchiveFlushReply,
+        ArchiveStopReply,
+        BackupRequestedReply,
+        ClusterInfoReply,
+        CompactReply,
+        JobsReply,
+        LeaderTransferReply,
+        LogPointReply,
+        MembersReply,
+        PauseReply,
+        RejoinReply,
+        RestorePointListReply,
+        RestorePointReply,
+        ResumeReply,
+        ScrubReply,
+        SnapshotContentReply,
+        SnapshotDetailReply,
+        SnapshotListReply,
+        SnapshotReadReply,
+        SnapshotStartedReply,
+        SnapshotTakenReply,
+        StatsReply,
+        WaitProtectedReply,
+    )
+    from neumann.format.status_replies import ArchiveReply, StatusReply
+
 ANY_NODE, LEADER_ONLY = "op.", "admin."
 """The prefixes of the RPC methods."""
 
@@ -65,7 +94,8 @@ _WAIT = Flag("wait", default=True)
 _ID = Text("id", needed=True)
 
 T = TypeVar("T")
-Result = dict[str, Any]
+Result = Mapping[str, object]
+"""The reply of any operation. Each handler declares its own type, from format/admin_replies.py."""
 Handler = Callable[["Admin", Inputs], Awaitable[Result]]
 LeaderHandler = Callable[[Replica, Inputs], Awaitable[Result]]
 
@@ -145,7 +175,7 @@ class Admin:
     counts: SnapshotCounts
     jobs: JobCounter
     restore_points: RestorePoints
-    status_parts: list[Callable[[], Result]] = field(default_factory=list)
+    status_parts: list[Callable[[], StatusReply]] = field(default_factory=list)
     """Keys that the layers above the node add to the status."""
 
     async def run(self, name: str, /, **given: Any) -> Result:
@@ -212,7 +242,7 @@ async def within(timeout_s: float | None, work: Awaitable[T]) -> T:
 # --- status --------------------------------------------------------------------------------------
 
 
-async def _leader_status(replica: Replica, inputs: Inputs) -> Result:
+async def _leader_status(replica: Replica, inputs: Inputs) -> StatusReply:
     if replica.protector is not None and not inputs["cached"]:
         await replica.protector.refresh()
         await replica.protector.refresh_copy()
@@ -220,24 +250,24 @@ async def _leader_status(replica: Replica, inputs: Inputs) -> Result:
 
 
 @operation("status", "metrics", "GET /admin/status", query=[Flag("cached")], on_leader=_leader_status)
-async def get_status(admin: Admin, inputs: Inputs) -> Result:
+async def get_status(admin: Admin, inputs: Inputs) -> StatusReply:
     """The output of neumann-admin status. With ?cached=true, the leader sends no request to the repository,
     and reports its last periodic probe."""
     host = admin.host
     try:
         if (problem := host.follower_problem) and problem.step == diagnosis.LEADER_PORT:
             raise host.not_serving()  # the request would only time out
-        report = await admin.on_leader("status", inputs, leader_wait_s=0.5)
+        report = cast("StatusReply", await admin.on_leader("status", inputs, leader_wait_s=0.5))
     except (Unavailable, OutcomeUnknown) as error:
         serves, reason, advice = host.diagnose()
         remedy = str(advice)
         steps = () if isinstance(advice, str) else advice.steps()
         if host.replica is None:
-            report = down(reason, remedy or "wait", steps)
+            report = as_reply(down(reason, remedy or "wait", steps))
         else:
             if serves:
                 reason, remedy = f"the leader has not reported: {error.message}", "try again in a few seconds"
-            report = status.cluster_status(host.replica) | down(reason, remedy, steps)
+            report = status.cluster_status(host.replica) | as_reply(down(reason, remedy, steps))
     for part in admin.status_parts:
         report |= part()
     report |= {"encryption_key_file": host.config.backup.encryption_key_file}
@@ -245,7 +275,7 @@ async def get_status(admin: Admin, inputs: Inputs) -> Result:
 
 
 @operation("cluster_info", "metrics", "GET /admin/cluster", query=[Flag("count", default=True)])
-async def get_cluster(admin: Admin, inputs: Inputs) -> Result:
+async def get_cluster(admin: Admin, inputs: Inputs) -> ClusterInfoReply:
     """The output of neumann-admin cluster-info. It reads every row; with ?count=false, `rows` is null."""
     replica = admin.host.running_replica()
     if not inputs["count"]:
@@ -255,25 +285,25 @@ async def get_cluster(admin: Admin, inputs: Inputs) -> Result:
 
 
 @operation("stats", "read", "GET /admin/stats")
-async def get_stats(admin: Admin, inputs: Inputs) -> Result:
+async def get_stats(admin: Admin, inputs: Inputs) -> StatsReply:
     """The output of neumann-admin stats. The numbers are exact, which costs a scan of the keys."""
     return await admin.scans.stats()
 
 
 @operation("jobs", "read", "GET /admin/jobs", query=[Text("queue")])
-async def get_jobs(admin: Admin, inputs: Inputs) -> Result:
+async def get_jobs(admin: Admin, inputs: Inputs) -> JobsReply:
     """The output of neumann-admin jobs: exact counts for each queue, or for one. It reads all their jobs."""
     return counts_to_json(await admin.jobs.exact(inputs["queue"]))
 
 
 @operation("scrub_status", "metrics", "GET /admin/verify")
-async def get_verify(admin: Admin, inputs: Inputs) -> Result:
+async def get_verify(admin: Admin, inputs: Inputs) -> ScrubReply:
     """Progress and findings of this node's scrub."""
     return admin.host.running_replica().scrub.describe()
 
 
 @operation("scrub", "operate", "POST /admin/verify", _TIMEOUT, background=True)
-async def post_verify(admin: Admin, inputs: Inputs) -> Result:
+async def post_verify(admin: Admin, inputs: Inputs) -> ScrubReply:
     """Start a scrub of this node, unless one is running; `begun` is its start. GET reports the progress."""
     scrub = admin.host.running_replica().scrub
     scrub.request()
@@ -283,7 +313,7 @@ async def post_verify(admin: Admin, inputs: Inputs) -> Result:
 # --- snapshots -----------------------------------------------------------------------------------
 
 
-async def _leader_snapshot(replica: Replica, inputs: Inputs) -> Result:
+async def _leader_snapshot(replica: Replica, inputs: Inputs) -> SnapshotTakenReply:
     return await leader_operations.snapshot(replica, inputs["timeout_s"])
 
 
@@ -296,7 +326,7 @@ async def _leader_snapshot(replica: Replica, inputs: Inputs) -> Result:
     background=True,
     on_leader=_leader_snapshot,
 )
-async def post_snapshot(admin: Admin, inputs: Inputs) -> Result:
+async def post_snapshot(admin: Admin, inputs: Inputs) -> SnapshotTakenReply | SnapshotStartedReply:
     """Take a snapshot and wait until a quorum and this node have it; with ?wait=false only start it (202)."""
     timeout_s = inputs["timeout_s"]
     if inputs["wait"]:
@@ -306,14 +336,14 @@ async def post_snapshot(admin: Admin, inputs: Inputs) -> Result:
     except OutcomeUnknown as started:
         if "id" not in started.detail:
             raise
-        return {"id": started.detail["id"], "see": "/admin/snapshots"}
+        return {"id": str(started.detail["id"]), "see": "/admin/snapshots"}
 
 
-async def _take_snapshot(admin: Admin, timeout_s: float, wait_s: float) -> Result:
+async def _take_snapshot(admin: Admin, timeout_s: float, wait_s: float) -> SnapshotTakenReply:
     """`wait_s` limits the wait for the snapshot itself, and `timeout_s` the retries after an election."""
     host, began_s = admin.host, asyncio.get_running_loop().time()
     try:
-        taken = await admin.on_leader("snapshot", {"timeout_s": wait_s})
+        taken = cast("SnapshotTakenReply", await admin.on_leader("snapshot", {"timeout_s": wait_s}))
     except OutcomeUnknown as interruption:
         taken = await _retry_snapshot(admin, interruption, wait_s, began_s + timeout_s)
     try:
@@ -337,7 +367,7 @@ async def _take_snapshot(admin: Admin, timeout_s: float, wait_s: float) -> Resul
 
 async def _retry_snapshot(
     admin: Admin, interruption: OutcomeUnknown, wait_s: float, deadline_s: float
-) -> Result:
+) -> SnapshotTakenReply:
     """Request the snapshot from the next leader, because an extra snapshot does no harm.
 
     The interrupted request may have taken one. So the outcome stays unknown even if a retry is refused."""
@@ -349,7 +379,8 @@ async def _retry_snapshot(
             break
         try:
             async with asyncio.timeout_at(deadline_s):  # The leader's own timeout begins after its election.
-                return await admin.on_leader("snapshot", {"timeout_s": min(wait_s, left_s)}, left_s)
+                reply = await admin.on_leader("snapshot", {"timeout_s": min(wait_s, left_s)}, left_s)
+                return cast("SnapshotTakenReply", reply)
         except OutcomeUnknown as error:
             interruption = error
         except TimeoutError:
@@ -367,19 +398,19 @@ async def _retry_snapshot(
 
 
 @operation("snapshot_list", "metrics", "GET /admin/snapshots")
-async def get_snapshots(admin: Admin, inputs: Inputs) -> Result:
+async def get_snapshots(admin: Admin, inputs: Inputs) -> SnapshotListReply:
     """The snapshots that this node has published, newest first."""
     return {"snapshots": [listing.summary(each) for each in await admin.read_snapshots(published.snapshots)]}
 
 
 @operation("snapshot_info", "backup", "GET /admin/snapshots/{id}", _ID)
-async def get_snapshot(admin: Admin, inputs: Inputs) -> Result:
+async def get_snapshot(admin: Admin, inputs: Inputs) -> SnapshotDetailReply:
     """One published snapshot, with its table files."""
     return listing.detail(await admin.read_snapshots(published.find, inputs["id"]))
 
 
 @operation("snapshot_content", "backup", "GET /admin/snapshots/{id}/content", _ID, query=[_WAIT])
-async def get_content(admin: Admin, inputs: Inputs) -> Result:
+async def get_content(admin: Admin, inputs: Inputs) -> SnapshotContentReply:
     """Its row count and content digest, computed by another member if there is one. `rows` is null while the
     count is running: repeat the request. It waits up to 5 s for the count, unless ?wait=false."""
     return await admin.counts.poll(inputs["id"], wait=inputs["wait"])
@@ -394,7 +425,7 @@ async def get_content(admin: Admin, inputs: Inputs) -> Result:
     Integer("offset", default=0),
     Integer("length", default=CHUNK_BYTES_MAX, most=CHUNK_BYTES_MAX),
 )
-async def read_snapshot_file(admin: Admin, inputs: Inputs) -> Result:
+async def read_snapshot_file(admin: Admin, inputs: Inputs) -> SnapshotReadReply:
     """A range of the manifest or of a table file as `data`, and the `size` of the file."""
     if inputs["offset"] < 0:
         raise BadInput(f"offset must not be negative: {inputs['offset']}")
@@ -405,7 +436,7 @@ async def read_snapshot_file(admin: Admin, inputs: Inputs) -> Result:
 
 
 @leader_operation("compact", "operate", "POST /admin/compact", Flag("upgrade"), timeout(TIMEOUT_S_MAX))
-async def post_compact(replica: Replica, inputs: Inputs) -> Result:
+async def post_compact(replica: Replica, inputs: Inputs) -> CompactReply:
     """Rewrite the table files without replaced and deleted rows. `upgrade` first raises the store to feature
     level 4, which release 0.7.0 can neither open nor restore."""
     return await compaction.compact(replica, upgrade=inputs["upgrade"])
@@ -414,7 +445,7 @@ async def post_compact(replica: Replica, inputs: Inputs) -> Result:
 # --- pauses and restore points -------------------------------------------------------------------
 
 
-async def _leader_pause(replica: Replica, inputs: Inputs) -> Result:
+async def _leader_pause(replica: Replica, inputs: Inputs) -> PauseReply:
     owner = Text("owner").check(inputs.get("owner"))
     max_s, reason, timeout_s = inputs["max_s"], inputs["reason"], inputs["timeout_s"]
     return await leader_operations.pause_writes(replica, owner, max_s, reason, timeout_s)
@@ -429,19 +460,20 @@ async def _leader_pause(replica: Replica, inputs: Inputs) -> Result:
     _TIMEOUT,
     on_leader=_leader_pause,
 )
-async def post_pause(admin: Admin, inputs: Inputs) -> Result:
+async def post_pause(admin: Admin, inputs: Inputs) -> PauseReply:
     """Pause writes on the whole cluster for at most `max_s`."""
-    return await admin.on_leader("pause", inputs | {"owner": admin.host.config.node.id})
+    reply = await admin.on_leader("pause", inputs | {"owner": admin.host.config.node.id})
+    return cast("PauseReply", reply)
 
 
 @leader_operation("resume", "backup", "POST /admin/writes/resume", _TIMEOUT)
-async def post_resume(replica: Replica, inputs: Inputs) -> Result:
+async def post_resume(replica: Replica, inputs: Inputs) -> ResumeReply:
     """End the pause; 409 if it has already ended."""
     return await leader_operations.resume_writes(replica)
 
 
 @operation("restore_points", "metrics", "GET /admin/restore-points")
-async def get_restore_points(admin: Admin, inputs: Inputs) -> Result:
+async def get_restore_points(admin: Admin, inputs: Inputs) -> RestorePointListReply:
     """The restore points that are still in this node's log; wal-list shows those in the archive."""
     return await admin.restore_points.find(admin.host.running_replica())
 
@@ -454,7 +486,7 @@ async def get_restore_points(admin: Admin, inputs: Inputs) -> Result:
     _LONG_TIMEOUT,
     query=[_WAIT],
 )
-async def post_restore_point(replica: Replica, inputs: Inputs) -> Result:
+async def post_restore_point(replica: Replica, inputs: Inputs) -> RestorePointReply:
     """Create a restore point and wait until it is archived; with ?wait=false only create it."""
     wait_s = inputs["timeout_s"] if inputs["wait"] else 0.0
     return await leader_operations.name_restore_point(replica, inputs["name"], wait_s)
@@ -464,7 +496,7 @@ async def post_restore_point(replica: Replica, inputs: Inputs) -> Result:
 
 
 @operation("log_point", "backup", "GET /admin/log/points/{id}", _ID)
-async def get_log_point(admin: Admin, inputs: Inputs) -> Result:
+async def get_log_point(admin: Admin, inputs: Inputs) -> LogPointReply:
     """`found`: whether this node's log has a frame that ends at `INDEX-TERM-CHAIN`, or null if the index is
     outside its committed log. A backup uses it to detect a second writer."""
     if not re.fullmatch(r"[0-9]{1,20}(-[0-9]{1,20}){2}", inputs["id"]):
@@ -476,16 +508,16 @@ async def get_log_point(admin: Admin, inputs: Inputs) -> Result:
 
 
 @operation("archive_status", "metrics", "GET /admin/archive")
-async def get_archive(admin: Admin, inputs: Inputs) -> Result:
+async def get_archive(admin: Admin, inputs: Inputs) -> ArchiveReply:
     """Lag, last error and last file of the archive."""
-    report = await admin.run("status")
+    report = cast("StatusReply", await admin.run("status"))
     if "archive" not in report:  # this node is not a member yet
         raise Unavailable(f"this node does not serve: {report['reason']}", remedy=report.get("remedy", ""))
-    return dict(report["archive"])
+    return report["archive"]
 
 
 @leader_operation("backup_now", "backup", "POST /admin/backup", _TIMEOUT, background=True)
-async def post_backup(replica: Replica, inputs: Inputs) -> Result:
+async def post_backup(replica: Replica, inputs: Inputs) -> BackupRequestedReply:
     """Make the leader take and verify a backup now; needs [backup] protect. The status shows the result."""
     leader_operations.check_leads(replica)
     if replica.protector is None or not replica.protector.request_backup():
@@ -496,7 +528,7 @@ async def post_backup(replica: Replica, inputs: Inputs) -> Result:
 
 
 @leader_operation("archive_flush", "backup", "POST /admin/archive/flush", _LONG_TIMEOUT)
-async def post_flush(replica: Replica, inputs: Inputs) -> Result:
+async def post_flush(replica: Replica, inputs: Inputs) -> ArchiveFlushReply:
     """Seal the open segment, and wait until the log up to now is archived."""
     return await leader_operations.archive_flush(replica, inputs["timeout_s"])
 
@@ -504,20 +536,20 @@ async def post_flush(replica: Replica, inputs: Inputs) -> Result:
 @leader_operation(
     "archive_check", "backup", "POST /admin/archive/check", _LONG_TIMEOUT, query=[Flag("begin")]
 )
-async def post_archive_check(replica: Replica, inputs: Inputs) -> Result:
+async def post_archive_check(replica: Replica, inputs: Inputs) -> ArchiveCheckReply:
     """Create a restore point and wait until it is archived; ?begin=true first lets a restored cluster
     archive."""
     return await leader_operations.archive_check(replica, inputs["timeout_s"], begin=inputs["begin"])
 
 
 @leader_operation("wait_protected", "read", "", Integer("index", default=0))
-async def wait_protected(replica: Replica, inputs: Inputs) -> Result:
+async def wait_protected(replica: Replica, inputs: Inputs) -> WaitProtectedReply:
     """One step of Store.wait_protected."""
     return await leader_operations.wait_protected(replica, inputs["index"])
 
 
 @leader_operation("archive_stop", "operate", "POST /admin/archive/stop", Text("reason"), _TIMEOUT)
-async def post_archive_stop(replica: Replica, inputs: Inputs) -> Result:
+async def post_archive_stop(replica: Replica, inputs: Inputs) -> ArchiveStopReply:
     """Stop archiving; the log records the reason."""
     return await leader_operations.archive_stop(replica, inputs["reason"])
 
@@ -526,7 +558,7 @@ async def post_archive_stop(replica: Replica, inputs: Inputs) -> Result:
 
 
 @leader_operation("members", "metrics", "GET /admin/members")
-async def get_members(replica: Replica, inputs: Inputs) -> Result:
+async def get_members(replica: Replica, inputs: Inputs) -> MembersReply:
     """The members as the leader knows them."""
     return leader_operations.member_list(replica)
 
@@ -540,19 +572,19 @@ async def get_members(replica: Replica, inputs: Inputs) -> Result:
     Flag("learner"),
     _TIMEOUT,
 )
-async def post_member(replica: Replica, inputs: Inputs) -> Result:
+async def post_member(replica: Replica, inputs: Inputs) -> MembersReply:
     """Add a node, and return the new membership. With `learner` it stays a learner until it is promoted."""
     return await leader_operations.member_add(replica, inputs["id"], inputs["address"], inputs["learner"])
 
 
 @leader_operation("member_remove", "operate", "DELETE /admin/members/{id}", _ID, _TIMEOUT)
-async def delete_member(replica: Replica, inputs: Inputs) -> Result:
+async def delete_member(replica: Replica, inputs: Inputs) -> MembersReply:
     """Remove a member, even the leader, and return the new membership."""
     return await leader_operations.member_remove(replica, inputs["id"])
 
 
 @leader_operation("member_promote", "operate", "POST /admin/members/{id}/promote", _ID, _TIMEOUT)
-async def post_promote(replica: Replica, inputs: Inputs) -> Result:
+async def post_promote(replica: Replica, inputs: Inputs) -> MembersReply:
     """Promote a learner that has caught up to voter, and return the new membership."""
     return await leader_operations.member_promote(replica, inputs["id"])
 
@@ -560,13 +592,13 @@ async def post_promote(replica: Replica, inputs: Inputs) -> Result:
 @leader_operation(
     "leader_transfer", "operate", "POST /admin/leader/transfer", Text("to", needed=True), _TIMEOUT
 )
-async def post_transfer(replica: Replica, inputs: Inputs) -> Result:
+async def post_transfer(replica: Replica, inputs: Inputs) -> LeaderTransferReply:
     """Transfer leadership to the voter `to`, and wait until it leads."""
     return await leader_operations.leader_transfer(replica, inputs["to"], inputs["timeout_s"])
 
 
 @operation("rejoin", "operate", "POST /admin/rejoin", Text("data_dir", filled=True), _TIMEOUT)
-async def post_rejoin(admin: Admin, inputs: Inputs) -> Result:
+async def post_rejoin(admin: Admin, inputs: Inputs) -> RejoinReply:
     """Set this node's state aside and join again as a new node. `data_dir` guards against the wrong node."""
     paths, expected = admin.host.paths, inputs["data_dir"]
     if expected and expected != paths.root:

@@ -12,12 +12,13 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from neumann.format.job_states import STATES, JobCounts
 from neumann.format.times import NS_PER_S
 from neumann.node.lifecycle.host import Host
 from neumann.node.reads.queries import LocalReads
+from neumann.node.replica.metrics import Gauges
 from neumann.node.replica.replica import Replica
 from neumann.storage.store.job_counts import Tally, count_jobs, tally_jobs
 from neumann.storage.store.view import View
@@ -84,7 +85,7 @@ class JobCounter:
                 async with asyncio.timeout(_SCRAPE_WAIT_S):
                     await counted.wait()
 
-    def gauges(self) -> dict[str, Any]:
+    def gauges(self) -> Gauges:
         """Return the numbers of the newest count."""
         cached = self._cached
         queues = {name: tally.counts(cached.time_ns) for name, tally in cached.exported.items()}

@@ -17,6 +17,7 @@ from neumann.format.find import Field, Query, index_name
 from neumann.format.frame import Frame
 from neumann.node.replica.context import Context
 from neumann.node.replica.index import Index
+from neumann.node.replica.metrics import Gauges
 from neumann.node.replica.repair import Repair
 from neumann.remedy import restart_safely
 from neumann.storage.machine.apply import Rows, derive_rows
@@ -95,7 +96,7 @@ class Indexes:
                 if index.is_wasteful:
                     self._remove(index)
 
-    def gauges(self) -> dict[str, Any]:
+    def gauges(self) -> Gauges:
         built = sum(index.is_built for index in self._indexes.values())
         return {
             "indexes": {"ready": built, "building": len(self._indexes) - built},

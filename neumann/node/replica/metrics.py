@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from neumann.backup.restore.swap import tree_bytes
 from neumann.env import Disk
@@ -106,6 +107,13 @@ class Histogram:
         seconds = nanoseconds / 1e9
         self.buckets[bisect_left(SECONDS_BOUNDS, seconds)] += times
         self.total += seconds * times
+
+
+Sample = float | Histogram
+MetricValue = Sample | Mapping[Any, Sample]
+"""A metric has one sample, or one for each value of its label. With several labels, the keys are tuples."""
+Gauges = dict[str, MetricValue]
+"""The values of metrics, by their names in `METRICS` of server/metrics.py."""
 
 
 class Usage(NamedTuple):

@@ -9,7 +9,7 @@ import posixpath
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 from neumann.backup.restore import swap
 from neumann.env import Disk
@@ -27,6 +27,9 @@ from neumann.storage.snapshot.aging import old_files
 from neumann.storage.store.manifests import read_manifest
 from neumann.storage.store.table_reader import Table
 from neumann.storage.wal.front import read_front
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import CorruptionJson, ScrubbedJson, ScrubReply
 
 log = logging.getLogger("neumann.replica.scrub")
 
@@ -114,10 +117,12 @@ class Scrub:
     def _begin(self) -> None:
         self.progress = ScrubProgress(running=True, begun_ns=self._context.env.clock.wall_ns())
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> ScrubReply:
         """The reply to GET /admin/verify."""
         now, last_ns = self.progress, self._metrics.scrub_last_success_ns
-        scope = {kind: {"files": files, "bytes": size} for kind, (files, size) in now.scope.items()}
+        scope: dict[str, ScrubbedJson] = {
+            kind: {"files": files, "bytes": size} for kind, (files, size) in now.scope.items()
+        }
         return {
             "running": now.running,
             "begun": time_text(now.begun_ns) if now.begun_ns else None,
@@ -516,7 +521,7 @@ class ScrubProgress:
     not_read: list[str] = field(default_factory=list)
     corrupt_count: int = 0
     unrepaired: int = 0
-    corruption: list[dict[str, object]] = field(default_factory=list)
+    corruption: list[CorruptionJson] = field(default_factory=list)
 
 
 class CorruptFiles:

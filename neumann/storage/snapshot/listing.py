@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, cast
+
 from neumann.format.manifest import layout_digest
 from neumann.format.times import time_text
 from neumann.storage.snapshot.publish import Published
 
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import ListedSnapshotJson, SnapshotDetailReply, TableFileJson
+    from neumann.format.status_replies import MemberJson
 
-def summary(published: Published) -> dict[str, object]:
+
+def summary(published: Published) -> ListedSnapshotJson:
     """The short form, for lists. The first snapshot of a restored cluster has the time of the restore: it was
     the state from then on."""
     manifest, time_ns = published.manifest, published.time_ns
     if manifest is not None and time_ns and manifest.point == manifest.history.base:
         time_ns = manifest.history.records[-1].time_ns
-    summary: dict[str, object] = {
+    summary: ListedSnapshotJson = {
         "id": published.id,
         "index": published.index,
         "term": published.term,
@@ -25,19 +31,20 @@ def summary(published: Published) -> dict[str, object]:
     return summary | {"damage": published.corruption} if published.corruption else summary
 
 
-def detail(published: Published) -> dict[str, object]:
+def detail(published: Published) -> SnapshotDetailReply:
     """The same, with the contents of its manifest."""
     manifest = published.manifest
     if manifest is None:
-        return summary(published)
-    tables = [
+        return cast("SnapshotDetailReply", summary(published))
+    tables: list[TableFileJson] = [
         {"digest": t.name, "rows": t.rows, "tombstones": t.tombstones, "raw_bytes": t.raw_bytes}
         for t in manifest.tables
     ]
-    members = [
+    members: list[MemberJson] = [
         {"node_id": m.node_id, "address": m.address, "role": m.role} for m in manifest.configuration.members
     ]
-    return summary(published) | {
+    return {
+        **summary(published),
         "path": published.path,
         "digest": layout_digest(manifest).hex(),
         "cluster_id": manifest.history.cluster_id.hex(),

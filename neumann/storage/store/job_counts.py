@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from neumann.format.command import prefix_end, row_key, split_row_key
 from neumann.format.job_rows import DUE, FAILED, LEASES, TAKEN, DueKey, is_timer
@@ -15,6 +15,9 @@ from neumann.format.job_states import JobCounts
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key, split_key
 from neumann.storage.store.view import View, scan_range
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import JobsReply
 
 
 @dataclass
@@ -79,9 +82,21 @@ def count_jobs(view: View, now_ns: int, queue: str = "") -> dict[str, JobCounts]
     return {name: tallies[name].counts(now_ns) for name in sorted(tallies)}
 
 
-def counts_to_json(queues: dict[str, JobCounts]) -> dict[str, Any]:
+def counts_to_json(queues: dict[str, JobCounts]) -> JobsReply:
     """Return the body of GET /admin/jobs."""
-    return {"queues": [{"queue": name, **counts._asdict()} for name, counts in queues.items()]}
+    return {
+        "queues": [
+            {
+                "queue": name,
+                "waiting": counts.waiting,
+                "delayed": counts.delayed,
+                "running": counts.running,
+                "failed": counts.failed,
+                "oldest_waiting_s": counts.oldest_waiting_s,
+            }
+            for name, counts in queues.items()
+        ]
+    }
 
 
 def _groups(view: View, table: str, queue: str) -> Iterator[_Group]:

@@ -1,0 +1,77 @@
+"""The replies of the routes for rows, and of the RPC greeting. The rules of admin_replies.py apply."""
+
+from collections.abc import Mapping, Sequence
+from typing import NotRequired, TypedDict
+
+# --- HTTP ------------------------------------------------------------------------------------------
+
+
+class RowJson(TypedDict):
+    """A row, with the revision and the time of its last write."""
+
+    key: str
+    value: object
+    revision: int
+    time: str
+
+
+class ScanReply(TypedDict):
+    """A page of rows. `cursor` is None on the last page."""
+
+    rows: Sequence[RowJson]
+    cursor: str | None
+
+
+class TablesReply(TypedDict):
+    """The names of the tables."""
+
+    tables: Sequence[str]
+
+
+class WriteReply(TypedDict):
+    """The revision of a put or a delete."""
+
+    revision: int
+
+
+class SessionReply(TypedDict):
+    """The id of a new session."""
+
+    session: int
+
+
+class QueryReply(TypedDict):
+    """The result of an SQL statement, as of the entry at `index`."""
+
+    columns: Sequence[str]
+    rows: Sequence[Sequence[object]]
+    index: int
+    warnings: NotRequired[Sequence[str]]
+
+
+# --- RPC -------------------------------------------------------------------------------------------
+
+
+class LimitsJson(TypedDict):
+    """The `[limits]` settings that concern a client."""
+
+    key_bytes_max: int
+    value_bytes_max: int
+    batch_rows_max: int
+    query_timeout_s: float
+
+
+class HelloReply(TypedDict):
+    """A node's reply to a client's greeting. `members` maps node ids to addresses."""
+
+    cluster_id: bytes
+    timeline: str
+    node_id: str
+    leader: str
+    has_ended: NotRequired[bool]
+    feature_level: int
+    capabilities: NotRequired[Sequence[str]]
+    members: Mapping[str, str]
+    limits: LimitsJson
+    has_spare_connections: NotRequired[bool]
+    stamps: NotRequired[bool]
