@@ -8,6 +8,7 @@ nav:
   - Concepts: concepts.md
   - Python:
       - First steps: guides/python.md
+      - guides/embedding.md
       - guides/rows.md
       - guides/typed-tables.md
       - guides/transactions.md
@@ -15,7 +16,6 @@ nav:
       - guides/watches-and-locks.md
       - guides/sql.md
   - Applications:
-      - guides/embedding.md
       - guides/applications.md
       - guides/without-a-volume.md
       - guides/frameworks.md
