@@ -30,7 +30,7 @@ EXECUTED = {
     "guides/queues.md": {"python"},  # test_python.py
     "guides/watches-and-locks.md": {"python"},  # test_python.py
     "guides/sql.md": {"python"},  # test_python.py
-    "start.md": {"console", "toml"},  # test_tutorial.py
+    "start.md": {"console", "python", "toml"},  # test_tutorial.py
     "guides/deploy.md": {"console", "toml"},  # test_{deploy,runbook}_page.py
     "guides/kubernetes.md": {"sh"},  # tests/campaigns/kubernetes
     "guides/upgrade.md": {"console"},  # test_runbook_page.py

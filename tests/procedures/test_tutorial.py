@@ -1,8 +1,10 @@
-"""Runs docs/start.md in one shell, as a reader would."""
+"""Runs docs/start.md as a reader would."""
 
 from __future__ import annotations
 
 import os
+import re
+import sys
 
 import pytest
 
@@ -17,9 +19,19 @@ pytestmark = pytest.mark.integration
 SEPARATOR = "=== next command ==="
 
 
-def test_the_tutorial(tmp_path):
+def test_the_programs_print_what_their_comments_say(tmp_path):
+    programs = [block.text for block in blocks(DOCS / "start.md") if block.language == "python"]
+    for program in programs:
+        expected = re.findall(r"print\(.+\)  # (.+)", program)
+        ended = run(["env", "-C", tmp_path, sys.executable, "-c", program])
+        assert (ended.code, ended.out.splitlines()) == (0, expected), ended.err
+
+
+def test_the_commands_in_one_shell(tmp_path):
     script, steps = ["set -e", "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"], []
     for block in blocks(DOCS / "start.md"):
+        if block.language == "python":
+            continue
         text = block.text.replace("/tmp/tutorial", str(tmp_path / "tutorial"))
         if block.language == "toml":
             script.append(f"cat > config.toml <<'END'\n{text}END")
