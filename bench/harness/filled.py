@@ -11,7 +11,6 @@ import random
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from neumann.backup.restore.adopt import empty_base, write_member
 from neumann.env.clock import RealEntropy
 from neumann.env.disk import RealDisk
 from neumann.format import command
@@ -74,6 +73,9 @@ def fill_store(directory: Path, rows: int, base: Manifest, seed: int = 1) -> Man
 
 def fill_member(data: Path, rows: int, node_id: str, address: str, seed: int = 1) -> None:
     """Make the data directory of a node that is the only voter of a cluster with that many rows."""
+    # random_puts.py imports this file on earlier releases, which may have these functions elsewhere.
+    from neumann.backup.restore.adopt import empty_base, write_member
+
     entropy, disk, paths = RealEntropy(), RealDisk(), Paths(str(data))
     cluster_id, storage_id = entropy.token(ID_BYTES), entropy.token(ID_BYTES)
     base = empty_base(node_id, address, storage_id, 1, cluster_id, 1, BLOCK_BYTES)
