@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from neumann.backup.expire import Expiry
     from neumann.backup.listing import BackupInfo, CopyInfo, Listing, TimelineInfo
     from neumann.backup.manage import DeletedBackup, Pin
-    from neumann.backup.restore.path import Window
+    from neumann.backup.restorable.path import Window
     from neumann.backup.take import BackupResult
     from neumann.backup.verify import Verification
     from neumann.client import Change, Check, Client, Delete, Extend, Held, Put, Row, Store
@@ -129,7 +129,7 @@ _EXPORTS = {
     "storage.query.columns": "SqlValue",
     "storage.query.statement": "Params QueryResult",
     "offline.repository": "Repository RestoreResult",
-    "backup.restore.path": "Window",
+    "backup.restorable.path": "Window",
     "sync.queue": "SyncQueue",
     "sync.results": "SyncFoundRows",
     "sync.tables": "SyncTable",

@@ -50,7 +50,14 @@ LAYERS = {
     "neumann.offline": (("changes", "tools"),),
     "neumann.client": (("transactions",), ("queues",), ("locks", "typed", "undo", "rpc")),
     "neumann.node": (("protection",), ("admin",), ("reads",), ("lifecycle",), ("discovery",), ("replica",)),
-    "neumann.backup": (("retention",), ("restore",), ("files",), ("archive",)),
+    "neumann.backup": (
+        ("retention", "restore"),
+        ("data_directory",),
+        ("replay",),
+        ("restorable",),
+        ("files",),
+        ("archive",),
+    ),
     "neumann.storage": (("query", "snapshot"), ("store", "wal"), ("machine",)),
 }
 PURE = ("storage.machine", "raft", "format", "embedded.node_state")

@@ -74,7 +74,7 @@ def fill_store(directory: Path, rows: int, base: Manifest, seed: int = 1) -> Man
 def fill_member(data: Path, rows: int, node_id: str, address: str, seed: int = 1) -> None:
     """Make the data directory of a node that is the only voter of a cluster with that many rows."""
     # random_puts.py imports this file on earlier releases, which may have these functions elsewhere.
-    from neumann.backup.restore.adopt import empty_base, write_member
+    from neumann.backup.data_directory.adopt import empty_base, write_member
 
     entropy, disk, paths = RealEntropy(), RealDisk(), Paths(str(data))
     cluster_id, storage_id = entropy.token(ID_BYTES), entropy.token(ID_BYTES)

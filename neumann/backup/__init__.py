@@ -13,8 +13,11 @@ copy.py       copies a repository to a second site; copy_selection.py chooses th
 copy_lag.py   finds the oldest write that no copy has
 standing.py   what a restore of `latest` would do with a running cluster's timeline, or with a directory
 
-retention/  the retention policy
-restore/    plans and executes a restore
-files/      the layout of a repository, and its records
-archive/    writes and reads the archived log
+retention/       the retention policy
+restore/         plans and executes a restore, with the next three packages
+data_directory/  puts a new or restored state into a data directory
+replay/          builds a past state from a snapshot and the log
+restorable/      finds out what a repository can restore
+files/           the layout of a repository, and its records
+archive/         writes and reads the archived log
 """

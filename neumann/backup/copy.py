@@ -49,7 +49,7 @@ from neumann.backup.files.repository import BACKUP, CLUSTER, LOG, PIN, Backup, R
 from neumann.backup.files.retire import shared_writes
 from neumann.backup.integrity import missing_backup, read_backup
 from neumann.backup.manage import write_pin
-from neumann.backup.restore.losses import read_losses
+from neumann.backup.restorable.losses import read_losses
 from neumann.backup.retention import inventory, limits
 from neumann.backup.tables import BackupTables
 from neumann.backup.verify import Scope, verify

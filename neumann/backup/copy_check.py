@@ -11,8 +11,8 @@ from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.copy_selection import Site
 from neumann.backup.files.header_cache import remember_checked_by_copy
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore.losses import Losses, intact_bases, rescan
-from neumann.backup.restore.path import (
+from neumann.backup.restorable.losses import Losses, intact_bases, rescan
+from neumann.backup.restorable.path import (
     Stop,
     latest_history,
     latest_refusal,

@@ -16,7 +16,7 @@ from neumann.backup.expire import mark
 from neumann.backup.files.backup_records import BackupRecords, files_among
 from neumann.backup.files.check_records import READ, Check, read_checks, time_of_next_check, write_check
 from neumann.backup.files.repository import MARKED, Backup, RepositoryFiles
-from neumann.backup.restore import losses
+from neumann.backup.restorable import losses
 from neumann.backup.retention.inventory import state_ns
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import names

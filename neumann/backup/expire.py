@@ -29,7 +29,7 @@ from neumann.backup.files.expired import note_expired
 from neumann.backup.files.extent import forget_log
 from neumann.backup.files.header_cache import open_log, remember_log
 from neumann.backup.files.repository import BEGUN, LOG, MARKED, PIN, Backup, RepositoryFiles
-from neumann.backup.restore.losses import read_losses
+from neumann.backup.restorable.losses import read_losses
 from neumann.backup.retention import inventory, policy
 from neumann.backup.retention.inventory import Inventory
 from neumann.backup.retention.inventory_cache import InventoryCache

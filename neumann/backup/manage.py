@@ -12,8 +12,8 @@ from neumann.backup.expire import delete_backup, fits, mark
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.latest_backup import Latest, latest_backup
 from neumann.backup.files.repository import PIN, Backup, RepositoryFiles
-from neumann.backup.restore.path import Snapshot, Window, empty_snapshots
-from neumann.backup.restore.survey import all_windows
+from neumann.backup.restorable.path import Snapshot, Window, empty_snapshots
+from neumann.backup.restorable.survey import all_windows
 from neumann.backup.retention import inventory, policy
 from neumann.backup.retention.inventory import FOREVER_NS, Inventory
 from neumann.errors import BadInput, NotFound, RefusedByState

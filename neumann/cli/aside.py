@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.backup.restore.init_cluster import left_by
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from neumann.backup.archive.sources import Source
     from neumann.backup.archive.targets import Target
     from neumann.backup.files.repository import RepositoryFiles
-    from neumann.backup.restore.coverage import ClusterView
+    from neumann.backup.restorable.coverage import ClusterView
 
 _QUERY_TIMEOUT_S = 3.0
 _UNKNOWN_TIMELINE = "the timeline of the running cluster is unknown"
@@ -241,7 +241,7 @@ def query_cluster(call: Call, timeout_s: float = _QUERY_TIMEOUT_S) -> ClusterVie
     """What the configured node knows about its archive: from its status, or else from its data directory.
 
     The default timeout suits a command that can do without the node, as in a disaster."""
-    from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, archived_on_disk, cluster_in
+    from neumann.backup.restorable.coverage import NO_CLUSTER, ClusterView, archived_on_disk, cluster_in
 
     if call.admin is None and call.config is None and call.node_dir is None:
         return NO_CLUSTER
@@ -337,6 +337,6 @@ def _member_in(root: str) -> bytes:
 
 
 def _node_id_in(root: str) -> str:
-    from neumann.backup.restore.adopt import stored_node_id
+    from neumann.backup.data_directory.adopt import stored_node_id
 
     return stored_node_id(RealDisk(), root)

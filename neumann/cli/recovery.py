@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import click
 
+from neumann.backup.data_directory import swap
 from neumann.backup.restore import init_cluster as engine
-from neumann.backup.restore import swap
 from neumann.backup.restore.roster import Roster
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 import click
 
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore.coverage import NO_CLUSTER, ClusterView, compare_restored
+from neumann.backup.restorable.coverage import NO_CLUSTER, ClusterView, compare_restored
 from neumann.backup.restore.destination import Destination, RestorePlan
 from neumann.backup.restore.execute import RestoreReport, execute_plan
 from neumann.backup.restore.make_latest import require_repeatable, upload_history

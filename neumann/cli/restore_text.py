@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from neumann.backup.restorable.path import RecoveryPath
 from neumann.backup.restore.destination import RestorePlan
 from neumann.backup.restore.execute import RestoreReport
 from neumann.backup.restore.later_writes import LaterWrites
 from neumann.backup.restore.notes import WARNING, warnings_in
-from neumann.backup.restore.path import RecoveryPath
 from neumann.cli import output
 from neumann.cli.call import Call
 from neumann.cli.next_steps import steps_after_restore

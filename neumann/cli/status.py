@@ -163,8 +163,8 @@ def _check_repo(call: Call, reply: StatusReply) -> None:
 
 
 def _read_repo(call: Call, report: StatusView) -> _RepositoryCheck:
-    from neumann.backup.restore.coverage import archived_in, recoverable
-    from neumann.backup.restore.summary import window_json
+    from neumann.backup.restorable.coverage import archived_in, recoverable
+    from neumann.backup.restorable.summary import window_json
     from neumann.cli.options import ArchiveOptions, find_source, open_backends
 
     try:

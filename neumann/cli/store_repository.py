@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from neumann.backends.base import Backend
 from neumann.backup.archive.ownership import read_owners
-from neumann.backup.restore.adopt import read_identity
+from neumann.backup.data_directory.adopt import read_identity
 from neumann.cli import output
 from neumann.embedded.protection_note import last_repository
 from neumann.env.disk import RealDisk

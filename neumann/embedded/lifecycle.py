@@ -13,8 +13,8 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from neumann.backup.files.access import backends_of
+from neumann.backup.restorable.lost_end import LOST_END
 from neumann.backup.restore.automatic_restore import SLOW_REPLAY_NOTE, restore_latest
-from neumann.backup.restore.lost_end import LOST_END
 from neumann.backup.standing import Leftover
 from neumann.config import Config
 from neumann.embedded import leftover, protection_note

@@ -15,9 +15,9 @@ from weakref import WeakValueDictionary
 from neumann.backends.range_cache import RangeCache
 from neumann.backends.router import find_cold, is_cold, is_plain_file, require_warm
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore.path import RecoveryPath, Snapshot
+from neumann.backup.replay.replay import Replay
+from neumann.backup.restorable.path import RecoveryPath, Snapshot
 from neumann.backup.restore.plan import Plan
-from neumann.backup.restore.replay import Replay
 from neumann.env.interfaces import Env, Files, ReadableFile
 from neumann.env.mutex import Mutex
 from neumann.env.scratch import scratch_directory

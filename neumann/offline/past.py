@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Self
 
+from neumann.backup.data_directory.adopt import read_identity
 from neumann.backup.files.access import backends_of
-from neumann.backup.restore.adopt import read_identity
 from neumann.backup.restore.destination import bytes_to_replay
 from neumann.backup.restore.execute import copy_base, replay_into
 from neumann.backup.restore.plan import Plan

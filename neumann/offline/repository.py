@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Literal
 from neumann.backends.location import resolve
 from neumann.backup import copy, expire, listing, manage, verify
 from neumann.backup.archive.targets import Target, TargetKind, datetime_text, parse_target, parse_time
+from neumann.backup.data_directory.adopt import stored_node_id
 from neumann.backup.files.access import opened
-from neumann.backup.restore.adopt import stored_node_id
 from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.plan import Plan, Request, locate_base

@@ -13,7 +13,7 @@ from neumann.server.routes import route
 
 if TYPE_CHECKING:
     from neumann.backup.listing import BackupJson
-    from neumann.backup.restore.summary import TimelineJson
+    from neumann.backup.restorable.summary import TimelineJson
     from neumann.format.status_replies import WindowJson
 
 

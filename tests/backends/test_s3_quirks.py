@@ -11,7 +11,7 @@ import pytest
 
 from neumann.backends import s3, s3_client
 from neumann.backends.s3 import S3Backend
-from neumann.backup.restore.adopt import empty_base
+from neumann.backup.data_directory.adopt import empty_base
 from neumann.errors import AccessDenied, ColdObject, NeumannError, Unavailable
 from neumann.node.protection import log_files
 from tests.backends.quirks import LOCATION

@@ -15,7 +15,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.copy import copy
 from neumann.backup.files.access import backends_of
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore import content
+from neumann.backup.replay import content
 from neumann.env.disk import RealDisk
 from neumann.format import command, names
 from neumann.format.frame import Kind

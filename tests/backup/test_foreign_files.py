@@ -15,7 +15,7 @@ from neumann.backup.expire import delete_backup
 from neumann.backup.files.check_records import remove_checks
 from neumann.backup.files.repository import BACKUP, BEGUN, CHECK, PIN
 from neumann.backup.integrity import check_backups
-from neumann.backup.restore.path import snapshots_in
+from neumann.backup.restorable.path import snapshots_in
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend, Storage

@@ -20,7 +20,7 @@ from neumann.backup.files.extent import note_log
 from neumann.backup.files.header_cache import open_log, remember_log
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore.evidence import require_end
+from neumann.backup.restorable.evidence import require_end
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned
 from neumann.backup.retention.policy import Keep

@@ -19,7 +19,7 @@ from neumann.backup.expire import expire
 from neumann.backup.files.check_records import READ, Check, read_checks, write_check
 from neumann.backup.files.header_cache import remember_log
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore.losses import read_losses
+from neumann.backup.restorable.losses import read_losses
 from neumann.backup.retention.policy import Keep
 from neumann.backup.tables import copy_table
 from neumann.backup.verify import CHECKSUMS, FULL, ONE_BACKUP, verify

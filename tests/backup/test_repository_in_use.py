@@ -15,8 +15,8 @@ from neumann.backup.copy import copy
 from neumann.backup.files.header_cache import open_log, remember_log
 from neumann.backup.files.repository import PIN
 from neumann.backup.listing import list_repository
-from neumann.backup.restore.summary import survey_json
-from neumann.backup.restore.survey import survey
+from neumann.backup.restorable.summary import survey_json
+from neumann.backup.restorable.survey import survey
 from neumann.backup.retention import inventory
 from neumann.backup.retention.policy import Keep
 from neumann.backup.upload import create

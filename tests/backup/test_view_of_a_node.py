@@ -10,7 +10,7 @@ from neumann.backup.expire import expire
 from neumann.backup.files import retire
 from neumann.backup.files.check_records import read_checks
 from neumann.backup.listing import list_repository
-from neumann.backup.restore.coverage import Archived, ClusterView
+from neumann.backup.restorable.coverage import Archived, ClusterView
 from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.targets import LATEST, parse_target
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.errors import InUse
 from tests.backup.archive.restored import number_of, restored
 from tests.backup.restore.restoring import DISK, recover, request, run_restore

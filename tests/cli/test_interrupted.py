@@ -11,7 +11,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from neumann.backup.restore import execute, swap
+from neumann.backup.data_directory import swap
+from neumann.backup.restore import execute
 from neumann.storage.snapshot import renames
 from tests.cli.replaying import make_one_of_two, replay
 from tests.support.cli import Admin, files

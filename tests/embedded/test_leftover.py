@@ -14,7 +14,7 @@ import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.search import client_writes
-from neumann.backup.restore.adopt import read_identity
+from neumann.backup.data_directory.adopt import read_identity
 from neumann.backup.standing import Leftover
 from neumann.embedded.leftover import compare, set_aside
 from neumann.embedded.options import config_of

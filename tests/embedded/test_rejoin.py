@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.embedded.attachment import _Directory
 from neumann.embedded.control_messages import READY, WAITING
 from neumann.env.disk import RealDisk

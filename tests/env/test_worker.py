@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from neumann.backup.restore.content import COUNT
+from neumann.backup.replay.content import COUNT
 from neumann.env.child import python_command
 from neumann.env.helper_jobs import RealJobs
 from neumann.env.helpers import Helpers

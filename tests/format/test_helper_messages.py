@@ -9,8 +9,8 @@ from typing import NotRequired, get_args, get_origin, get_type_hints
 
 import pytest
 
+from neumann.backup.replay.content import COUNT
 from neumann.backup.restore.archived_members import SEARCH_MEMBERS
-from neumann.backup.restore.content import COUNT
 from neumann.backup.restore.init_cluster import CHECK
 from neumann.env import worker
 from neumann.format.helper_messages import CountedSnapshot

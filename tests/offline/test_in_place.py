@@ -11,7 +11,7 @@ import neumann
 from neumann import errors
 from neumann.backends.keys import create_key_file
 from neumann.backends.remote import RemoteFile
-from neumann.backup.restore import replay
+from neumann.backup.replay import replay
 from neumann.env.disk import RealDisk
 from neumann.format import command
 from neumann.format import table as table_format

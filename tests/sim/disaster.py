@@ -13,7 +13,7 @@ import asyncio
 from random import Random
 
 from neumann.backup.archive.targets import Target, parse_target
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.backup.restore.execute import RestoreReport
 from neumann.env.interfaces import Env
 from neumann.errors import NotFound, Unavailable

@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 from unittest import mock
 
-from neumann.backup.restore import adopt
+from neumann.backup.data_directory import adopt
 from neumann.format.limits import AUTOMATIC_LEVEL_MAX, FULL_MERGE_LEVEL
 from neumann.node.replica import full_merge
 from neumann.storage.store.store import LsmTree

@@ -16,7 +16,7 @@ from functools import partial
 from random import Random
 from typing import NamedTuple, Self
 
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.config import Config
 from neumann.errors import Corrupt, NeumannError, NotFound
 from neumann.format import message

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from neumann.backends.router import Backends
-from neumann.backup.restore import adopt
+from neumann.backup.data_directory import adopt
 from neumann.env.clock import RealEntropy
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file, write_new

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from neumann.backends.router import Backends
+from neumann.backup.data_directory.adopt import empty_base
 from neumann.backup.files.check_records import READ, Check, write_check
 from neumann.backup.files.repository import BACKUP, RepositoryFiles
-from neumann.backup.restore.adopt import empty_base
 from neumann.env.disk import RealDisk
 from neumann.format import command, frame, history, manifest, names, segment, special
 from neumann.format.history import LATEST_IF_MISSING, HistoryRecord

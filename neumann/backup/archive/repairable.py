@@ -1,6 +1,6 @@
 """Tells damage that an operator can repair from a loss of data.
 
-A loss that a check has reported may stop failing later checks (restore/losses.py). Repairable damage must
+A loss that a check has reported may stop failing later checks (restorable/losses.py). Repairable damage must
 keep failing them, so every error about a file that is not lost log or backup data needs `mark_repairable`.
 """
 

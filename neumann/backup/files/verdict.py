@@ -5,7 +5,7 @@ the same conclusion from the same records. Three kinds of records contribute:
 
     check/        the result of each verification and drill (check_records.py)
     condemned/    with `corrupt`: the table files that await a repair (damage.py)
-    log/losses    the backups found corrupt, and those that share a file with one (restore/losses.py)
+    log/losses    the backups found corrupt, and those that share a file with one (restorable/losses.py)
 
 `log/losses` repeats what the marks in `condemned/` mean for each backup. So the leader's probe and a restore,
 which must make few requests, do not read the marks.

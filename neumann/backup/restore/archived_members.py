@@ -13,9 +13,9 @@ from neumann.backends.location import resolve
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.files.access import backends_of, open_repository
 from neumann.backup.files.header_cache import open_log
-from neumann.backup.restore.bases import CANDIDATES, unlikely_backups
+from neumann.backup.restorable.bases import CANDIDATES, unlikely_backups
+from neumann.backup.restorable.path import snapshots_in
 from neumann.backup.restore.membership import Membership, Recorded, newest_membership
-from neumann.backup.restore.path import snapshots_in
 from neumann.config import BackupConfig
 from neumann.env.interfaces import Env
 from neumann.errors import NeumannError

@@ -12,8 +12,8 @@ from typing import NamedTuple
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import committed_end, has_point
 from neumann.backup.archive.search import client_writes
+from neumann.backup.restorable.path import CutPoint, RecoveryPath, Snapshot
 from neumann.backup.restore.notes import WARNING
-from neumann.backup.restore.path import CutPoint, RecoveryPath, Snapshot
 from neumann.env.interfaces import Disk
 from neumann.errors import NeumannError
 from neumann.format.ids import LogPoint, Timeline

@@ -6,7 +6,7 @@ from typing import NamedTuple, assert_never
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.reader import SegmentFile
-from neumann.backup.restore.path import CutPoint
+from neumann.backup.restorable.path import CutPoint
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
 from neumann.format.command import DELETE, PUT, Code, code_of, decode_body, operations_of

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog, log_end
 from neumann.backup.archive.targets import TargetKind
-from neumann.backup.restore import downloaded, swap
-from neumann.backup.restore.adopt import (
+from neumann.backup.data_directory import swap
+from neumann.backup.data_directory.adopt import (
     Adopted,
     Fork,
     SoleVoter,
@@ -25,13 +25,14 @@ from neumann.backup.restore.adopt import (
     has_member_state,
     read_identity,
 )
-from neumann.backup.restore.base_tables import copy_tables
+from neumann.backup.replay import downloaded
+from neumann.backup.replay.base_tables import copy_tables
+from neumann.backup.replay.download import Original
+from neumann.backup.replay.replay import Replay
 from neumann.backup.restore.destination import RestorePlan, with_destination
-from neumann.backup.restore.download import Original
 from neumann.backup.restore.merging import finish_compaction
 from neumann.backup.restore.peers import NO_PEERS, PeerReplies
 from neumann.backup.restore.plan import Plan, plan_without_base
-from neumann.backup.restore.replay import Replay
 from neumann.backup.restore.sibling_snapshots import plan_with_sibling, with_nearer_base
 from neumann.env.files import FULL, read_file
 from neumann.env.interfaces import Disk, Env

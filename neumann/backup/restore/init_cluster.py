@@ -26,8 +26,8 @@ from typing import NamedTuple
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog, LogPart
-from neumann.backup.restore import swap, tarball
-from neumann.backup.restore.adopt import (
+from neumann.backup.data_directory import swap, tarball
+from neumann.backup.data_directory.adopt import (
     Adopted,
     Fork,
     LocalSnapshot,
@@ -44,13 +44,13 @@ from neumann.backup.restore.adopt import (
     newest_data,
     write_member,
 )
+from neumann.backup.replay.base_tables import check_tables, copy_tables
+from neumann.backup.replay.replay import Replay
 from neumann.backup.restore.archived_members import find_membership
-from neumann.backup.restore.base_tables import check_tables, copy_tables
 from neumann.backup.restore.execute import refuse_changed
 from neumann.backup.restore.membership import Membership
 from neumann.backup.restore.peers import access_denied, query_peer, refuse_living_cluster
 from neumann.backup.restore.recorded_peers import refuse_serving_members
-from neumann.backup.restore.replay import Replay
 from neumann.backup.restore.roster import Roster, roster_of
 from neumann.config import BackupConfig
 from neumann.env.interfaces import Disk, Env

@@ -20,9 +20,9 @@ from neumann.backup.archive.reader import SegmentKey
 from neumann.backup.archive.search import OPERATIONS
 from neumann.backup.archive.targets import TargetKind
 from neumann.backup.archive.writes import Span, last_index, last_time_ns
+from neumann.backup.replay.log_frames import frames_in
+from neumann.backup.restorable.path import CutPoint
 from neumann.backup.restore.entries import EntrySummary
-from neumann.backup.restore.log_frames import frames_in
-from neumann.backup.restore.path import CutPoint
 from neumann.backup.restore.plan import Plan
 from neumann.errors import ColdObject, NeumannError
 from neumann.format.command import (

@@ -11,7 +11,7 @@ from neumann.backup.archive.catalog import Catalog, describe_lost_log
 from neumann.backup.archive.running import Running
 from neumann.backup.archive.targets import TargetKind
 from neumann.backup.archive.writes import Span, Writes, writes_in
-from neumann.backup.restore.path import RecoveryPath
+from neumann.backup.restorable.path import RecoveryPath
 from neumann.errors import (
     NotFound,
     WrongHistory,

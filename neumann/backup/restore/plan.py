@@ -23,14 +23,11 @@ from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.files.lost_timelines import LostTimeline
-from neumann.backup.restore import lost_end, newest_backup
-from neumann.backup.restore.base_tables import check_tables, require_listed_tables
-from neumann.backup.restore.bases import CANDIDATES, has_nearer_base, unlikely_backups
-from neumann.backup.restore.clock_errors import refuse_unreliable_time
-from neumann.backup.restore.divergence import Divergence, find_divergence
-from neumann.backup.restore.membership import Membership
-from neumann.backup.restore.notes import notes_on_missing_log, notes_on_path, warnings_in
-from neumann.backup.restore.path import (
+from neumann.backup.replay.base_tables import check_tables, require_listed_tables
+from neumann.backup.restorable import lost_end, newest_backup
+from neumann.backup.restorable.bases import CANDIDATES, has_nearer_base, unlikely_backups
+from neumann.backup.restorable.clock_errors import refuse_unreliable_time
+from neumann.backup.restorable.path import (
     RecoveryPath,
     Snapshot,
     choose_lineage,
@@ -41,6 +38,9 @@ from neumann.backup.restore.path import (
     path_between_runs,
     snapshots_in,
 )
+from neumann.backup.restore.divergence import Divergence, find_divergence
+from neumann.backup.restore.membership import Membership
+from neumann.backup.restore.notes import notes_on_missing_log, notes_on_path, warnings_in
 from neumann.env.interfaces import Env, Files
 from neumann.env.scratch import Spool
 from neumann.errors import (

@@ -32,7 +32,7 @@ from neumann.backup.files.repository import (
     RepositoryFiles,
 )
 from neumann.backup.files.verdict import State, Verdict
-from neumann.backup.restore.losses import Losses, read_losses
+from neumann.backup.restorable.losses import Losses, read_losses
 from neumann.backup.retention.policy import BackupItem, Contents, SegmentItem, TimelineItem
 from neumann.errors import ColdObject, NotFound, WrongHistory
 from neumann.format import names

@@ -10,10 +10,10 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.expire import Expiry
 from neumann.backup.files.check_records import DRILL
 from neumann.backup.listing import BackupInfo, Listing, TimelineInfo
-from neumann.backup.restore.clock_errors import clock_errors
-from neumann.backup.restore.coverage import NO_CLUSTER
-from neumann.backup.restore.periods import Period, periods_by_timeline
-from neumann.backup.restore.survey import Survey
+from neumann.backup.restorable.clock_errors import clock_errors
+from neumann.backup.restorable.coverage import NO_CLUSTER
+from neumann.backup.restorable.periods import Period, periods_by_timeline
+from neumann.backup.restorable.survey import Survey
 from neumann.backup.retention import limits
 from neumann.backup.verify import QUICK, Verification, out_of_scope
 from neumann.cli import output

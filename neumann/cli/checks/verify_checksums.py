@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 
 from neumann.backup.archive.sources import directory
-from neumann.backup.restore.content import ContentSummary
+from neumann.backup.replay.content import ContentSummary
 from neumann.backup.verify import CHECKSUMS
 from neumann.cli import output, settings
 from neumann.cli.backups.verify import check, finish

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, cast
 
-from neumann.backup.restore.content import COUNT
+from neumann.backup.replay.content import COUNT
 from neumann.errors import BadInput, NeumannError, NotFound
 from neumann.format import names
 from neumann.format.helper_messages import (

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.config import Config
 from neumann.env import Env
 from neumann.env.files import FREE_SPACE_AND_WAIT

@@ -44,8 +44,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from neumann.backup.restore import swap
-from neumann.backup.restore.adopt import read_identity
+from neumann.backup.data_directory import swap
+from neumann.backup.data_directory.adopt import read_identity
 from neumann.backup.restore.peers import query_peers
 from neumann.backup.restore.roster import Roster
 from neumann.config import Config

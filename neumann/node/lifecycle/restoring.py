@@ -16,10 +16,12 @@ from functools import partial
 
 from neumann.backends.location import resolve
 from neumann.backup.archive import claim
+from neumann.backup.data_directory import swap
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import BACKUP, CHECK, LOG, RECORDS
-from neumann.backup.restore import automatic_restore, downloaded, swap
+from neumann.backup.replay import downloaded
+from neumann.backup.restore import automatic_restore
 from neumann.config import Config
 from neumann.config.by_name import decode_config, encode_config
 from neumann.env import Disk, Env

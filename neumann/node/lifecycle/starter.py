@@ -12,7 +12,7 @@ import logging
 from functools import partial
 
 from neumann.backup.archive.catalog import log_end
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.env.files import FREE_SPACE_AND_WAIT, is_full
 from neumann.errors import (
     Corrupt,

@@ -17,8 +17,8 @@ from neumann.backup import expire, listing, take, verify
 from neumann.backup.archive.running import Running
 from neumann.backup.files.access import backends_of, open_repository
 from neumann.backup.files.repository import BACKUP, CHECK, COPY, LOG, PIN, RECORDS, RepositoryFiles
-from neumann.backup.restore import downloaded
-from neumann.backup.restore.coverage import ClusterView
+from neumann.backup.replay import downloaded
+from neumann.backup.restorable.coverage import ClusterView
 from neumann.backup.retention import limits
 from neumann.backup.retention.policy import DAY_NS, Keep
 from neumann.config import BackupConfig, Config

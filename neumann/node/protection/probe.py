@@ -26,7 +26,7 @@ from neumann.backup.files.check_records import Check, check_names, read_check
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.files.repository import RepositoryFiles, deleted_backups
 from neumann.backup.files.verdict import Verdict, verdict_of
-from neumann.backup.restore.losses import Losses, read_losses
+from neumann.backup.restorable.losses import Losses, read_losses
 from neumann.config import WalConfig
 from neumann.errors import ColdObject, Corrupt
 from neumann.format import manifest as manifest_format

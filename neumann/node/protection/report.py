@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from neumann.backup.archive.writer import SECOND_WRITER
 from neumann.backup.files.check_records import DRILL, Check
-from neumann.backup.restore.losses import Losses
+from neumann.backup.restorable.losses import Losses
 from neumann.error_flags import IN_REPOSITORY
 from neumann.errors import ColdObject, DiskFull, NeumannError, RefusedByState, WrongHistory
 from neumann.format.status import DamageStatus, Problem, ProtectionStatus, RestorableWindow, StepResult

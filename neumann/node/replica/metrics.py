@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from neumann.backup.restore.swap import tree_bytes
+from neumann.backup.data_directory.swap import tree_bytes
 from neumann.env import Disk
 from neumann.format import names
 from neumann.format.names import Paths

@@ -18,8 +18,8 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import NamedTuple
 
-from neumann.backup.restore import swap
-from neumann.backup.restore.consistency import check_lineage, is_own
+from neumann.backup.data_directory import swap
+from neumann.backup.data_directory.consistency import check_lineage, is_own
 from neumann.config import Config
 from neumann.env import Disk, Env, IoThread
 from neumann.env.files import naming, read_file, remove_temporaries

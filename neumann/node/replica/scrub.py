@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.env import Disk
 from neumann.env.files import read_file, write_durable
 from neumann.errors import Corrupt, FormatTooNew

@@ -12,11 +12,11 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.running import Running
 from neumann.backup.archive.targets import Target, TargetKind, datetime_text, is_time, parse_target
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restorable.path import CutPoint, Snapshot, empty_snapshots, snapshots_in
+from neumann.backup.restorable.survey import expects_log, oldest_with_log
 from neumann.backup.restore.notes import WARNING, warnings_in
-from neumann.backup.restore.path import CutPoint, Snapshot, empty_snapshots, snapshots_in
 from neumann.backup.restore.plan import Plan, Request
 from neumann.backup.restore.prepare import planned
-from neumann.backup.restore.survey import expects_log, oldest_with_log
 from neumann.env.interfaces import Env
 from neumann.error_flags import OLDEST
 from neumann.errors import BadInput, BeyondArchive, WrongHistory

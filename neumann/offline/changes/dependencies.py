@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from neumann.backup.archive.catalog import Catalog, LogPart
-from neumann.backup.restore.log_frames import frames_in
+from neumann.backup.replay.log_frames import frames_in
 from neumann.format import command
 from neumann.format.command import CHECK, EXPIRY_TABLE, Command, split_row_key
 from neumann.format.frame import HEADER_BYTES, Kind

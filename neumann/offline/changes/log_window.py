@@ -8,7 +8,7 @@ from typing import NamedTuple
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import LogPart
 from neumann.backup.archive.running import NOT_RUNNING, Running
-from neumann.backup.restore.path import CutPoint
+from neumann.backup.restorable.path import CutPoint
 from neumann.backup.restore.plan import Plan
 from neumann.errors import ArchiveGap, BadInput
 from neumann.format.history import HistoryRecord

@@ -8,7 +8,7 @@ from typing import Any
 from neumann.backup.archive.catalog import Catalog, LogPart
 from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.reader import SegmentFile
-from neumann.backup.restore.log_frames import frames_in
+from neumann.backup.replay.log_frames import frames_in
 from neumann.errors import ColdObject, Corrupt
 from neumann.format.command import decode_body, session_in
 from neumann.format.frame import HEADER_BYTES, Kind

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.contradiction import contradiction
-from neumann.backup.restore.path import Snapshot, on_lineage
+from neumann.backup.restorable.path import Snapshot, on_lineage
 from neumann.backup.restore.plan import Plan
 from neumann.errors import ColdObject, Corrupt
 from neumann.format.command import row_key

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from neumann.backup.archive.timelines import Stretch
-from neumann.backup.restore.replay import Replay
+from neumann.backup.replay.replay import Replay
 from neumann.env.interfaces import Disk
 from neumann.format.command import BATCH, CHECK, PUT, operations_of, session_in
 from neumann.format.frame import FrameHeader

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from neumann.backup.restore.adopt import has_member_state, stored_node_id
+from neumann.backup.data_directory.adopt import has_member_state, stored_node_id
 from neumann.config import StoreConfig
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk

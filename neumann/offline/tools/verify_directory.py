@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from neumann.backup.restore import adopt
-from neumann.backup.restore.consistency import check_lineage
+from neumann.backup.data_directory import adopt
+from neumann.backup.data_directory.consistency import check_lineage
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, FormatTooNew, NotFound, RefusedByState, WrongHistory

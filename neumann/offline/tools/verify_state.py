@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from neumann.backup.restore.content import ContentSummary, read_content
+from neumann.backup.replay.content import ContentSummary, read_content
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import (

@@ -16,7 +16,7 @@ Rules (R3: the log alone decides, and every replica holds the same table).
   checks is: the session, then a pause, then the conditions (apply.py).
 
 The table is part of every manifest. It belongs to one timeline: a restore starts with an empty table, because
-responses that clients got may come from entries after the restored point (restore/adopt.py).
+responses that clients got may come from entries after the restored point (data_directory/adopt.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The empty log that begins after a snapshot: its first segment and its sync mark.
 
 It is made wherever a snapshot replaces a log: in an install, and wherever a new member is made
-(restore/adopt.py).
+(data_directory/adopt.py).
 """
 
 from __future__ import annotations

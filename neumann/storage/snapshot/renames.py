@@ -7,7 +7,7 @@ the file system refuses a rename, the old state is moved back. Nothing is delete
 lists in `remove`.
 
 An install uses this (snapshot/install.py), and so does everything else that replaces a data directory's state
-(restore/swap.py). `finish` must run before anything else looks at the directory.
+(data_directory/swap.py). `finish` must run before anything else looks at the directory.
 """
 
 from __future__ import annotations

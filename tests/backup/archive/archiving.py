@@ -10,7 +10,7 @@ from pathlib import Path
 
 from neumann.backup.archive.archiver import Archiver, PeerSearch
 from neumann.backup.archive.sender import Settings
-from neumann.backup.restore.adopt import empty_base
+from neumann.backup.data_directory.adopt import empty_base
 from neumann.env import Env
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable

@@ -11,7 +11,7 @@ from neumann import config
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
 from neumann.backup.archive.sender import Settings
-from neumann.backup.restore.adopt import Fork, rebase
+from neumann.backup.data_directory.adopt import Fork, rebase
 from neumann.env.disk import RealDisk
 from neumann.errors import ConfigError, Corrupt, DiskFull, RefusedByState, Unavailable, WrongHistory
 from neumann.format.manifest import Archiving, Manifest
@@ -36,7 +36,7 @@ def node() -> Node[SimDisk]:
 
 
 def restored(manifest: Manifest, seed: int, *, new_cluster: bool = False) -> Manifest:
-    """The base of a restore from this state, made as restore/adopt.py makes it."""
+    """The base of a restore from this state, made as data_directory/adopt.py makes it."""
     return rebase(
         manifest._replace(archiving=Archiving(True, manifest.point.index)),
         Fork("restored", new_cluster_id=b"n" * 16 if new_cluster else None),

@@ -25,7 +25,7 @@ from neumann.backends.base import Backend
 from neumann.backends.router import Backends
 from neumann.backup.archive.push import PushResult, push
 from neumann.backup.archive.sources import directory, source
-from neumann.backup.restore.survey import survey
+from neumann.backup.restorable.survey import survey
 from neumann.env.disk import RealDisk
 from neumann.errors import (
     BadInput,

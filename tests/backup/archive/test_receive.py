@@ -24,7 +24,7 @@ from neumann.backup.archive.log_check import check_log
 from neumann.backup.archive.receive import Closer, LogDescription, Parts, receive
 from neumann.backup.archive.receive_source import Source
 from neumann.backup.archive.sources import source
-from neumann.backup.restore.survey import survey
+from neumann.backup.restorable.survey import survey
 from neumann.env.files import write_new
 from neumann.env.io_thread import RealIoThread
 from neumann.env.net import RealNet

@@ -9,7 +9,7 @@ import pytest
 from neumann.backends.location import normalize
 from neumann.backup.archive.search import Query, search
 from neumann.backup.archive.sources import Source, source
-from neumann.backup.restore.survey import survey
+from neumann.backup.restorable.survey import survey
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, NeumannError, NotFound
 from tests.backup.archive.refusals import raises_with

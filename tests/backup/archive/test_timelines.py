@@ -13,9 +13,9 @@ from neumann.backup.archive.running import Running
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import LATEST, Target, parse_target
 from neumann.backup.archive.timelines import lineage_of
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
+from neumann.backup.restorable.survey import survey
 from neumann.backup.restore.destination import RestorePlan
-from neumann.backup.restore.survey import survey
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BadInput, BeyondArchive, WrongHistory
 from neumann.format import history as history_format

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from neumann import Repository
-from neumann.backup.restore.losses import read_losses
+from neumann.backup.restorable.losses import read_losses
 from tests.backup.files.loss_faults import FAULTS as CURRENT_FAULTS
 from tests.backup.files.loss_faults import oldest
 from tests.support.bits import flip

@@ -14,7 +14,7 @@ from neumann.backup.copy import copy
 from neumann.backup.files import extent
 from neumann.backup.files.check_records import read_checks
 from neumann.backup.files.repository import BACKUP, RepositoryFiles
-from neumann.backup.restore import losses
+from neumann.backup.restorable import losses
 from neumann.backup.retention import inventory, limits
 from neumann.backup.retention.policy import DAY_NS
 from neumann.config import BackupConfig, Config

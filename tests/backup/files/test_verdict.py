@@ -7,7 +7,7 @@ import pytest
 from neumann import Repository
 from neumann.backup.files.check_records import DRILL, READ, Check, blamed_tables, error_field
 from neumann.backup.files.verdict import State, verdict_of
-from neumann.backup.restore.losses import record_losses
+from neumann.backup.restorable.losses import record_losses
 from neumann.backup.verify import ONE_BACKUP, verify
 from neumann.errors import Corrupt
 from neumann.format import names

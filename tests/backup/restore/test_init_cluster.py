@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import neumann.sync
-from neumann.backup.restore import swap
-from neumann.backup.restore.adopt import (
+from neumann.backup.data_directory import swap
+from neumann.backup.data_directory.adopt import (
     Fork,
     SoleVoter,
     adopt,

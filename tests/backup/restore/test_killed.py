@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.format.names import Paths

@@ -13,10 +13,10 @@ import pytest
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import Target, TargetKind, parse_target
+from neumann.backup.restorable.survey import survey
 from neumann.backup.restore.destination import RestorePlan
 from neumann.backup.restore.entries import entries_around
 from neumann.backup.restore.execute import RestoreReport
-from neumann.backup.restore.survey import survey
 from neumann.env.disk import RealDisk, RealFile
 from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, WrongHistory
 from neumann.format.names import Paths, parse_segment, parse_snapshot

@@ -15,9 +15,9 @@ import pytest
 
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore import replay
-from neumann.backup.restore.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
-from neumann.backup.restore.survey import survey
+from neumann.backup.data_directory.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
+from neumann.backup.replay import replay
+from neumann.backup.restorable.survey import survey
 from neumann.cli.restore_summary import plan_json, summarize
 from neumann.cli.restore_text import plan_lines
 from neumann.env.disk import RealDisk

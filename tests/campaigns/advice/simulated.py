@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.config import BackupConfig, Config
 from neumann.env import Env

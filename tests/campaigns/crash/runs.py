@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import closing
 from typing import Any, TypeVar
 
-from neumann.backup.restore.adopt import Fork, SoleVoter, adopt
+from neumann.backup.data_directory.adopt import Fork, SoleVoter, adopt
 from neumann.env.files import read_file
 from neumann.format import names
 from tests.campaigns.crash.witness import LIMIT_S, Witness

@@ -24,7 +24,7 @@ from pathlib import Path
 
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import Target, TargetKind, parse_target
-from neumann.backup.restore.survey import survey
+from neumann.backup.restorable.survey import survey
 from neumann.env.disk import RealDisk
 from neumann.errors import NeumannError
 from tests.backup.restore.branches import BEYOND, Branch, Branches

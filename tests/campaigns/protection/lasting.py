@@ -17,8 +17,8 @@ from neumann.backup.copy import copy
 from neumann.backup.expire import expire, fits
 from neumann.backup.files.backup_records import files_among
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restorable.losses import read_losses
 from neumann.backup.restore.automatic_restore import restore_latest
-from neumann.backup.restore.losses import read_losses
 from neumann.backup.retention.policy import Keep
 from neumann.errors import DiskFull, NeumannError, RefusedByState
 from neumann.format import names

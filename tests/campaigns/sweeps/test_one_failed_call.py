@@ -13,7 +13,7 @@ from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.copy import copy as copy_repository
 from neumann.backup.files.check_records import read_checks
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restore import losses
+from neumann.backup.restorable import losses
 from neumann.backup.retention import inventory
 from neumann.backup.retention.policy import DAY_NS, Keep
 from neumann.errors import NeumannError

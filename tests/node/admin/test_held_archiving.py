@@ -9,7 +9,7 @@ import pytest
 
 from neumann.backup.archive.archiver import is_held
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore.adopt import empty_base
+from neumann.backup.data_directory.adopt import empty_base
 from neumann.errors import RefusedByState
 from neumann.format.manifest import Archiving
 from neumann.runtime import real_env

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from neumann.backup.restore import adopt
+from neumann.backup.data_directory import adopt
 from neumann.errors import DiskFull, OutcomeUnknown, Unavailable
 from neumann.node.leader_operations import _wait_for_holders
 from tests.node.admin.own_removal import begin_own_removal

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from neumann.backup.restore import adopt
+from neumann.backup.data_directory import adopt
 from tests.sim import replacing
 from tests.sim.formed import LIMIT_S
 from tests.sim.keeping import form

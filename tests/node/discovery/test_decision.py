@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup.restore import adopt
+from neumann.backup.data_directory import adopt
 from neumann.env.disk import RealDisk
 from neumann.env.interfaces import File
 from neumann.format.ids import Configuration, Timeline

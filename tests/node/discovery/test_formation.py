@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from neumann.backup.restore import adopt
+from neumann.backup.data_directory import adopt
 from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, StorageFailed

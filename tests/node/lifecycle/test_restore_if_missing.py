@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.format import names
 from neumann.node.discovery.decision import Action, DiskState, PeerReport, decide
 from tests.campaigns.protection.booting import PEERS, boot, is_ready, until

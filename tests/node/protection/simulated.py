@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from neumann.backup.restore.adopt import empty_base
+from neumann.backup.data_directory.adopt import empty_base
 from neumann.format.status import Status
 from tests.campaigns.protection.scenario import Scenario
 from tests.campaigns.protection.world import DAY_S, Host

@@ -8,7 +8,7 @@ import pytest
 from neumann.backends.router import Backends
 from neumann.backup.archive import claim
 from neumann.backup.archive.writer import ensure_history
-from neumann.backup.restore.adopt import INDEX_JUMP, Fork, empty_base, rebase
+from neumann.backup.data_directory.adopt import INDEX_JUMP, Fork, empty_base, rebase
 from neumann.errors import Corrupt, WrongHistory
 from tests.node.protection.simulated import BOTH, new_history, simulated
 from tests.sim.disk import SimDisk

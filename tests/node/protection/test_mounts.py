@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from neumann.backup.restore import losses
+from neumann.backup.restorable import losses
 from tests.campaigns.protection import mounts
 from tests.node.protection.simulated import simulated
 from tests.support.memory_backend import FILE_SYSTEM

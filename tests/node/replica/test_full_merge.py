@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from neumann.backup.restore import adopt
+from neumann.backup.data_directory import adopt
 from neumann.errors import DiskFull, OutcomeUnknown, Paused, RefusedByState
 from neumann.format.command import encode_delete
 from neumann.node.replica import full_merge

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from neumann.backup.restore.clock_errors import TimeMark, find_stretches
+from neumann.backup.restorable.clock_errors import TimeMark, find_stretches
 from neumann.errors import NotLeader, OutcomeUnknown
 from neumann.format.command import encode_put, pack_value
 from neumann.format.special import Marker, decode

@@ -11,7 +11,7 @@ from itertools import islice
 import pytest
 
 import neumann.sync
-from neumann.backup.restore import replay
+from neumann.backup.replay import replay
 from neumann.client.undo.revert import Revert
 from neumann.errors import BadInput, ConditionFailed
 from neumann.offline.changes import adjacent, compare

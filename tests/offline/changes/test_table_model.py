@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from neumann.backup.restore import replay
+from neumann.backup.replay import replay
 from neumann.offline.changes import adjacent
 from neumann.offline.changes.lines import change_line, read_changes
 from tests.offline.changes.model import ROWS, VALUES, World

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from neumann.backup.restore.adopt import empty_base
+from neumann.backup.data_directory.adopt import empty_base
 from neumann.env.interfaces import Disk
 from neumann.format.command import row_key
 from neumann.format.ids import LogPoint

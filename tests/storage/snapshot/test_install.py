@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from neumann.backup.restore.adopt import empty_base, write_vote
+from neumann.backup.data_directory.adopt import empty_base, write_vote
 from neumann.env.files import read_file, write_new
 from neumann.errors import Corrupt, Unavailable
 from neumann.format import manifest as manifest_format

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from neumann.backup.restore.clock_errors import ClockError, TimeMark, find_stretches
+from neumann.backup.restorable.clock_errors import ClockError, TimeMark, find_stretches
 
 S = 1_000_000_000
 BEGUN_S = 36_000  # 10:00

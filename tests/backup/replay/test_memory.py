@@ -23,7 +23,7 @@ MIB = 1024 * 1024
 SEGMENTS = 4
 RESTORE = f"""
 import os, sys, neumann
-from neumann.backup.restore import replay
+from neumann.backup.replay import replay
 os.sched_getaffinity = lambda _: range(64)
 replay.FLUSH_ROWS = 100  # A log of so few entries would get no helpers.
 repo = neumann.Repository({LOCATION!r}, encryption_key_file=sys.argv[2])

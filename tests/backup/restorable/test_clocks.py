@@ -8,8 +8,8 @@ import pytest
 
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import parse_target
+from neumann.backup.restorable.survey import survey
 from neumann.backup.restore.destination import RestorePlan
-from neumann.backup.restore.survey import survey
 from neumann.env.disk import RealDisk
 from neumann.errors import BeyondArchive, RefusedByState
 from neumann.format.ids import VOTER, Configuration, Member

@@ -16,7 +16,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.restore.path import RecoveryPath
+from neumann.backup.restorable.path import RecoveryPath
 from neumann.errors import BeyondArchive
 from neumann.format.history import History
 from neumann.format.special import TIME_ERROR_MAX_NS

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup.restore import swap
+from neumann.backup.data_directory import swap
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import Disk
@@ -132,7 +132,7 @@ def test_a_killed_process_leaves_a_swap_that_the_next_finishes(tmp_path: Path) -
         import os, signal, sys
         from neumann.env.disk import RealDisk
         from neumann.format.names import Paths
-        from neumann.backup.restore import swap
+        from neumann.backup.data_directory import swap
 
         class Killed(RealDisk):
             left = int(sys.argv[2])

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, TypedDict
 from neumann.backup.archive.catalog import restore_points
 from neumann.backup.archive.timelines import left_out_since
 from neumann.backup.archive.writes import Span, Writes, writes_in
-from neumann.backup.restore.clock_errors import clock_errors
-from neumann.backup.restore.path import Window
-from neumann.backup.restore.survey import Survey
+from neumann.backup.restorable.clock_errors import clock_errors
+from neumann.backup.restorable.path import Window
+from neumann.backup.restorable.survey import Survey
 from neumann.errors import NeumannError
 from neumann.format.times import time_text
 

@@ -17,7 +17,7 @@ from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.archive.timelines import Lineage, Stretch
-from neumann.backup.restore.path import (
+from neumann.backup.restorable.path import (
     Snapshot,
     Stop,
     Window,

@@ -9,7 +9,7 @@ from neumann.backup.archive.claim import record_use
 from neumann.backup.archive.running import NOT_RUNNING
 from neumann.backup.files.extent import note_log
 from neumann.backup.files.repository import BACKUP
-from neumann.backup.restore.latest_warnings import latest_warnings
+from neumann.backup.restorable.latest_warnings import latest_warnings
 from neumann.backup.restore.notes import warnings_in
 from neumann.format import names
 from neumann.format.manifest import Archiving

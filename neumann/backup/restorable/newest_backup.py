@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.restore.path import RecoveryPath
+from neumann.backup.restorable.path import RecoveryPath
 from neumann.errors import Corrupt, NotFound
 from neumann.format import names
 from neumann.format.times import time_text

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from neumann.backends.router import Backends, entry_of
-from neumann.backup.restore.download import Original, locate
+from neumann.backup.replay.download import Original, locate
 from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt

@@ -12,7 +12,7 @@ from itertools import pairwise
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.targets import Target, TargetKind
-from neumann.backup.restore.path import RecoveryPath
+from neumann.backup.restorable.path import RecoveryPath
 from neumann.format import names
 from neumann.format.history import History
 

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 
 from neumann.backends.router import find_cold, is_cold, require_warm
-from neumann.backup.restore.download import Original, download, listed_sizes, locate
+from neumann.backup.replay.download import Original, download, listed_sizes, locate
 from neumann.env.files import sync_and_link
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ColdObject, Corrupt

@@ -11,7 +11,7 @@ import pytest
 from neumann.backup.archive.log_check import exit_code_of
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore.survey import survey
+from neumann.backup.restorable.survey import survey
 from neumann.errors import ArchiveGap, BeyondArchive, NeumannError, NotFound
 from neumann.format.manifest import Archiving
 from tests.backup.restore.restoring import DISK, request, run_restore

@@ -14,9 +14,9 @@ import contextlib
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from neumann.backup.restore import swap, tarball
-from neumann.backup.restore.base_tables import copy_tables
-from neumann.backup.restore.content import ContentSummary, read_content
+from neumann.backup.data_directory import swap, tarball
+from neumann.backup.replay.base_tables import copy_tables
+from neumann.backup.replay.content import ContentSummary, read_content
 from neumann.env.files import names_at_the_end, read_file, write_durable, write_new
 from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, NotFound, RefusedByState, WrongHistory

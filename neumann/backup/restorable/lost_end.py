@@ -13,7 +13,7 @@ from neumann.backup.archive import backups_only
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import contradiction
 from neumann.backup.files.lost_timelines import LostTimeline
-from neumann.backup.restore.path import RecoveryPath
+from neumann.backup.restorable.path import RecoveryPath
 from neumann.error_flags import HAS_LOG, LOST_TIMELINE
 from neumann.errors import ArchiveGap
 from neumann.format import names

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore import content, replay
+from neumann.backup.replay import content, replay
 from neumann.env import helpers, worker
 from neumann.errors import Corrupt, DiskFull, StorageFailed
 from neumann.format import names

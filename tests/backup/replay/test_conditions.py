@@ -8,7 +8,7 @@ import pytest
 
 import neumann
 from neumann.backup.archive.targets import parse_target
-from neumann.backup.restore import replay
+from neumann.backup.replay import replay
 from neumann.backup.restore.execute import execute_plan
 from neumann.format import command
 from neumann.format.frame import Kind

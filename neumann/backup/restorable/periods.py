@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from neumann.backup.archive.timelines import last_rollbacks
-from neumann.backup.restore.path import Window
-from neumann.backup.restore.survey import Survey
+from neumann.backup.restorable.path import Window
+from neumann.backup.restorable.survey import Survey
 
 
 class Period(NamedTuple):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from neumann.backup.restore.adopt import continue_alone
+from neumann.backup.data_directory.adopt import continue_alone
 from neumann.env import Disk
 from neumann.errors import RefusedByState
 from neumann.format import names

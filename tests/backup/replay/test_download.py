@@ -13,7 +13,7 @@ import neumann
 import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
-from neumann.backup.restore import download
+from neumann.backup.replay import download
 from neumann.backup.restore.automatic_restore import restore_latest
 from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.config.by_name import encode_config

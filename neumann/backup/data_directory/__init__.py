@@ -1,0 +1,7 @@
+"""Puts a new or restored state into a data directory, so that a node can start from it.
+
+adopt.py        makes a directory a member, on a new timeline
+swap.py         replaces the old state, which goes to aside/
+tarball.py      recognizes a tarball that was unpacked inside the directory
+consistency.py  checks that store/ and raft/ belong together
+"""

@@ -1,0 +1,23 @@
+"""Finds out what a repository can restore. Restores, checks, listings, expiry and copies all ask here.
+
+The path to one target:
+
+path.py             follows the log from a snapshot to the target
+bases.py            preselects backups by their names
+clock_errors.py     finds the times that a wrong clock has made unreliable
+
+All targets:
+
+survey.py           finds the restorable windows of all timelines
+periods.py          turns those windows into the periods and gaps that `backup-list` prints
+summary.py          turns a survey into JSON
+losses.py           records the known losses, which a restore of `latest` does not need
+
+Whether `latest` has every write:
+
+lost_end.py         refuses `latest` if the end of the log is known to be missing
+evidence.py         finds how far the log went, according to a repository's records
+coverage.py         compares an archive with the running cluster
+newest_backup.py    resolves `latest` in a backups-only copy
+latest_warnings.py  says what a restore of the backup `latest` leaves out
+"""

@@ -1,0 +1,1 @@
+"""How a restored state gets into a data directory."""

@@ -1,0 +1,1 @@
+"""The download of a snapshot, and the replay of the log after it."""

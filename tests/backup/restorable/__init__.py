@@ -1,0 +1,1 @@
+"""Which targets a repository can restore, and what `latest` means."""
