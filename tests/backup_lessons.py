@@ -195,7 +195,7 @@ LESSONS = {
         "The archive was not contiguous, and nobody had looked when it was written or the log was cut.",
         (
             PUSH + "test_litestream_753_847_the_archive_is_contiguous_when_it_is_written",
-            "node/replica/test_retention.py::test_nothing_is_dropped_while_archiving_is_being_switched_on",
+            "node/replica/files/test_retention.py::test_nothing_is_dropped_while_archiving_is_being_switched_on",
         ),
     ),
     32: Lesson(
@@ -213,7 +213,7 @@ LESSONS = {
         "The status said NORMAL while nothing had been archived for hours.",
         (
             PUSH + "test_tidb_53047_lag_grows_while_the_command_hangs",
-            "node/replica/test_archiving.py::test_archive_trouble_is_judged_by_what_the_archive_lacks",
+            "node/replica/archive/test_archiving.py::test_archive_trouble_is_judged_by_what_the_archive_lacks",
         ),
     ),
     35: Lesson(
@@ -261,7 +261,7 @@ LESSONS = {
     43: Lesson(
         "cockroachdb#173234",
         "An edit of the schedule dropped the protection.",
-        ("node/replica/test_archiving.py::test_an_empty_command_pauses_keeps_the_log_and_degrades",),
+        ("node/replica/archive/test_archiving.py::test_an_empty_command_pauses_keeps_the_log_and_degrades",),
     ),
     44: Lesson(
         "pg_stat_archiver#every_failure",

@@ -26,7 +26,7 @@ from neumann.format.command import CHECK, DELETE, EXPIRY_TABLE, PUT, Code, Comma
 from neumann.format.find import Field, position_of
 from neumann.format.naming import read_naming
 from neumann.node.replica import applier
-from neumann.node.replica.written import ProposedWrites
+from neumann.node.replica.changes.written import ProposedWrites
 from neumann.offline.changes import dependencies, runs, trace
 from neumann.offline.changes.selection import Selection
 from neumann.offline.tools import inspect
@@ -162,7 +162,7 @@ def its_expiries_are_scheduled(applied):
     assert {row for _, row, _ in applier._expiring(1, [applied.command])} == records
 
 
-@reader("node/replica/written.py")
+@reader("node/replica/changes/written.py")
 def transactions_conflict_with_its_writes(applied):
     def conflicts(order, position):
         return ProposedWrites([applied.command]).touch(order, [position, position + b"\0"])

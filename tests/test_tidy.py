@@ -50,6 +50,7 @@ LAYERS = {
     "neumann.offline": (("changes", "tools"),),
     "neumann.client": (("transactions",), ("queues",), ("locks", "typed", "undo", "rpc")),
     "neumann.node": (("protection",), ("admin",), ("reads",), ("lifecycle",), ("discovery",), ("replica",)),
+    "neumann.node.replica": (("archive", "reclaiming"), ("indexing", "changes"), ("files",), ("reports",)),
     "neumann.backup": (
         ("retention", "restore"),
         ("data_directory",),

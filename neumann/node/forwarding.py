@@ -17,7 +17,7 @@ from neumann.errors import BackPressure, DiskFull, NeumannError, NotLeader, Outc
 from neumann.format.node_files import Identity
 from neumann.format.status import Problem
 from neumann.node.lifecycle.host import Host
-from neumann.node.replica.ranges import RangedCommand
+from neumann.node.replica.changes.ranges import RangedCommand
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.responses import FutureSink, Sink
 

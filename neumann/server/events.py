@@ -25,7 +25,7 @@ from neumann.errors import BadInput, NeumannError
 from neumann.format import values
 from neumann.format.times import time_text
 from neumann.node.node import Node
-from neumann.node.replica.recent_changes import PackedChange, Page
+from neumann.node.replica.changes.recent_changes import PackedChange, Page
 from neumann.server.request import AiohttpRequest
 
 _HEADERS = {

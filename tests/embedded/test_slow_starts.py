@@ -7,7 +7,7 @@ import pytest
 
 from neumann.embedded.leftover import COMPARE_S
 from neumann.node.protection.rivals import Rivals
-from neumann.node.replica.archiving import SHUTDOWN_S
+from neumann.node.replica.archive.archiving import SHUTDOWN_S
 from tests.campaigns.instances.blocking import pause
 from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.world import World

@@ -212,8 +212,8 @@ async def test_watchers_take_turns_only_if_they_poll_often(tmp_path, monkeypatch
     """Bugs: the last of 100 watchers heard of a single change half a second late. And a watcher that always
     found a change never waited for its turn."""
     async with neumann.open(str(tmp_path)) as db, asyncio.timeout(20):
-        monkeypatch.setattr("neumann.node.replica.recent_changes._TURN_S", 60)
-        monkeypatch.setattr("neumann.node.replica.recent_changes._TURN_S_MAX", 60)
+        monkeypatch.setattr("neumann.node.replica.changes.recent_changes._TURN_S", 60)
+        monkeypatch.setattr("neumann.node.replica.changes.recent_changes._TURN_S_MAX", 60)
         since, read = await db.index(), db.node.watching.read
         waiting = asyncio.gather(*(read("t", "", since, 30) for _ in range(100)))
         await db.put("t", "k", 1)

@@ -11,7 +11,7 @@ from unittest import mock
 
 from neumann.backup.data_directory import adopt
 from neumann.format.limits import AUTOMATIC_LEVEL_MAX, FULL_MERGE_LEVEL
-from neumann.node.replica import full_merge
+from neumann.node.replica.reclaiming import full_merge
 from neumann.storage.store.store import LsmTree
 from tests.sim.checkers.violation import require
 from tests.sim.machine import Machine

@@ -1,8 +1,8 @@
 """The logic of optimistic, strictly serializable transactions. transaction.py has their API.
 
 The function reads the live store, and its writes are buffered. They are committed as one batch, in which each
-row that was read is a condition. The leader checks the scanned ranges (replica/ranges.py). Until then the
-reads may contradict each other, so they are also validated before a read-only result or an exception is
+row that was read is a condition. The leader checks the scanned ranges (replica/changes/ranges.py). Until then
+the reads may contradict each other, so they are also validated before a read-only result or an exception is
 passed on, and now and then during a long run. Only a run on a pinned view (retries.py) needs no validation.
 
 Because of that validation, only the first get waits for a quorum round. The others are stale reads.

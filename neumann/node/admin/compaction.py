@@ -1,7 +1,7 @@
 """The leader's part of `compact`: a full merge on request, and the rise to the feature level that has it.
 
-A request takes the steps of replica/full_merge.py without delay. Once the merge is ordered, any leader
-completes it, even if the request has ended. Concurrent requests take turns, and share a merge that was
+A request takes the steps of replica/reclaiming/full_merge.py without delay. Once the merge is ordered, any
+leader completes it, even if the request has ended. Concurrent requests take turns, and share a merge that was
 ordered after they arrived.
 """
 
@@ -16,7 +16,7 @@ from neumann.format.limits import FULL_MERGE_LEVEL
 from neumann.format.special import Publish
 from neumann.node.admin import published
 from neumann.node.leader_operations import check_leads, check_term
-from neumann.node.replica.full_merge import UPGRADE_REMEDY
+from neumann.node.replica.reclaiming.full_merge import UPGRADE_REMEDY
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.waiters import Condition
 from neumann.remedy import admin_command

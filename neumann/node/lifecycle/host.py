@@ -40,8 +40,8 @@ from neumann.node.discovery.split_brain import TimelineGuard
 from neumann.node.lifecycle import overdue_merge
 from neumann.node.lifecycle.directory import DataDirectory, DirectoryWatch, explaining_errors
 from neumann.node.replica import commit_note, opening
+from neumann.node.replica.archive.protector import Protector
 from neumann.node.replica.metrics import Metrics, usage_of
-from neumann.node.replica.protector import Protector
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.responses import End, end_all
 from neumann.node.replica.waiters import Waiters

@@ -35,7 +35,8 @@ from neumann.node.discovery.decision import (
 from neumann.node.lifecycle import restoring
 from neumann.node.lifecycle.host import Host
 from neumann.node.lifecycle.state_check import StateCheck
-from neumann.node.replica import opening, repair
+from neumann.node.replica import opening
+from neumann.node.replica.files import repair
 from neumann.node.replica.replica import Replica
 
 log = logging.getLogger(__name__)

@@ -29,7 +29,7 @@ from neumann.node.protection import log_files, second_writer
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.probe import Findings
-from neumann.node.replica.archived_log import read_part
+from neumann.node.replica.archive.archived_log import read_part
 from neumann.node.replica.replica import Replica
 
 _STEP_S = 0.05

@@ -16,7 +16,7 @@ from neumann.format.mistakes import Suspicion, parse_suspicions
 from neumann.format.one_of import NO_PREFIXES, Prefixes, parse_prefixes
 from neumann.node.reads.pinned import Pinned
 from neumann.node.reads.queries import LocalReads, Scans
-from neumann.node.replica.index import get_some
+from neumann.node.replica.indexing.index import get_some
 from neumann.node.replica.replica import Replica
 from neumann.storage.store.field_index import FieldIndex
 from neumann.storage.store.view import View

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
-from neumann.node.replica.ranges import Budget
+from neumann.node.replica.changes.ranges import Budget
 from neumann.node.replica.replica import Replica
 
 _WRITTEN_ROWS_MAX = 10_000

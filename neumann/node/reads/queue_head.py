@@ -16,7 +16,7 @@ from neumann.format.job_rows import DUE, DueKey
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
 from neumann.node.reads.queries import Scans
-from neumann.node.replica.recent_changes import RecentChanges
+from neumann.node.replica.changes.recent_changes import RecentChanges
 
 _PAGE_ROWS = 64
 _FREE_KEYS_MAX = 256

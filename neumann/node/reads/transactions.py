@@ -8,7 +8,7 @@ from typing import Any
 
 from neumann.errors import BadInput
 from neumann.node.reads.queries import LocalReads
-from neumann.node.replica.ranges import Budget, RangedCommand, Ranges
+from neumann.node.replica.changes.ranges import Budget, RangedCommand, Ranges
 from neumann.node.replica.responses import Version
 
 _ROWS_PER_TURN = 1000

@@ -18,7 +18,7 @@ from neumann.format.find import parse_query
 from neumann.node.reads.finding import Finding, NotReady, parse_options
 from neumann.node.reads.pinned import Pinned
 from neumann.node.reads.queries import LocalReads, Scans
-from neumann.node.replica.ranges import Budget
+from neumann.node.replica.changes.ranges import Budget
 from neumann.node.replica.responses import as_version
 
 VIEWS_MAX = 64

@@ -14,7 +14,7 @@ from neumann.config import LimitsConfig
 from neumann.errors import BackPressure, BadInput, TimelineChanged
 from neumann.format.command import SEPARATOR
 from neumann.node.reads.queries import LocalReads
-from neumann.node.replica.recent_changes import Page, RecentChanges
+from neumann.node.replica.changes.recent_changes import Page, RecentChanges
 
 WAIT_S_MAX = 60.0
 

@@ -20,11 +20,11 @@ from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.special import Marker, Pause, Special
 from neumann.node.replica import flush_limits
 from neumann.node.replica.ages import EntryAges
+from neumann.node.replica.changes.recent_changes import RecentChanges
 from neumann.node.replica.context import Context
-from neumann.node.replica.indexes import Indexes
+from neumann.node.replica.files.repair import Repair
+from neumann.node.replica.indexing.indexes import Indexes
 from neumann.node.replica.proposer import Proposer
-from neumann.node.replica.recent_changes import RecentChanges
-from neumann.node.replica.repair import Repair
 from neumann.node.replica.responses import Sink, Version, as_version
 from neumann.storage.machine.apply import apply_data, batches_and_conditionals, needed_rows, rows_of_batches
 from neumann.storage.machine.state import apply_special

@@ -24,7 +24,7 @@ from neumann.format.names import Paths
 from neumann.format.node_files import Identity
 from neumann.format.special import Special
 from neumann.node.replica.metrics import Metrics
-from neumann.node.replica.reported_members import NONE_REPORTED, ReportedMembers
+from neumann.node.replica.reports.reported_members import NONE_REPORTED, ReportedMembers
 from neumann.node.replica.waiters import Condition, Waiters
 from neumann.raft import Raft
 from neumann.remedy import admin_command

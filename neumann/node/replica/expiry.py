@@ -42,9 +42,9 @@ from neumann.format.history import History
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.context import Context
 from neumann.node.replica.expiry_note import NoteFile
+from neumann.node.replica.files.repair import Repair
 from neumann.node.replica.log_time import LogTime
 from neumann.node.replica.proposer import Proposer
-from neumann.node.replica.repair import Repair
 from neumann.node.replica.responses import Version
 from neumann.storage.machine.outcome import Outcome
 from neumann.storage.store.view import View

@@ -12,9 +12,9 @@ from neumann.format.peer_replies import AnnounceReply
 from neumann.format.special import Marker, Pause, Publish, Resume
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.context import Context
+from neumann.node.replica.files.snapshots import Snapshots
 from neumann.node.replica.peers import Peers, PeerState
 from neumann.node.replica.proposer import Proposer
-from neumann.node.replica.snapshots import Snapshots
 from neumann.raft.quorum import majority, next_promotion
 from neumann.remedy import admin_command
 

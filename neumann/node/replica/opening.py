@@ -34,9 +34,9 @@ from neumann.format.node_files import Identity, Skipped, SyncMark, Vote
 from neumann.format.special import Marker, Publish
 from neumann.node.replica import commit_note, file_system
 from neumann.node.replica.applier import ArchiveLag, holds_content
+from neumann.node.replica.changes.watch_history import read_skipped
+from neumann.node.replica.files.repair import Repair, is_of_table
 from neumann.node.replica.metrics import Metrics
-from neumann.node.replica.repair import Repair, is_of_table
-from neumann.node.replica.watch_history import read_skipped
 from neumann.raft import FrameLog, InitialState
 from neumann.storage.snapshot import publish
 from neumann.storage.store.manifests import check_usable, load_newest, write_manifest

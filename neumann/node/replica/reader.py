@@ -25,8 +25,8 @@ from neumann.errors import (
 )
 from neumann.format.node_files import Identity
 from neumann.node.replica.context import Context
+from neumann.node.replica.files.repair import Repair, as_error
 from neumann.node.replica.metrics import Histogram
-from neumann.node.replica.repair import Repair, as_error
 from neumann.node.replica.responses import ReadSink, Version
 
 READ_INDEX = "leader.read_index"

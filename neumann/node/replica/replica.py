@@ -48,32 +48,32 @@ from neumann.format.node_files import Diverged, SyncMark
 from neumann.format.special import Archived, Ended, Marker, Noop, Pause, Special
 from neumann.node.replica import flush_limits
 from neumann.node.replica.applier import Applier
-from neumann.node.replica.archived_log import ReplicaLog
-from neumann.node.replica.archiving import LeaderArchiving
+from neumann.node.replica.archive.archived_log import ReplicaLog
+from neumann.node.replica.archive.archiving import LeaderArchiving
+from neumann.node.replica.archive.protector import Protector
+from neumann.node.replica.changes.watch_history import WatchHistory
 from neumann.node.replica.context import Context, IoThreads
 from neumann.node.replica.durability import Durability
 from neumann.node.replica.expiry import Expiry
-from neumann.node.replica.full_merge import FullMerges
+from neumann.node.replica.files.log_retention import LogRetention
+from neumann.node.replica.files.repair import ReplicaRepair, SealedSegments
+from neumann.node.replica.files.scrub import CorruptFiles, Scrub
+from neumann.node.replica.files.snapshots import Snapshots
+from neumann.node.replica.files.space import SpaceWatch, hard_reserve
 from neumann.node.replica.leader import Duties, Membership
-from neumann.node.replica.log_retention import LogRetention
 from neumann.node.replica.log_time import LogTime
-from neumann.node.replica.member_reports import MemberReports
 from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.opening import DurableState
 from neumann.node.replica.peers import Peers
 from neumann.node.replica.proposer import Proposer
-from neumann.node.replica.protector import Protector
 from neumann.node.replica.reader import Reader
-from neumann.node.replica.reclaimer import Reclaimer
-from neumann.node.replica.repair import ReplicaRepair, SealedSegments
-from neumann.node.replica.reported_members import ReportedMembers
+from neumann.node.replica.reclaiming.full_merge import FullMerges
+from neumann.node.replica.reclaiming.reclaimer import Reclaimer
+from neumann.node.replica.reports.member_reports import MemberReports
+from neumann.node.replica.reports.reported_members import ReportedMembers
 from neumann.node.replica.responses import Sink, end_all
-from neumann.node.replica.scrub import CorruptFiles, Scrub
-from neumann.node.replica.snapshots import Snapshots
-from neumann.node.replica.space import SpaceWatch, hard_reserve
 from neumann.node.replica.sync_mark import SyncMarkWriter
 from neumann.node.replica.waiters import Waiters
-from neumann.node.replica.watch_history import WatchHistory
 from neumann.raft import Raft, RaftConfig, Ready
 from neumann.raft.progress import successor
 from neumann.storage.machine.state import MachineState

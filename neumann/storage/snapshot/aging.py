@@ -1,7 +1,7 @@
 """Finds the files of published snapshots that `find raft/snapshots -mtime +7 -delete` would soon delete.
 
 Hard links share their modification time, so that job also matches old table files in today's snapshots.
-The scrub (node/replica/scrub.py) verifies these files, and then refreshes their time.
+The scrub (node/replica/files/scrub.py) verifies these files, and then refreshes their time.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ Only a merge that includes the oldest table drops tombstones, and deleting rows 
 feature level 3, all tables are also merged once a fifth of their rows are tombstones.
 
 These rules cannot tell how many rows were replaced. So, from feature level 4, a marker can order a full
-merge, which has all tables as its inputs. The leader decides when (`node/replica/full_merge.py`).
+merge, which has all tables as its inputs. The leader decides when (`node/replica/reclaiming/full_merge.py`).
 
 A short run may end before a marker installs its compaction. The next run then finishes it: at its first
 snapshot (`Checkpointer.installable_compaction`), or in its automatic restore (`restore/merging.py`). If

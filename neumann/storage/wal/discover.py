@@ -5,7 +5,7 @@ is lost that counts for a vote. The search then resumes after the corruption: at
 the manifest's point, or in the middle of a file exactly at that point, which identifies the whole log before
 it. Whether that file continues after the point, or ended there with a seal, must be read and is never
 guessed: on every other node, a frame after a seal would be in another file. The files before the corruption
-stay as they are, for the repair (replica/repair.py). A corrupt segment header that was once durable is
+stay as they are, for the repair (replica/files/repair.py). A corrupt segment header that was once durable is
 rebuilt from the preceding frame.
 
 The mark may name a position after corruption. `tail` then finds the end of the frames that continue from

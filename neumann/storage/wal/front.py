@@ -1,7 +1,7 @@
 """The segments before a log's base, which it left out at start because they were corrupt.
 
-Once they are repaired (replica/repair.py), the log can hold them again. An I/O thread reads them; the event
-loop passes them to Log.take_front.
+Once they are repaired (replica/files/repair.py), the log can hold them again. An I/O thread reads them; the
+event loop passes them to Log.take_front.
 """
 
 from __future__ import annotations

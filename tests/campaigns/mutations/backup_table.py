@@ -269,10 +269,10 @@ BUGS = (
     ),
     Bug(
         "log is dropped although corruption was found during the plan",
-        "node/replica/reclaimer.py",
+        "node/replica/reclaiming/reclaimer.py",
         "if not self._keeps_everything() and (",
         "if (",
-        "node/replica/test_reclaimer.py::test_the_log_stays_if_a_pause_or_corruption_begins_during_the_plan",
+        "node/replica/reclaiming/test_reclaimer.py::test_the_log_stays_if_a_pause_or_corruption_begins_during_the_plan",
     ),
     Bug(
         "the snapshots beside the log are not filtered by cluster",

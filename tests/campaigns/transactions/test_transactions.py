@@ -11,9 +11,9 @@ import pytest
 from neumann.client.transactions.attempt import Attempt, Found
 from neumann.errors import ConditionFailed
 from neumann.format.one_of import NO_PREFIXES
-from neumann.node.replica.ranges import Ranges
+from neumann.node.replica.changes.ranges import Ranges
+from neumann.node.replica.changes.written import AppliedWrites, ProposedWrites
 from neumann.node.replica.replica import Replica
-from neumann.node.replica.written import AppliedWrites, ProposedWrites
 from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
 from tests.campaigns.transactions.workload import Workload
@@ -67,7 +67,9 @@ def check_too_early(patch):
 
 
 def shorten_an_enclosing_range(patch):
-    patch.setattr("neumann.node.replica.ranges.max", lambda outer_end, inner_end: inner_end, raising=False)
+    patch.setattr(
+        "neumann.node.replica.changes.ranges.max", lambda outer_end, inner_end: inner_end, raising=False
+    )
 
 
 def trust_missing_history(patch):

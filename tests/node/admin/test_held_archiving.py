@@ -13,7 +13,7 @@ from neumann.backup.data_directory.adopt import empty_base
 from neumann.errors import RefusedByState
 from neumann.format.manifest import Archiving
 from neumann.runtime import real_env
-from tests.node.replica.archiving import archive_in, archiving, settings
+from tests.node.replica.archive.archiving import archive_in, archiving, settings
 from tests.support.nodes import config_of, one_node, write_rows
 from tests.support.polling import until
 from tests.support.restores import RestoreOptions, plan_restore, restore

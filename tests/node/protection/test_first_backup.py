@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.node import change_log
-from neumann.node.replica.archiving import SHUTDOWN_S
+from neumann.node.replica.archive.archiving import SHUTDOWN_S
 from tests.campaigns.protection.world import Host
 from tests.node.protection.simulated import restore_in_place, simulated
 

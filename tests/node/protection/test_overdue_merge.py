@@ -6,7 +6,7 @@ import pytest
 
 from neumann.node.lifecycle.overdue_merge import WAIT_S_MAX
 from neumann.node.protection.leadership import Leadership
-from neumann.node.replica.archiving import SHUTDOWN_S
+from neumann.node.replica.archive.archiving import SHUTDOWN_S
 from neumann.storage.store import compaction
 from neumann.storage.store.checkpoint import Checkpointer
 from tests.node.protection.simulated import simulated

@@ -6,7 +6,7 @@ import pytest
 
 from neumann.embedded.closing import upload_before_exit
 from neumann.errors import Unavailable
-from neumann.node.replica.archiving import SHUTDOWN_S
+from neumann.node.replica.archive.archiving import SHUTDOWN_S
 from tests.node.protection.simulated import BOTH, simulated
 
 pytestmark = pytest.mark.integration

@@ -24,8 +24,8 @@ from neumann.errors import (
 from neumann.format.command import row_key
 from neumann.format.node_files import Identity
 from neumann.node.replica import reader
+from neumann.node.replica.files.repair import Repair
 from neumann.node.replica.reader import READ_INDEX, Reader
-from neumann.node.replica.repair import Repair
 from neumann.node.replica.responses import FutureSink
 from neumann.runtime import real_env
 from neumann.storage.machine.state import MachineState

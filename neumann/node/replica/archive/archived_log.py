@@ -1,0 +1,208 @@
+"""The replica's log as the archiver sees it. A leader fetches missing segments from other members."""
+
+from __future__ import annotations
+
+import asyncio
+import posixpath
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any
+
+from neumann.backup.archive.archiver import PeerSearch
+from neumann.backup.archive.sender import Settings
+from neumann.env.files import read_file
+from neumann.errors import Corrupt, OutcomeUnknown, Unavailable, WrongHistory
+from neumann.format import names
+from neumann.format.frame import Frame
+from neumann.format.history import History
+from neumann.format.ids import VOTER, LogPoint, Member
+from neumann.format.manifest import Archiving
+from neumann.format.segment import SegmentHeader, encode_header
+from neumann.format.special import Archived, Break, Publish
+from neumann.node.replica.applier import Applier
+from neumann.node.replica.archive.protector import Protector
+from neumann.node.replica.context import Context
+from neumann.node.replica.files.repair import ReplicaRepair
+from neumann.node.replica.leader import Duties
+from neumann.node.replica.proposer import Proposer
+from neumann.storage.snapshot.install import fetch_segment
+from neumann.storage.wal import SegmentInfo
+from neumann.storage.wal.segment_file import scan_segment
+
+_FIND_TIMEOUT_S = 5.0
+
+
+class ReplicaLog:
+    """Implements `ArchivedLog` of backup/archive/archiver.py."""
+
+    def __init__(
+        self,
+        context: Context,
+        repair: ReplicaRepair,
+        proposer: Proposer,
+        applier: Applier,
+        duties: Duties,
+        protector: Callable[[], Protector | None],
+    ) -> None:
+        self.protector = protector
+        self._context = context
+        self._repair = repair
+        self._proposer = proposer
+        self._lag = applier.lag
+        self._duties = duties
+        self._io_thread = context.env.io_thread("archive")
+
+    def settings(self) -> Settings:
+        config = self._context.config
+        return Settings(
+            config.wal.archive_command, config.wal.archive_command_timeout_s, config.backup.protect
+        )
+
+    async def upload(self, path: str, name: str) -> None:
+        if (protector := self.protector()) is None:
+            raise Unavailable("protection has not started yet")
+        await protector.upload(path, name)
+
+    def seal(self) -> int:
+        """Propose a marker that seals the open segment, and return its index."""
+        index = self._duties.propose_marker(seal=True)
+        self._context.pump()
+        return index
+
+    def archiving(self) -> Archiving:
+        return self._context.state.archiving
+
+    def history(self) -> History:
+        return self._context.store.manifest.history
+
+    def first_retained_index(self) -> int:
+        return self._context.wal.base.index + 1
+
+    def archivable_index(self) -> int:
+        """The last entry that may leave this machine."""
+        return min(self._context.raft.commit_index, self._context.wal.synced.point.index)  # R6, R16
+
+    def sealed_segments(self, after_index: int) -> Sequence[SegmentInfo]:
+        return sealed_segments(self._context, after_index)
+
+    async def verify_or_repair(self, path: str) -> bool:
+        try:
+            await self._io_thread.run(partial(self._repair.segments.read, posixpath.basename(path), path))
+        except Corrupt as error:
+            if not await self._repair.repair_file(error):
+                raise
+            return False
+        return True
+
+    def run_blocking(self, work: Callable[[], Any]) -> Awaitable[Any]:
+        # A shutdown archives the tail after `close`, which ends the archiver's own thread.
+        return self._context.io_threads.io.run(work)
+
+    def client_age_ns(self, after_index: int) -> int:
+        clock = self._context.env.clock
+        return self._lag.age_after_ns(after_index, clock.wall_ns(), clock.monotonic_ns())
+
+    def client_entries(self, after_index: int) -> int:
+        return self._lag.entries_after(after_index)
+
+    def last_write_index(self) -> int:
+        """The last client entry that this node has applied."""
+        return self._lag.last_write_index
+
+    async def search_peers(self, first_index: int, last_index: int) -> PeerSearch:
+        """Ask all members for the sealed segment with entry `first_index`.
+
+        This log may begin after that entry, if the node was installed from a snapshot. A segment from a peer
+        is checked completely. The entry counts as lost only if every voter has replied that it lacks it: a
+        silent voter may have it.
+
+        Raises Corrupt or Unavailable if a peer has the segment, but it could not be fetched.
+        """
+        context, io_thread = self._context, self._io_thread
+        peers = [m for m in context.raft.configuration.members if m.node_id != context.identity.node_id]
+        replies = await asyncio.gather(*(_request_segment(context, peer, first_index) for peer in peers))
+        silent = [p.node_id for p, a in zip(peers, replies, strict=True) if a is None and p.role == VOTER]
+        offers = [(p, *a) for p, a in zip(peers, replies, strict=True) if a]
+        for peer, name, size, begin, end in offers:
+            if begin <= first_index:
+                path = f"{context.paths.scratch}/{name}"
+                disk = context.env.disk
+                await io_thread.run(partial(disk.make_dirs, context.paths.scratch))
+                await fetch_segment(context.env.net, peer.address, disk, io_thread, path, name, size)
+                await io_thread.run(partial(_check_segment, context, path, name, end))
+                return PeerSearch(path, name, end)
+        if silent:
+            return PeerSearch(silent=tuple(silent))
+        return PeerSearch(gone_through=min([last_index, *(begin - 1 for _, _, _, begin, _ in offers)]))
+
+    def force_snapshot(self) -> None:
+        if self._context.leads and self._context.state.pause is None:
+            self._duties.propose_marker(snapshot=True, publish=Publish.REQUESTED)
+
+    async def propose(self, special: Archived | Break) -> int:
+        if not self._context.leads:
+            raise OutcomeUnknown("this node is no longer the leader")
+        return await self._proposer.submit_special(special)
+
+    def close(self) -> None:
+        """Close the I/O thread."""
+        self._io_thread.close()
+
+
+def read_part(context: Context, after: LogPoint, last_index: int) -> tuple[bytes, Sequence[Frame]]:
+    """(segment header, frames) of a part with these entries. Verifies every byte; run it in an I/O thread."""
+    own = context.identity
+    header = SegmentHeader(own.cluster_id, own.timeline, after.index + 1, after.term, after.chain)
+    return encode_header(header), context.wal.read_frames(after.index, last_index)
+
+
+def find_segment(context: Context, cluster_id: bytes, timeline: str, index: int) -> list[object]:
+    """Reply to a leader that looks for entry `index`: [name, bytes, first index, last index] of the first
+    sealed and committed segment that ends at `index` or later, or [].
+
+    Raises WrongHistory for the leader of another cluster or timeline.
+    """
+    own = context.identity
+    if (own.cluster_id, str(own.timeline)) != (cluster_id, timeline):
+        raise WrongHistory(f"this node is of cluster {own.cluster_id.hex()} timeline {own.timeline}")
+    for segment in sealed_segments(context, index - 1):
+        return [segment.name, segment.bytes, segment.first_index, segment.last_index]
+    return []
+
+
+def sealed_segments(context: Context, after_index: int) -> Sequence[SegmentInfo]:
+    """Sealed segments that end after `after_index`, and are committed and durable to their last entry."""
+    through = min(context.raft.commit_index, context.raft.durable_index)
+    return [
+        s for s in context.wal.segments(after_index) if s.sealed and after_index < s.last_index <= through
+    ]
+
+
+async def _request_segment(
+    context: Context, peer: Member, first: int
+) -> tuple[str, int, int, int] | tuple[()] | None:
+    """(name, bytes, first index, last index) of a segment, () if the peer has none, None if it is silent."""
+    own = context.identity
+    params: list[object] = [own.cluster_id, str(own.timeline), first]
+    try:
+        reply = await context.env.net.call(peer.address, "segment.find", params, _FIND_TIMEOUT_S)
+    except (Unavailable, OutcomeUnknown):
+        return None
+    match reply:
+        case (str() as name, int() as size, int() as begin, int() as end) if names.parse_segment(name) == (
+            own.timeline,
+            begin,
+        ):
+            return name, size, begin, end
+        case () | []:
+            return ()
+    raise Corrupt(f"invalid response from {peer.node_id} to segment.find: {reply!r:.80}")
+
+
+def _check_segment(context: Context, path: str, name: str, end: int) -> None:
+    """Raise Corrupt unless the file is the named segment of this log and matches where this log begins."""
+    scanned, own = scan_segment(read_file(context.env.disk, path), path, bodies=True), context.identity
+    is_own = (scanned.header.cluster_id, scanned.header.timeline) == (own.cluster_id, own.timeline)
+    base = context.wal.base
+    if not is_own or scanned.last.index != end or (scanned.last.index == base.index and scanned.last != base):
+        raise Corrupt(f"{path}: what a peer sent as {name} is not of this log")

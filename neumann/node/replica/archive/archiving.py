@@ -1,0 +1,297 @@
+"""The leader's side of the archive: it runs the archiver, and refuses writes if that is too far behind.
+
+A clean shutdown archives the committed tail in two steps, within `SHUTDOWN_S` in all. `flush` runs while the
+node still leads, and seals the open segment. `finish` runs when the node acknowledges nothing more. It covers
+writes that arrived in between, and nodes that stop together, where no quorum is left to commit a seal.
+An embedded job without a volume may get `OVERTIME_S` more between the two, once its log is uploaded.
+A single node may also wait for a merge there (lifecycle/overdue_merge.py).
+
+`upload_before_exit` takes both steps while the node keeps serving. An application requests it when it begins
+to exit, because its exit handlers may delete the data directory before the store is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from typing import NamedTuple
+
+from neumann.backup.archive.archiver import Archiver
+from neumann.errors import BackPressure, NeumannError, Unavailable
+from neumann.node.replica.archive.archived_log import ReplicaLog
+from neumann.node.replica.archive.command_tail import CommandTail
+from neumann.node.replica.archive.protector import TailUploader
+from neumann.node.replica.context import Context
+
+_GATE_INTERVAL_NS = 100_000_000
+SHUTDOWN_S = 8.0
+"""Container runtimes kill a process 10 s after SIGTERM."""
+OVERTIME_S = 20.0
+"""A kill during this time loses no write, and the next run repeats the work."""
+_FINISH_S = 2.0
+"""The part of SHUTDOWN_S that `flush` leaves to `finish`."""
+_SETTLE_S = 2.0
+"""How long `flush` waits for a sole voter that has just started to become the leader."""
+_log = logging.getLogger("neumann.replica.archiving")
+
+
+class _ExitUpload(NamedTuple):
+    """A successful `upload_before_exit`: the last client write that it covers, and its deadline."""
+
+    write_index: int
+    deadline_s: float
+    is_exiting: Callable[[], bool]
+
+
+class LeaderArchiving:
+    """Runs the archiver while this node leads, and refuses writes beyond the limits in [wal] (R1)."""
+
+    def __init__(self, context: Context, log: ReplicaLog) -> None:
+        self.archiver = Archiver(context.env, context.paths, log)
+        self._context = context
+        self._log = log
+        self._clock = context.env.clock
+        self._task: asyncio.Task[None] | None = None
+        self._ending: list[asyncio.Task[None]] = []  # cancelled, and still waiting for a killed command
+        self._breaking: asyncio.Task[None] | None = None
+        """The task that records a gap in the archive; see `break_if_due`."""
+        self._is_closed = False
+        self._refusal: NeumannError | None = None
+        """The cached result of `gate`, computed at `_judged_ns`."""
+        self._judged_ns = -_GATE_INTERVAL_NS
+        self._deadline_s: float | None = None
+        """The event loop's time by which the shutdown must end, or None before a shutdown."""
+        self._has_seen_leader = False
+        self._led_while_stopping = False
+        self._waiting_exits = 0
+        self._exit_upload: _ExitUpload | None = None
+        self._command_tail = CommandTail(context, log, self.archiver, self._wait)
+
+    def update(self) -> None:
+        """Start, wake or stop the archiver, after a change of the role or a new sealed segment."""
+        raft = self._context.raft
+        self._has_seen_leader |= bool(raft.leader)
+        self._led_while_stopping |= self.is_stopping and raft.role == "leader"
+        if self._is_closed:
+            return
+        if self._context.leads and not self._is_left_out():
+            if self._task is None or self._task.done():
+                self._task = asyncio.get_running_loop().create_task(self.archiver.run())
+            self.archiver.wake()
+        elif self._task is not None:
+            self._task.cancel()
+            self._ending = [task for task in (*self._ending, self._task) if not task.done()]
+            self._task = None
+
+    def _is_left_out(self) -> bool:
+        """Whether this timeline was fenced before any of it was archived, and so must stay out of the
+        archive. For example, a trial restore may still have production's `archive_command`, and would add its
+        abandoned timeline to production's archive."""
+        through, history = self._log.archiving().through, self._log.history()
+        return self._context.state.ended is not None and through <= history.base.index
+
+    def gate(self) -> NeumannError | None:
+        """Why client writes are refused because of the archive's lag, or None. Measured ten times a
+        second."""
+        now_ns = self._clock.monotonic_ns()
+        if now_ns - self._judged_ns >= _GATE_INTERVAL_NS:
+            self._judged_ns = now_ns
+            self._refusal = self._evaluate()
+        return self._refusal
+
+    def _evaluate(self) -> NeumannError | None:
+        own = self._context.config.wal
+        if not self._log.archiving().on or not (own.archive_backlog_bytes_max or own.archive_lag_max_s):
+            return None
+        lag = self.archiver.lag()
+        why = self.archiver.status.last_error or "archive_command has not ended yet"
+        if 0 < own.archive_lag_max_s < lag.seconds:
+            text = f"the archive is {lag.seconds:.1f} s behind, above the {own.archive_lag_max_s:g} s allowed"
+            return BackPressure(f"{text}: {why}", remedy="writes resume automatically when it catches up")
+        if own.archive_backlog_action == "break" or not (text := self._excess_backlog()):
+            return None
+        return BackPressure(f"{text}: {why}", remedy="writes resume automatically when it catches up")
+
+    def _excess_backlog(self) -> str:
+        limit = self._context.config.wal.archive_backlog_bytes_max
+        if not (limit and self._log.archiving().on and (size := self.archiver.lag().bytes) > limit):
+            return ""
+        return f"{size} bytes of log wait for the archive, above archive_backlog_bytes_max {limit}"
+
+    def break_if_due(self) -> None:
+        """With `archive_backlog_action = "break"`, give up an excessive backlog, and record the gap. A leader
+        calls this at each tick. It is not part of `gate`, which status and metrics call too."""
+        if self._context.config.wal.archive_backlog_action != "break" or self._context.write_gate():
+            return
+        if (self._breaking is None or self._breaking.done()) and (reason := self._excess_backlog()):
+            self._breaking = asyncio.get_running_loop().create_task(self.archiver.give_up_waiting(reason))
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this node is to archive when it leads."""
+        is_configured = bool(self._log.settings().destination)
+        return is_configured and not self.archiver.is_held and not self._is_left_out()
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether a shutdown has begun."""
+        return self._deadline_s is not None
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether a shutdown or an exiting application is waiting for the archive."""
+        return self.is_stopping or self._waiting_exits > 0
+
+    @property
+    def expects_cleanup(self) -> bool:
+        """Whether the exiting application may delete the directory: it has no write left to archive."""
+        if self._upload_of_this_exit() is None:
+            return False
+        # Other members keep writing. Their leader archives that, or reports that it has not.
+        is_following = self._context.raft.leader not in ("", self._context.identity.node_id)
+        return is_following or self._is_uploaded_for_exit()
+
+    def _upload_of_this_exit(self) -> _ExitUpload | None:
+        done = self._exit_upload
+        return done if done is not None and done.is_exiting() else None
+
+    def _is_uploaded_for_exit(self) -> bool:
+        done = self._upload_of_this_exit()
+        return done is not None and done.write_index == self._log.last_write_index()
+
+    def _tail_uploader(self) -> TailUploader | None:
+        """The uploader of the present settings; None if protection has not started yet."""
+        return self._command_tail if self._log.settings().command else self._log.protector()
+
+    async def flush(self) -> None:
+        """The first step of a clean shutdown; see the module. Later calls do nothing."""
+        if self.is_stopping:
+            return
+        now_s = asyncio.get_running_loop().time()
+        self._deadline_s = now_s + SHUTDOWN_S
+        self.update()
+        if self._exit_upload is not None and self._is_uploaded_for_exit():
+            # One exit must not wait twice for a slow backup, or for a repository that hangs.
+            self._deadline_s = max(self._exit_upload.deadline_s, now_s + _FINISH_S)
+        else:
+            self._deadline_s = await self._flush(self._deadline_s)
+
+    async def _flush(self, deadline_s: float) -> float:
+        """Take the first step, and return the deadline of the second, which overtime postpones."""
+        context = self._context
+        if context.has_ended or self._is_closed or not self.is_active:
+            return deadline_s
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline_s - _FINISH_S):
+                async with asyncio.timeout(_SETTLE_S):  # a node that has just started is about to lead
+                    alone = (context.identity.node_id,)
+                    await context.wait_until(lambda: context.leads or context.raft.voters != alone)
+                self.archiver.retry()
+                if not await self._wait(lambda: self.archiver.has_history):
+                    return deadline_s
+                if (uploader := self._tail_uploader()) is not None:
+                    await uploader.flush()
+                return deadline_s
+        if (protector := self._log.protector()) is None or not protector.needs_overtime():
+            return deadline_s
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(protector.flush(), OVERTIME_S)
+        return asyncio.get_running_loop().time() + _FINISH_S
+
+    async def upload_before_exit(self, is_exiting: Callable[[], bool]) -> None:
+        """Archive what a shutdown would, within its limits, and keep serving. The result counts for as long
+        as `is_exiting()`, which ends if another application opens the store.
+
+        Raises Unavailable if the archive may lack a write from before this call."""
+        if self._is_uploaded_for_exit():
+            return
+        if self._log.settings().destination and not (self.is_active and self._has_seen_leader):
+            return  # This node can archive nothing, so its directory may still have the only copy.
+        written = self._log.last_write_index()
+        self._waiting_exits += 1
+        try:
+            deadline_s = await self._flush(asyncio.get_running_loop().time() + SHUTDOWN_S)
+            if self.is_active and not self._has_other_leader():
+                async with asyncio.timeout_at(deadline_s):
+                    if (uploader := self._tail_uploader()) is not None:
+                        await uploader.upload_before_exit(self._context, written)
+        except (NeumannError, OSError) as error:
+            cause = self._cause_of_delay(written) if isinstance(error, TimeoutError) else error
+            raise Unavailable(
+                f"the log through index {written} could not be archived: {cause}",
+                remedy=f"keep {self._context.paths.root}; when the archive works, open the store again and "
+                "call wait_protected",
+            ) from error
+        finally:
+            self._waiting_exits -= 1
+        self._exit_upload = _ExitUpload(written, deadline_s, is_exiting)
+
+    def _cause_of_delay(self, index: int) -> str:
+        if self._log.settings().command or (protector := self._log.protector()) is None:
+            return f"archive_command did not finish within {SHUTDOWN_S:g} s"
+        return protector.unprotected(index) or "the repository did not respond in time"
+
+    def extend_deadline(self, waited_s: float) -> None:
+        """Do not count a wait between `flush` and `finish` against the time for the last upload."""
+        assert self._deadline_s is not None
+        self._deadline_s += waited_s
+
+    async def _wait(self, holds: Callable[[], bool]) -> bool:
+        """Wait until `holds()` is true. False if an attempt to archive fails, or this node does not lead."""
+        failures = self.archiver.status.failures
+        before = failures.total()
+
+        def has_failed() -> bool:
+            return not self._context.leads or failures.total() != before
+
+        await self._context.wait_until(lambda: has_failed() or holds())
+        return not has_failed()
+
+    def is_last_resort(self) -> bool:
+        """Whether this stopping node may have committed entries that no other node will archive."""
+        if not self.is_stopping or not self._has_seen_leader or not self.is_active:
+            return False
+        return self._led_while_stopping or not self._has_other_leader()
+
+    def _has_other_leader(self) -> bool:
+        context, leader = self._context, self._context.raft.leader
+        if leader in ("", context.identity.node_id):
+            return False
+        return context.silent_ns(leader) <= context.config.raft.election_timeout_ms * 1_000_000 // 2
+
+    async def finish(self) -> None:
+        """The second step of a clean shutdown; see the module. A failure is only logged, because the
+        entries are still in this node's log."""
+        assert self._deadline_s is not None
+        context, archiver = self._context, self.archiver
+        through = self._log.archivable_index()
+        after = archiver.pushed_through
+        has_tail = self._log.client_entries(after) or self._log.sealed_segments(after)
+        if not (self._log.archiving().on and (has_tail or self._log.settings().repository)):
+            return
+        try:
+            async with asyncio.timeout_at(self._deadline_s):
+                if (uploader := self._tail_uploader()) is not None:
+                    await uploader.finish(context, through)
+        except (NeumannError, OSError) as error:
+            has_written_at_exit = self._upload_of_this_exit() is not None and not self._is_uploaded_for_exit()
+            _log.log(
+                logging.ERROR if has_written_at_exit else logging.WARNING,
+                "the log through index %d could not be archived before the shutdown: %s. Keep %s until the "
+                "cluster has run again, or restore with --include-tail",
+                through,
+                str(error) or f"timed out after {SHUTDOWN_S:g} s",
+                context.paths.wal,
+            )
+
+    async def close(self) -> None:
+        """Stop the archiver. This kills a running archive_command."""
+        self._is_closed = True
+        tasks = [task for task in (self._task, self._breaking) if task is not None]
+        for task in tasks:
+            task.cancel()
+        if tasks := tasks + self._ending:
+            await asyncio.wait(tasks)
+        self._log.close()

@@ -1,0 +1,284 @@
+"""Recent changes, for clients that watch a table.
+
+A replica keeps the newest frames that it has applied, up to a size limit. It decodes them only when a client
+watches, once for all watchers. A watcher polls for the changes after the last index that it has seen, so it
+has no state here and a slow one harms no other: it gets Compacted when the frames that it needs are gone.
+
+watch_history.py restores the frames after a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress
+from operator import attrgetter
+from typing import NamedTuple
+
+from neumann.errors import Compacted
+from neumann.format.command import decode_body, split_row_key
+from neumann.format.frame import Frame, FrameHeader, Kind
+from neumann.format.table import Version
+from neumann.node.replica.changes.watchers import Watcher, Watchers
+from neumann.node.replica.changes.written import AppliedWrites
+from neumann.storage.machine.apply import derive_rows
+
+PAGE_CHANGES = 1000
+_PAGE_BYTES = 1024 * 1024
+_LOOK_MAX, _LOOK_FRAMES_MAX = 5000, 1000
+"""How many entries and frames one `read` looks at, so that a lagging watcher does not block the event
+loop."""
+_FRAME_BYTES = 500
+"""What a frame takes in memory besides its data."""
+_TRIM_BYTES = 128 * 1024
+_REMEMBERED_MAX = 50_000
+_TURN_S, _TURN_S_MAX, _TURNS_AT_ONCE = 0.005, 0.5, 128
+"""Pacing of responses, so that watchers of a busy table get larger pages: the interval between responses, the
+longest delay, and the burst allowed after a quiet time."""
+_GROUP_S = 0.1
+"""Watchers that wait longer take their turns together, at this interval. They then share one page."""
+
+
+class PackedChange(NamedTuple):
+    """One put, or one delete if `value` is None. `revision` is the index of its entry."""
+
+    key: str
+    value: bytes | None
+    revision: int
+    time_ns: int
+
+
+class Page(NamedTuple):
+    """Changes in their order, and the index up to which these are all. Many watchers may get the same one."""
+
+    changes: Sequence[PackedChange]
+    through: int
+
+
+class RecentChanges:
+    """The data frames in (`begin`, `applied`].
+
+    After `known_after` it is known which entries had no effect. After a restart that may be before `begin`,
+    until `prepend` has supplied the frames in between."""
+
+    def __init__(self, begin: int, bytes_max: int) -> None:
+        self.applied = self.begin = self.known_after = begin
+        self._skipped = bytearray()  # see format.node_files.Skipped.flags
+        self._bytes_max = bytes_max
+        self._bytes = 0
+        self._frames: list[tuple[Frame, Sequence[int]]] = []
+        self._last_indexes: list[int] = []
+        self._taken_apart: dict[int, dict[str, list[PackedChange]]] = {}
+        self._remembered = 0
+        self._writes: dict[int, AppliedWrites] = {}
+        self._waiting = Watchers()
+        self._looked_through = begin
+        self._looks_soon = False
+        self._last_turn_s = -math.inf
+        self._last_read: tuple[object, Page] = None, Page((), begin)
+
+    def add(self, frame: Frame, skipped: Sequence[int]) -> None:
+        """A data frame was applied; `skipped` entries had no effect."""
+        self._frames.append((frame, skipped))
+        self.applied = frame.header.last_index
+        self._last_indexes.append(self.applied)
+        self._bytes += bytes_in_memory(frame.header)
+        if skipped:
+            flags, first = self._skipped, self.known_after + 1
+            flags += bytes(self.applied - self.known_after - len(flags))
+            for index in skipped:
+                flags[index - first] = 1
+        if self._bytes > self._bytes_max:
+            self._trim()
+        if self._waiting and not self._looks_soon:
+            self._looks_soon = True
+            asyncio.get_running_loop().call_soon(self._look)
+
+    def skipped_flags(self) -> bytes:
+        """Which entries after `known_after` had no effect."""
+        return bytes(self._skipped)
+
+    def resume(self, known_after: int, flags: bytes) -> None:
+        """Take over what an earlier run knew about the entries up to `begin`. Call it before `add`."""
+        self.known_after, self._skipped = known_after, bytearray(flags)
+
+    def prepend(self, frames: Sequence[Frame]) -> None:
+        """Add frames after `known_after` that end at `begin`, unless newer ones have filled the memory."""
+        if frames[-1].header.last_index != self.begin:
+            return
+        older: list[tuple[Frame, Sequence[int]]] = []
+        for frame in frames:
+            if frame.header.kind is Kind.DATA:
+                indexes = range(frame.header.first_index, frame.header.last_index + 1)
+                flags = self._skipped[indexes.start - self.known_after - 1 : indexes[-1] - self.known_after]
+                older.append((frame, tuple(compress(indexes, flags))))
+                self._bytes += bytes_in_memory(frame.header)
+        self._frames[:0] = older
+        self._last_indexes[:0] = [frame.header.last_index for frame, _ in older]
+        self.begin = frames[0].header.first_index - 1
+        if self._bytes > self._bytes_max:
+            self._trim()
+
+    def close(self) -> None:
+        """Wake all watchers: this replica ends."""
+        for each in self._waiting:
+            each.wake()
+
+    def release(self) -> None:
+        """After `close`, forget all frames."""
+        self.begin = self.known_after = self.applied
+        for kept in (self._frames, self._last_indexes, self._skipped, self._taken_apart, self._writes):
+            kept.clear()
+        self._bytes = self._remembered = 0
+        self._last_read = None, Page((), self.applied)
+
+    def read(self, table: str, prefix: str, after: int) -> Page:
+        """The changes after that index. The page ends below `applied` if there is more to look at. Compacted
+        if some of them are no longer kept."""
+        if after < self.begin:
+            kept_after = self.known_after if after < self.known_after else self.begin
+            raise Compacted(
+                f"the changes from index {after + 1} to {kept_after} are no longer kept on this node",
+                remedy="read the rows again, then watch from there; or watch with_rows=True",
+                detail={"kept_after": kept_after},
+            )
+        if after >= self.applied:  # a watcher that has the last page must not displace it from the cache
+            return Page([], after)
+        request = table, prefix, after, self.applied
+        if request != self._last_read[0]:
+            self._last_read = request, self._collect(table, prefix, after)
+        return self._last_read[1]
+
+    def writes_after(self, after: int) -> Iterator[tuple[int, AppliedWrites]]:
+        """The last index and the writes of each kept frame that ends after that index."""
+        for position in range(bisect_right(self._last_indexes, after), len(self._frames)):
+            last_index = self._last_indexes[position]
+            if last_index not in self._writes:
+                self._writes[last_index] = AppliedWrites(*self._frames[position])
+            yield last_index, self._writes[last_index]
+
+    def _collect(self, table: str, prefix: str, after: int) -> Page:
+        first = bisect_right(self._last_indexes, after)
+        if first == len(self._frames):  # only markers lie between the last data frame and the restart
+            return Page([], self.applied)
+        end = min(first + _LOOK_FRAMES_MAX, bisect_left(self._last_indexes, after + _LOOK_MAX) + 1)
+        last_indexes, known = self._last_indexes[first:end], self._taken_apart.get
+        changes = [  # HOT: this runs for each frame and each page
+            change
+            for position, index in enumerate(last_indexes, first)
+            for change in (known(index) or self._changes_of(position)).get(table, ())
+        ]
+        if changes and (prefix or changes[0].revision <= after):
+            changes = [one for one in changes if one.revision > after and one.key.startswith(prefix)]
+        return _page(changes, last_indexes[-1])
+
+    async def turn(self) -> None:
+        """Wait until the next watcher may have its reply."""
+        now_s = asyncio.get_running_loop().time()
+        earliest_s = now_s - _TURN_S * _TURNS_AT_ONCE
+        self._last_turn_s = min(max(earliest_s, self._last_turn_s + _TURN_S), now_s + _TURN_S_MAX)
+        wait_s = self._last_turn_s - now_s
+        if wait_s > _GROUP_S:
+            wait_s -= self._last_turn_s % _GROUP_S
+        if wait_s > 0:
+            await asyncio.sleep(wait_s)
+
+    async def wait(
+        self, table: str, prefix: str, after: int, wait_s: float, woken: asyncio.Future[None] | None = None
+    ) -> int:
+        """Wait until such a row may have changed, for so long. The caller has read up to `after`; returns the
+        index up to which there is nothing more for it. The caller can end the wait early through `woken`."""
+        if not self._waiting:
+            self._looked_through = self.applied
+        waiting = Watcher(table, prefix, woken or asyncio.get_running_loop().create_future())
+        self._waiting.add(waiting)
+        try:
+            await asyncio.wait((waiting.woken,), timeout=wait_s)
+            return max(after, self._looked_through if waiting.before is None else waiting.before)
+        finally:
+            self._waiting.discard(waiting)
+
+    def _look(self) -> None:
+        """Wake those for whom there is something in the frames that came since the last look."""
+        self._looks_soon = False
+        first = bisect_right(self._last_indexes, self._looked_through)
+        for position in range(first, len(self._frames) if self._waiting else 0):
+            before = self._frames[position][0].header.first_index - 1
+            for table, changes in self._changes_of(position).items():
+                for each in self._waiting.matching(table, (change.key for change in changes)):
+                    each.before = before
+                    self._waiting.discard(each)
+                    each.wake()
+        self._looked_through = self.applied
+
+    def _changes_of(self, position: int) -> dict[str, list[PackedChange]]:
+        """The changes in one frame, by table. The newest results are remembered: all watchers want them."""
+        frame, skipped = self._frames[position]
+        changes = self._taken_apart.get(frame.header.last_index)
+        if changes is None:
+            written = _Written()
+            derive_rows(frame.header, decode_body(frame.body), frozenset(skipped), written)
+            changes = {}
+            for (row, _), version in written.all.items():
+                table, key = split_row_key(row)
+                changes.setdefault(table, []).append(PackedChange(key, *version))
+            self._taken_apart[frame.header.last_index] = changes
+            self._remembered += len(written.all)
+            while self._remembered > _REMEMBERED_MAX and len(self._taken_apart) > 1:
+                self._forget(next(iter(self._taken_apart)))
+        return changes
+
+    def _forget(self, last_index: int) -> None:
+        self._remembered -= sum(map(len, self._taken_apart.pop(last_index, {}).values()))
+
+    def _trim(self) -> None:
+        """Forget the oldest frames, many at a time, after those who wait have been notified of them."""
+        self._look()
+        count, kept_bytes = 0, self._bytes_max - min(_TRIM_BYTES, self._bytes_max // 8)
+        while count < len(self._frames) - 1 and self._bytes > kept_bytes:
+            frame, _ = self._frames[count]
+            self._bytes -= bytes_in_memory(frame.header)
+            self._forget(frame.header.last_index)
+            self._writes.pop(frame.header.last_index, None)
+            count += 1
+        if count:
+            self.begin = self._last_indexes[count - 1]
+            del self._skipped[: self.begin - self.known_after]
+            self.known_after = self.begin
+            del self._frames[:count], self._last_indexes[:count]
+
+
+def bytes_in_memory(header: FrameHeader) -> int:
+    """What a frame counts against `[limits] watch_bytes_max`."""
+    return header.body_bytes + _FRAME_BYTES
+
+
+def _page(changes: list[PackedChange], through: int) -> Page:
+    """As many of these changes as fit in a page, only complete entries."""
+    values = filter(None, map(attrgetter("value"), changes))
+    if len(changes) <= PAGE_CHANGES and sum(map(len, values)) < _PAGE_BYTES:
+        return Page(changes, through)
+    size = 0
+    for position, change in enumerate(changes):
+        is_full = position >= PAGE_CHANGES or size >= _PAGE_BYTES
+        if is_full and change.revision > (last := changes[position - 1].revision):
+            return Page(changes[:position], last)
+        size += len(change.value or b"")
+    return Page(changes, through)
+
+
+class _Written(dict[str, Version]):
+    """Stands in for a memtable, and remembers every write in its order. If one batch writes a row twice,
+    only the later write counts."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.all: dict[tuple[str, int], Version] = {}
+
+    def __setitem__(self, row: str, version: Version) -> None:
+        self.all[row, version[1]] = version
+
+    def update(self, rows: Iterable[tuple[str, Version]]) -> None:  # type: ignore[override]
+        self.all.update(((row, version[1]), version) for row, version in rows)

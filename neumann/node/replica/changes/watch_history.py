@@ -1,0 +1,101 @@
+"""Keeps the history of watches across a restart.
+
+A start replays only the log after the newest snapshot. Earlier frames are still in the log, but the log does
+not record which entries had no effect: failed conditions, duplicate writes, writes during a pause. So at each
+snapshot that is saved in `raft/skipped`, a local file outside the layout digest. Where the file does not
+cover the log, watchers get Compacted. The frames themselves are read when the first watcher needs them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from functools import partial
+
+from neumann.env import Disk
+from neumann.env.files import is_full, read_file, write_durable
+from neumann.errors import Corrupt, NeumannError
+from neumann.format.frame import Frame, FrameHeader, Kind
+from neumann.format.manifest import Manifest
+from neumann.format.names import Paths
+from neumann.format.node_files import Skipped, decode_skipped, encode_skipped
+from neumann.node.replica.changes.recent_changes import RecentChanges, bytes_in_memory
+from neumann.node.replica.context import Context
+from neumann.node.replica.files.repair import Repair
+
+log = logging.getLogger("neumann.replica.watch_history")
+
+
+def read_skipped(
+    disk: Disk, paths: Paths, manifest: Manifest, headers: Sequence[FrameHeader], bytes_max: int
+) -> Skipped:
+    """What is known about the newest `bytes_max` of the log up to the manifest. It may be nothing."""
+    end = after = manifest.point.index
+    try:
+        saved = decode_skipped(read_file(disk, paths.skipped), paths.skipped)
+    except FileNotFoundError:
+        return Skipped("", end, end, b"")
+    except Corrupt as error:
+        log.warning("watches cannot resume before index %d: %s", end, error.message)
+        return Skipped("", end, end, b"")
+    # Committed entries never change within a timeline, so a file that is ahead of the manifest is valid too.
+    if saved.timeline != str(manifest.history.timeline) or not saved.after <= end <= saved.through:
+        return Skipped("", end, end, b"")
+    for header in reversed(headers):
+        if header.first_index <= saved.after or bytes_max <= 0:
+            break
+        if header.last_index <= end:
+            after = header.first_index - 1
+            bytes_max -= bytes_in_memory(header) if header.kind is Kind.DATA else 0
+    return Skipped(saved.timeline, after, end, saved.flags[after - saved.after : end - saved.after])
+
+
+class WatchHistory:
+    """Saves what `changes` knows about skipped entries, and reads the frames from before the start into
+    it."""
+
+    def __init__(self, context: Context, repair: Repair, changes: RecentChanges, saved: Skipped) -> None:
+        self._context = context
+        self._repair = repair
+        self._changes = changes
+        self._loading: asyncio.Future[None] | None = None
+        changes.resume(saved.after, saved.flags)
+
+    def save(self, index: int) -> None:
+        """A snapshot marker was applied. The I/O thread writes the file before that snapshot's manifest."""
+        context, changes = self._context, self._changes
+        skipped = Skipped(str(context.identity.timeline), changes.known_after, index, changes.skipped_flags())
+
+        def write() -> None:
+            write_durable(context.env.disk, context.paths.skipped, encode_skipped(skipped))
+
+        def done(_: object, error: BaseException | None) -> None:
+            if is_full(error):
+                log.warning("watch history will not survive a restart: %s", error)
+            elif error is not None:
+                context.fail(error)
+
+        context.io_threads.io.submit(write, done)
+
+    async def load(self, since: int) -> None:
+        """Read the frames from before the start, if a watcher at this index needs them."""
+        changes, wal = self._changes, self._context.wal
+        if not max(changes.known_after, wal.base.index) <= since < changes.begin:
+            return
+        if self._loading is None:
+            self._loading = asyncio.get_running_loop().create_future()
+            read = partial(wal.read_frames, max(changes.known_after, wal.base.index), changes.begin)
+            self._repair.submit(self._context.io_threads.read, read, self._loaded)
+        await asyncio.shield(self._loading)
+
+    def _loaded(self, frames: Sequence[Frame], error: BaseException | None) -> None:
+        assert self._loading is not None
+        loading, self._loading = self._loading, None
+        loading.set_result(None)
+        if error is None:
+            self._changes.prepend(frames)
+        elif isinstance(error, NeumannError | OSError):  # this watcher gets Compacted; the next one retries
+            log.warning("cannot read the history of watches from the log: %s", error)
+        else:
+            self._context.fail(error)

@@ -1,0 +1,106 @@
+"""Drops the log that no snapshot, archive, watch or follower needs any more."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from neumann.backup.archive.archiver import is_held
+from neumann.config import WalConfig
+from neumann.format import names
+from neumann.node.replica.context import Context
+from neumann.node.replica.files.snapshots import Snapshots
+from neumann.storage.wal import Drop
+from neumann.storage.wal.retention import entries_within, retain, unneeded_through
+from neumann.storage.wal.segment import SegmentInfo
+
+
+class LogRetention:
+    """Drops the part of one replica's log that is no longer needed (R7). wal/retention.py decides how much.
+
+    It keeps the log during a pause of writes, because an operator may be copying it. A leader with an
+    archive_command also keeps it until the entry that switches archiving on is applied. That entry names the
+    point where this log begins.
+
+    Watches need the log after `watched_after()` to resume after a restart. An operator who lowers
+    `retain_entries` asks for a short log, and that takes precedence.
+
+    A peer that fetches a snapshot needs the log after it, or it would have to fetch the next one, and so on.
+    That log is kept up to `retain_bytes_max`.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        snapshots: Snapshots,
+        watched_after: Callable[[], int],
+        archiving_start_index: int,
+    ) -> None:
+        self._archiving_start_index = archiving_start_index
+        self._watched_after = watched_after
+        self._context = context
+        self._snapshots = snapshots
+
+    def drop(self) -> None:
+        """Drop the log that no snapshot, archive or follower needs."""
+        self._drop_through(self._droppable_through(self._context.config.wal.retain_entries))
+
+    def spare(self) -> list[SegmentInfo]:
+        """The segments that only `retain_entries` keeps, oldest first."""
+        if self._context.state.applied.index < self._archiving_start_index:
+            return []  # After a restart, archiving appears to be off until that entry is applied again.
+        through = self._droppable_through(retain_entries=0)
+        return [segment for segment in self._context.wal.segments()[:-1] if segment.last_index <= through]
+
+    def drop_spare(self, through: int) -> int:
+        """Drop the segments up to this index that are still spare, and return their size."""
+        segments = [segment for segment in self.spare() if segment.last_index <= through]
+        if segments:
+            self._drop_through(segments[-1].last_index)
+        return sum(segment.bytes for segment in segments)
+
+    def _droppable_through(self, retain_entries: int) -> int:
+        if self._is_kept():
+            return 0
+        segments, limits = self._context.wal.segments(), self._context.config.wal
+        last_index = self._context.raft.last.index
+        after_transfers = [last_index - index for index in self._snapshots.pruner.indexes_in_transfer()]
+        wanted = max([retain_entries, *after_transfers])
+        keep = min(wanted, entries_within(segments, limits.retain_bytes_max))
+        is_shortened = self._context.config.wal.retain_entries < WalConfig().retain_entries
+        watched = None if is_shortened else self._watched_after()
+        return retain(segments, *self._needs(), retain_entries=keep, pinned_index=watched)
+
+    def _drop_through(self, through: int) -> None:
+        wal = self._context.wal
+        dropped = wal.drop_before(through) if through > wal.base.index else None
+        if dropped is not None:
+            self._unlink(dropped)
+
+    def drop_segment(self, name: str) -> bool:
+        """Drop the log up to the end of a corrupt segment of which no member has a good copy.
+
+        Followers may still need it, but can't get it any more. False if a snapshot or the archive needs it.
+        """
+        wal, parsed = self._context.wal, names.parse_segment(name)
+        following = wal.next_segment_index(parsed[1]) if parsed else None
+        if following is None or following - 1 > unneeded_through(*self._needs()) or self._is_kept():
+            return False
+        self._unlink(wal.drop_all_through(following - 1))
+        return True
+
+    def _is_kept(self) -> bool:
+        context, state = self._context, self._context.state
+        is_off = not state.archiving.on and not is_held(self._snapshots.manifest.history, state.archiving)
+        begins = is_off and context.leads and context.config.archives
+        return state.pause is not None or begins
+
+    def _needs(self) -> tuple[int, int | None]:
+        """(index of the newest published snapshot, last archived index or None if archiving is off)."""
+        snapshots, archiving = self._snapshots, self._context.state.archiving
+        snapshot_index = min(snapshots.finished_manifest.point.index, snapshots.published_index)
+        return snapshot_index, archiving.through if archiving.on else None
+
+    def _unlink(self, dropped: Drop) -> None:
+        context = self._context
+        context.raft.compact_to(context.wal.base)
+        context.io_threads.wal.submit(dropped.run, lambda _, error: context.fail(error) if error else None)

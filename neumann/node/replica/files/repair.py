@@ -1,0 +1,391 @@
+"""Replaces corrupt tables and segments with copies from other members, where these files are identical."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import posixpath
+from collections.abc import Awaitable, Callable, Sequence
+from enum import Enum
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from neumann.env import Disk, Env, IoThread
+from neumann.env.interfaces import DoneCallback
+from neumann.errors import Corrupt, NeumannError, NotFound, StorageFailed, Unavailable
+from neumann.format import names
+from neumann.format.ids import LogPoint
+from neumann.format.names import Paths
+from neumann.node.replica.context import Context
+from neumann.node.replica.metrics import Metrics
+from neumann.storage.snapshot import publish
+from neumann.storage.snapshot.fetch import Part, fetch_part
+from neumann.storage.store.table_reader import Table
+from neumann.storage.wal.front import end_before
+from neumann.storage.wal.verify import SegmentSummary, verify_segment
+
+log = logging.getLogger("neumann.replica.repair")
+
+REMEDY = (
+    "no peer that has this file could be reached: the next read and the next scrub retry; neumann-admin "
+    "rejoin fetches all of this node's state again"
+)
+_REACH_TIMEOUT_S = 2.0
+T = TypeVar("T")
+
+
+class Repair:
+    """Fetches good copies of corrupt files from `peers`, which are addresses.
+
+    - A copy is checked completely, in scratch/, before a durable rename puts it in place of the corrupt
+      file. Then published snapshots are linked to it, and open tables read from it.
+    - Code that finds corruption (a read, a merge, the scrub) calls `repair_file`, and continues if it returns
+    True.
+    - One repair runs for each file at a time, with one line in the log.
+    - If no member has a good copy, nothing changes, the corruption is not served, and the next read or scrub
+      tries again. replica/files/scrub.py decides about files that no member has and this node does not need.
+
+    This class is enough to open a node, when nothing reads its tables yet. It repairs no segments, because it
+    can't know which ones are final: see ReplicaRepair.
+    """
+
+    segments: SealedSegments | None = None
+
+    def __init__(self, env: Env, paths: Paths, metrics: Metrics, peers: Sequence[str]) -> None:
+        self._env = env
+        self._io_thread = env.io_thread("repair")
+        self._paths = paths
+        self._metrics = metrics
+        self._peers = peers
+        self._running: dict[str, asyncio.Task[RepairResult]] = {}
+        self.unrepaired: set[str] = set()
+        """Paths of the files that were corrupt when they were last read. Some may have been dropped since."""
+        self.on_unrepaired: Callable[[], None] = lambda: None
+        self._waiting: set[asyncio.Task[bool]] = set()
+        self._stopped = False
+
+    def _addresses(self) -> Sequence[str]:
+        return self._peers
+
+    def _reopen(self, digest: bytes) -> None:
+        """Read from the new file of this table: the old one was replaced."""
+
+    async def repair_file(self, error: Corrupt) -> bool:
+        """Repair the file that the error names in its detail. True if a good copy has replaced it."""
+        return await self.attempt(error) is RepairResult.REPAIRED
+
+    async def attempt(self, error: Corrupt) -> RepairResult:
+        """The same with the full result. Raises Unavailable if the node stops first."""
+        file = _corrupt_file(self._paths, error)
+        if file is None or self._stopped or not self._is_needed(file):
+            return RepairResult.LATER
+        task = self._running.get(file.path)
+        if task is None:
+            repairing = self._repair_file(file, error.message)
+            task = self._running[file.path] = asyncio.get_running_loop().create_task(repairing)
+            task.add_done_callback(lambda _: self._running.pop(file.path, None))
+        await asyncio.wait([task])
+        if task.cancelled():
+            raise _stopping()
+        return task.result()
+
+    async def read_with_repair(self, read: Callable[[], Awaitable[T]]) -> T:
+        """Return what `read` returns. If it finds corruption, repair that and read again, once per
+        file."""
+        repaired: set[object] = set()
+        while True:
+            try:
+                return await read()
+            except Corrupt as error:
+                path = error.detail.get("path")
+                if path in repaired or not await self.repair_file(error):
+                    raise Corrupt(error.message, remedy=REMEDY, detail=error.detail) from error
+                repaired.add(path)
+            except OSError as error:
+                raise StorageFailed(
+                    f"a table file cannot be read: {error}", remedy="check the disk"
+                ) from error
+
+    def submit(self, io_thread: IoThread, work: Callable[[], Any], done: DoneCallback) -> None:
+        """`io_thread.submit(work, done)`. If `work` finds corruption, repair that and submit again, once
+        for each file.
+
+        `done` is called exactly once, even if the repair fails or the node stops.
+        """
+        self._submit(io_thread, work, done, ())
+
+    def _submit(
+        self, io_thread: IoThread, work: Callable[[], Any], done: DoneCallback, paths: tuple[object, ...]
+    ) -> None:
+        """`paths` were repaired already. The two callbacks must not form a reference cycle, which would keep
+        the rows of each read in memory until the garbage collector runs."""
+
+        def ended(result: Any, error: BaseException | None) -> None:
+            if isinstance(error, Corrupt) and not self._stopped and error.detail.get("path") not in paths:
+                task = asyncio.get_running_loop().create_task(self.repair_file(error))
+                self._waiting.add(task)
+                task.add_done_callback(partial(repaired, error))
+            else:
+                done(result, error)
+
+        def repaired(corruption: Corrupt, task: asyncio.Task[bool]) -> None:
+            self._waiting.discard(task)
+            if task.cancelled():
+                done(None, _stopping())
+            elif (error := task.exception()) is not None:
+                done(None, error)
+            elif task.result():
+                self._submit(io_thread, work, done, (*paths, corruption.detail.get("path")))
+            else:
+                done(None, corruption)
+
+        io_thread.submit(work, ended)
+
+    async def stop(self) -> None:
+        """Cancel all repairs. Their callers get an error, and fetched files stay in scratch/."""
+        self._stopped = True
+        tasks = [*self._running.values(), *self._waiting]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+        self._io_thread.close()
+
+    async def _repair_file(self, file: _CorruptFile, what: str) -> RepairResult:
+        outcome, why = RepairResult.NOT_FOUND, []
+        for address in self._addresses():
+            try:
+                await self._fetch(file, address)
+            except (NeumannError, OSError) as error:
+                if not self._is_needed(file):
+                    return RepairResult.LATER
+                why.append(f"{address}: {error}")
+                if not isinstance(error, NotFound):
+                    outcome = RepairResult.LATER
+                continue
+            self._metrics.count_corruption(file.kind, "repaired")
+            self.unrepaired.discard(file.path)
+            log.error("repaired %s with the copy from %s: %s", file.path, address, what)
+            return RepairResult.REPAIRED
+        self._metrics.count_corruption(file.kind, "unrepaired")
+        if file.path not in self.unrepaired:
+            self.unrepaired.add(file.path)
+            log.error("%s; it can't be repaired now (%s)", what, "; ".join(why) or "there is no peer")
+            self.on_unrepaired()
+        return outcome
+
+    async def _fetch(self, file: _CorruptFile, address: str) -> None:
+        """Fetch and check a copy from this peer, and replace the file with it.
+
+        First it requests one byte, with a short timeout: a read, a flush or an apply may wait for this
+        repair, so an unreachable peer must not delay it for long.
+        """
+        disk, directory = self._env.disk, f"{self._paths.scratch}/repair"
+        await self._env.net.call(address, file.method, [*file.params, 0, 1], _REACH_TIMEOUT_S)
+        await self._io_thread.run(partial(disk.make_dirs, directory))
+        name = posixpath.basename(file.path)
+        verify = partial(_check_table if file.kind == "table" else self._check_segment, disk, name)
+        part = Part(file.method, file.params, None, f"{directory}/{name}", verify)
+        async for _ in fetch_part(self._env.net, address, disk, self._io_thread, part):
+            pass
+        replace = partial(self._replace, part.path, file.path)
+        if file.kind == "table" or self.segments is None:
+            await self._io_thread.run(replace)
+        elif self._is_needed(file):
+            await self.segments.io_thread.run(
+                replace
+            )  # if the segment is dropped now, this I/O thread unlinks it later
+        else:
+            await self._io_thread.run(partial(disk.unlink, part.path))
+            raise NotFound(f"{file.path} was dropped from the log concurrently")
+
+    def _replace(self, source: str, target: str) -> None:
+        self._env.disk.rename(source, target)
+        self._env.disk.sync_dir(posixpath.dirname(target))
+        self._use_new_file(target)
+
+    def _use_new_file(self, path: str) -> None:
+        directory, name = posixpath.split(path)
+        digest = names.parse_table(name)
+        if digest is not None and directory == self._paths.store:
+            publish.relink(self._env.disk, self._paths, name)
+            self._reopen(digest)
+
+    async def note_intact(self, path: str) -> None:
+        """The scrub has verified this file. If it was corrupt before, an operator may have replaced it."""
+        if path in self.unrepaired:
+            await self._io_thread.run(partial(self._use_new_file, path))
+            self.unrepaired.discard(path)
+
+    def _is_needed(self, file: _CorruptFile) -> bool:
+        name, segments = posixpath.basename(file.path), self.segments
+        return file.kind == "table" or (segments is not None and segments.is_final(name))
+
+    def _check_segment(self, _: Disk, name: str, path: str) -> None:
+        assert self.segments is not None
+        if self.segments.end(name) is None:
+            raise Corrupt(f"{path}: the end of {name} is not known yet: the next segment is corrupt")
+        self.segments.read(name, path)
+
+
+class ReplicaRepair(Repair):
+    """Repair for a running replica. It asks all other members: the leader first, then the ones heard last.
+
+    It also repairs final segments. A segment from a peer must end where this node's log continues, because a
+    peer may have another segment of the same name (SealedSegments).
+    """
+
+    def __init__(self, context: Context, segments: SealedSegments) -> None:
+        super().__init__(context.env, context.paths, context.metrics, ())
+        self._context = context
+        self.segments: SealedSegments = segments
+
+    def _addresses(self) -> Sequence[str]:
+        context, raft = self._context, self._context.raft
+        others = [m for m in raft.configuration.members if m.node_id != raft.node_id]
+        others.sort(key=lambda m: (m.node_id != raft.leader, context.silent_ns(m.node_id)))
+        return [m.address for m in others]
+
+    def _reopen(self, digest: bytes) -> None:
+        self._context.store.reopen(digest)
+
+    def corrupt_in_use(self) -> list[str]:
+        """The unrepaired files that are still part of the store or the log."""
+        if not self.unrepaired:
+            return []
+        context = self._context
+        tables = (f"{self._paths.store}/{names.table_name(t.digest)}" for t in context.store.manifest.tables)
+        return sorted(self.unrepaired & {*tables, *(segment.path for segment in context.wal.segments())})
+
+
+class RepairResult(Enum):
+    """Result of a repair. NOT_FOUND: every other member replied that it does not have the file. LATER: some
+    member has not replied, or its copy could not be used."""
+
+    REPAIRED = 0
+    LATER = 1
+    NOT_FOUND = 2
+
+
+class SealedSegments:
+    """The final segments of a replica's log, and whether a file is one of them, byte for byte (R4).
+
+    A segment is final when it is sealed here and committed to its last entry. A peer's file of the same name
+    may differ, even if it is complete and sealed: a former leader may have sealed a segment whose last
+    entries were never committed. But frames form a chain. The point where a segment ends names every frame in
+    it, and the next segment begins with that point. Repair, scrub and archive check it here.
+
+    The methods change nothing, and any thread may call them. `io_thread` is the log's: only it changes the
+    files.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self.io_thread = context.io_threads.wal
+        self._disk = context.env.disk
+        self._wal = context.wal
+        self._raft = context.raft
+
+    def is_final(self, name: str) -> bool:
+        """Whether this is a final segment of the log that was not dropped."""
+        first_index = self._first_index(name)
+        if first_index is None or self._wal.has_dropped(first_index):
+            return False
+        following = self._wal.next_segment_index(first_index)
+        return following is not None and following - 1 <= min(
+            self._raft.commit_index, self._raft.durable_index
+        )
+
+    def was_dropped(self, name: str) -> bool:
+        """Whether the log has dropped this segment. Its file may still exist briefly."""
+        first_index = self._first_index(name)
+        return first_index is not None and self._wal.has_dropped(first_index)
+
+    def _first_index(self, name: str) -> int | None:
+        """The first index in the segment's name. None if the name is not of this log's timeline."""
+        parsed = names.parse_segment(name)
+        return parsed[1] if parsed is not None and parsed[0] == self._wal.timeline else None
+
+    def end(self, name: str) -> LogPoint | None:
+        """Where a final segment ends, or None if that is unknown now.
+
+        For a segment before the log's base, it reads the header of the next file, so call it in an I/O
+        thread. If that file is corrupt too, the end is unknown.
+        """
+        parsed, wal = names.parse_segment(name), self._wal
+        assert parsed is not None, name
+        oldest = wal.oldest()
+        if parsed[1] >= oldest.first_index:
+            return wal.sealed_end(parsed[1])
+        return end_before(wal.files, oldest, parsed[1])
+
+    def read(self, name: str, path: str) -> SegmentSummary:
+        """Read every byte of the file. Raises Corrupt, with the path, unless it is the final segment `name`.
+
+        If `end` is unknown, it can't compare the end.
+        """
+        try:
+            return self._read(name, path)
+        except Corrupt as error:
+            raise Corrupt(error.message, detail=error.detail | {"path": path}) from error
+
+    def _read(self, name: str, path: str) -> SegmentSummary:
+        summary, wal, end = verify_segment(self._disk, path), self._wal, self.end(name)
+        if not summary.sealed:
+            raise Corrupt(f"{path}: it ends at entry {summary.end.index} without its seal")
+        cluster_id, timeline, first_index, *_ = summary.header
+        of_this_log = (cluster_id, timeline) == (wal.cluster_id, wal.timeline)
+        if not of_this_log or names.segment_name(timeline, first_index) != name:
+            raise Corrupt(f"{path}: is another segment than {name}")
+        if end is not None and end != summary.end:
+            raise Corrupt(
+                f"{path}: its entries are not those that were committed: it ends at (index, term, chain "
+                f"value) {tuple(summary.end)}, and the log continues after {tuple(end)}"
+            )
+        return summary
+
+
+class _CorruptFile(NamedTuple):
+    """A corrupt file, and the call that fetches it from a peer."""
+
+    kind: str
+    method: str
+    params: list[object]
+    path: str
+
+
+def _corrupt_file(paths: Paths, error: Corrupt) -> _CorruptFile | None:
+    """The file that the error names in its detail. None for a file that is not identical on all members."""
+    path = str(error.detail.get("path", ""))
+    directory, name = posixpath.split(path)
+    if names.parse_segment(name) is not None and directory == paths.wal:
+        return _CorruptFile("segment", "segment.read", [name], path)
+    if names.parse_table(name) is not None and directory == paths.store:
+        return _CorruptFile("table", "table.read", [name], path)
+    snapshot = posixpath.basename(directory)
+    if names.parse_table(name) is not None and names.parse_snapshot(snapshot) is not None:
+        return _CorruptFile("table", "snapshot.read", [snapshot, name], path)
+    return None
+
+
+def is_of_table(paths: Paths, error: Corrupt) -> bool:
+    """Whether the corrupt file is a table. A peer may have it, even if this node's log is unusable."""
+    file = _corrupt_file(paths, error)
+    return file is not None and file.kind == "table"
+
+
+def _check_table(disk: Disk, name: str, path: str) -> None:
+    table = Table(disk, path, None)
+    table.verify()
+    if names.table_name(table.ref.digest) != name:
+        raise Corrupt(f"{path}: is a different table file than {name}")
+
+
+def _stopping() -> Unavailable:
+    return Unavailable("this node is stopping", remedy="try again")
+
+
+def as_error(error: BaseException) -> NeumannError:
+    """The error that a client gets for a failed read."""
+    if isinstance(error, Corrupt):
+        return Corrupt(error.message, remedy=error.remedy or REMEDY, detail=error.detail)
+    return error if isinstance(error, NeumannError) else StorageFailed(f"this row can't be read: {error}")

@@ -1,0 +1,599 @@
+"""Reads all files of the store and the log regularly, so that corruption is found before a file is needed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import posixpath
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+from neumann.backup.data_directory import swap
+from neumann.env import Disk
+from neumann.env.files import read_file, write_durable
+from neumann.errors import Corrupt, FormatTooNew
+from neumann.format import manifest as manifest_format
+from neumann.format import names
+from neumann.format.history import History
+from neumann.format.times import time_text
+from neumann.node.replica.context import Context
+from neumann.node.replica.files.log_retention import LogRetention
+from neumann.node.replica.files.repair import REMEDY, RepairResult, ReplicaRepair
+from neumann.node.replica.files.snapshots import Snapshots
+from neumann.storage.snapshot.aging import old_files
+from neumann.storage.store.manifests import read_manifest
+from neumann.storage.store.table_reader import Table
+from neumann.storage.wal.front import read_front
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import CorruptionJson, ScrubbedJson, ScrubReply
+
+log = logging.getLogger("neumann.replica.scrub")
+
+FIRST_REFRESH_S = 5.0
+FIRST_PASS_S = 60.0
+PASS_S = 3600.0
+PASS_AFTER_CORRUPTION_S = 60.0
+_STEP_BYTES = 256 * 1024
+_STEP_FILES = 64
+_LISTED_MAX = 20
+DROPPED, SET_ASIDE, NEEDED = "dropped", "set_aside", ""
+
+_FileId = tuple[str, int]
+"""A table file's name and inode, which its hard links share. The inode alone may be reused during a pass."""
+
+
+class Scrub:
+    """Reads every byte of a replica's tables, manifests, final segments and published snapshots.
+
+    The first pass begins 60 s after the start, or immediately if the start had to skip corruption
+    (`is_urgent`). The next one follows after an hour, or after 60 s if corruption is left. `request` begins
+    one now. A pass runs in its own I/O thread and reads at most [store] scrub_bytes_per_s. With 0, it runs
+    only on request.
+
+    A missing table that a manifest names counts as corruption, and so does an unreadable file. Neither ends
+    the pass. Corruption is repaired from a peer (replica/files/repair.py), and the newest manifests from
+    memory. If no member has a good copy, `CorruptFiles` removes the file if this node does not need it. It
+    leaves files that could not be read, because their content may be good.
+
+    Soon after the start, and at the end of each pass, it refreshes the modification times of old snapshot
+    files (snapshot/aging.py).
+    """
+
+    def __init__(
+        self, context: Context, repair: ReplicaRepair, corrupt_files: CorruptFiles, *, is_urgent: bool
+    ) -> None:
+        self.progress = ScrubProgress()
+        self._context = context
+        self._disk = context.env.disk
+        self._io_thread = context.env.io_thread("scrub")
+        self._paths = context.paths
+        self._wal = context.wal
+        self._metrics = context.metrics
+        self._repair = repair
+        self._segments = repair.segments
+        self._corrupt_files = corrupt_files
+        self._snapshots = corrupt_files.snapshots
+        self._wait_s = 0.0 if is_urgent else FIRST_PASS_S
+        self._request = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._timeout: asyncio.Timeout | None = None
+        repair.on_unrepaired = self._hurry
+
+    def _bytes_per_s(self) -> int:
+        return self._context.config.store.scrub_bytes_per_s
+
+    def start(self) -> None:
+        """Start the task that makes the passes."""
+        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._context.fail(error)
+
+    def halt(self) -> None:
+        """Cancel the pass. A replica that has ended must not remove files."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def stop(self) -> None:
+        """Cancel the pass and wait for its end."""
+        self.halt()
+        if self._task is not None:
+            await asyncio.wait([self._task])
+        self._task = None  # The traceback of a cancelled pass would keep its table file open.
+        self._io_thread.close()
+
+    def request(self) -> None:
+        """Begin a pass now, unless one is running."""
+        if not self.progress.running:
+            self._begin()
+            self._request.set()
+
+    def _begin(self) -> None:
+        self.progress = ScrubProgress(running=True, begun_ns=self._context.env.clock.wall_ns())
+
+    def describe(self) -> ScrubReply:
+        """The reply to GET /admin/verify."""
+        now, last_ns = self.progress, self._metrics.scrub_last_success_ns
+        scope: dict[str, ScrubbedJson] = {
+            kind: {"files": files, "bytes": size} for kind, (files, size) in now.scope.items()
+        }
+        return {
+            "running": now.running,
+            "begun": time_text(now.begun_ns) if now.begun_ns else None,
+            "files": sum(read["files"] for read in scope.values()),
+            "bytes": sum(read["bytes"] for read in scope.values()),
+            "expected_bytes": now.expected_bytes,
+            "scope": scope,
+            "not_read": list(now.not_read),
+            "damaged": now.corrupt_count,
+            "unrepaired": now.unrepaired,
+            "damage": list(now.corruption),
+            "bytes_per_s": self._bytes_per_s(),
+            "last_success": time_text(last_ns, 3) if last_ns else None,
+        }
+
+    async def _run(self) -> None:
+        await self._refresh_after_start()
+        while True:
+            is_requested = await self._wait()
+            if not is_requested and self._wait_s and not self._bytes_per_s():
+                continue
+            try:
+                await self._pass()
+            except OSError as error:
+                log.warning("the scrub could not read everything: %s", error)
+                self._record(
+                    _unreadable(self._paths.root, error), error.filename or self._paths.root, "unrepaired"
+                )
+            finally:
+                self.progress.running = False
+            is_corrupt = self.progress.unrepaired or self._repair.corrupt_in_use()
+            self._wait_s = PASS_AFTER_CORRUPTION_S if is_corrupt else PASS_S
+            if not self.progress.unrepaired:
+                self._metrics.scrub_last_success_ns = self._context.env.clock.wall_ns()
+
+    async def _wait(self) -> bool:
+        """Wait until the next pass is due. True if it was requested, even before the scrub started."""
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._wait_s) as self._timeout:
+                    await self._request.wait()
+        finally:
+            self._timeout = None
+        is_requested = self._request.is_set()
+        self._request.clear()
+        return is_requested
+
+    def _hurry(self) -> None:
+        """A repair has failed between two passes: start the next one soon."""
+        if self._timeout is None:  # The wait has not begun, as during the refresh after the start.
+            self._wait_s = min(self._wait_s, PASS_AFTER_CORRUPTION_S)
+        elif not self._timeout.expired():
+            soon = asyncio.get_running_loop().time() + PASS_AFTER_CORRUPTION_S
+            self._timeout.reschedule(min(soon, self._timeout.when() or soon))
+
+    async def _pass(self) -> None:
+        if not self.progress.running:
+            self._begin()
+        self.progress.expected_bytes = await self._io_thread.run(self._expected_bytes)
+        await self._check_log()
+        await self._extend_log()
+        manifests: list[str] = []
+        intact: set[_FileId] = set()
+        for name in await self._list(self._paths.store):
+            path = f"{self._paths.store}/{name}"
+            if names.parse_table(name):
+                await self._check("tables", path, partial(self._read_and_note, path, intact))
+            elif names.parse_manifest(name):
+                manifests.append(path)
+                await self._check(
+                    "manifests", path, partial(self._read_manifest, path), self._rewrite_manifest
+                )
+        await self._check_named(manifests)
+        for snapshot in filter(names.parse_snapshot, await self._list(self._paths.snapshots)):
+            await self._check_snapshot(f"{self._paths.snapshots}/{snapshot}", intact)
+        await self._refresh_old_files()
+
+    async def _check_log(self) -> None:
+        """The newest first: for a file before the log's base, only the next file shows where it must end."""
+        unread = await self._list(self._paths.wal)
+        while unread:
+            sizes = await self._io_thread.run(partial(self._read_intact_segments, unread[-_STEP_FILES:]))
+            if not sizes:
+                await self._check_segment(unread.pop())
+                continue
+            scope = self.progress.scope.setdefault("log", [0, 0])
+            scope[0] += len(sizes)
+            scope[1] += sum(sizes)
+            del unread[-len(sizes) :]
+            await self._throttle(sum(sizes))
+
+    def _read_intact_segments(self, segment_names: list[str]) -> list[int]:
+        """Read one step of segments from the end of this list, and return their sizes. It stops before one
+        that needs `_check_segment`. A quiet store has so many small ones that a switch of threads for each
+        would cost more than reading it."""
+        sizes: list[int] = []
+        for name in reversed(segment_names):
+            path = f"{self._paths.wal}/{name}"
+            if (
+                sum(sizes) >= _STEP_BYTES
+                or path in self._repair.unrepaired
+                or not self._segments.is_final(name)
+            ):
+                break
+            try:
+                sizes.append(self._segments.read(name, path).bytes)
+            except (OSError, Corrupt, FormatTooNew):
+                break
+        return sizes
+
+    async def _check_segment(self, name: str) -> None:
+        path = f"{self._paths.wal}/{name}"
+        if await self._io_thread.run(partial(self._segments.is_final, name)):
+            await self._check("log", path, partial(self._read_segment, path))
+        elif not self._segments.was_dropped(name):
+            self.progress.not_read.append(f"{path}: not sealed and committed yet")
+
+    async def _refresh_after_start(self) -> None:
+        """Files have aged while the node was down, so do not wait for the first pass unless it is due."""
+        if self._wait_s <= FIRST_REFRESH_S:
+            return
+        self._wait_s -= FIRST_REFRESH_S
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_REFRESH_S):
+                await self._request.wait()
+        if self._bytes_per_s() and not self._request.is_set():
+            await self._refresh_old_files()
+
+    async def _refresh_old_files(self) -> None:
+        """A failure is only a warning: the node does not need these times, and a pass handles corruption."""
+        now_ns = self._context.env.clock.wall_ns()
+        try:
+            due = await self._io_thread.run(partial(old_files, self._disk, self._paths, now_ns))
+        except OSError as error:
+            log.warning("cannot look for old snapshot files: %s", error)
+            return
+        errors: list[Exception] = []
+        for path in due:
+            if self._context.state.pause is not None:
+                break
+            try:
+                await self._refresh(path)
+            except FileNotFoundError:
+                continue  # pruned or merged since the listing
+            except (OSError, Corrupt, FormatTooNew) as error:
+                errors.append(error)
+        if errors:
+            log.warning(
+                "cannot refresh the mtime of %d snapshot files, so `find -mtime` may match them: %s",
+                len(errors),
+                errors[0],
+            )
+
+    async def _refresh(self, path: str) -> None:
+        """Verify the file first, because a new time makes rsync copy it over the good backup."""
+        name = posixpath.basename(path)
+        if names.parse_table(name):
+            await self._read(path, partial(self._read_table, path), [0, 0])
+        elif name == names.MANIFEST:
+            await self._read(path, partial(self._read_manifest, path), [0, 0])
+        if self._context.state.pause is None:  # During a pause, tar may be reading the file.
+            await self._io_thread.run(partial(self._disk.touch, path))
+
+    async def _check_snapshot(self, directory: str, intact: set[_FileId]) -> None:
+        """Check a published snapshot. A corrupt table file is read for each link, since each needs repair."""
+        for name in await self._list(directory):
+            path = f"{directory}/{name}"
+            if name == names.MANIFEST:
+                await self._check(
+                    "manifests", path, partial(self._read_manifest, path), self._rewrite_manifest
+                )
+            elif names.parse_table(name) and await self._io_thread.run(partial(self._is_due, path, intact)):
+                await self._check("tables", path, partial(self._read_and_note, path, intact))
+        newest = self._snapshots.published
+        if newest is not None and newest.snapshot_id != posixpath.basename(directory):
+            is_at_rest = await self._io_thread.run(partial(self._is_at_rest, directory))
+            await self._check_named([f"{directory}/{names.MANIFEST}"], may_go=is_at_rest)
+
+    def _is_due(self, path: str, intact: set[_FileId]) -> bool:
+        """Whether a snapshot's table file must be read. A hard link to store/ is checked there."""
+        name, inode = posixpath.basename(path), self._inode(path)
+        return (name, inode) not in intact and inode != self._inode(f"{self._paths.store}/{name}")
+
+    async def _check_named(self, manifests: list[str], *, may_go: bool = True) -> None:
+        """Check that the tables of these manifests exist.
+
+        The caller leaves out the newest published snapshot: its files are linked again every minute
+        (snapshot/publish.py).
+        """
+        reported: set[str] = set()
+        for manifest in manifests:
+            for path in await self._io_thread.run(partial(self._missing, manifest)):
+                if path not in reported and await self._io_thread.run(partial(self._disk.exists, manifest)):
+                    reported.add(path)
+                    corruption = Corrupt(f"{path}: is missing, and {manifest} names it")
+                    await self._handle_corruption(corruption, path, None, may_go=may_go)
+
+    def _missing(self, manifest: str) -> list[str]:
+        try:
+            decoded = manifest_format.decode(read_file(self._disk, manifest), manifest)
+        except (OSError, Corrupt, FormatTooNew):
+            return []  # reported when the manifest itself was read
+        if decoded.history != self._context.store.manifest.history:
+            return []  # a user put it there
+        directory = posixpath.dirname(manifest)
+        paths = [f"{directory}/{names.table_name(ref.digest)}" for ref in decoded.tables]
+        return [path for path in paths if not self._disk.exists(path)]
+
+    def _is_at_rest(self, directory: str) -> bool:
+        """Whether nothing changed for a pass. Otherwise, a user may still be copying or deleting it."""
+        try:
+            changed_ns = self._disk.stat(directory).modified_ns
+        except FileNotFoundError:
+            return False
+        return self._context.env.clock.wall_ns() - changed_ns > PASS_S * 1e9
+
+    def _expected_bytes(self) -> int:
+        """Estimated size of a pass: the log and the store. Snapshots are mostly links to the store."""
+        size = 0
+        for directory in (self._paths.wal, self._paths.store):
+            for name in self._disk.list(directory):
+                with contextlib.suppress(FileNotFoundError):
+                    size += self._disk.stat(f"{directory}/{name}").size_bytes
+        return size
+
+    def _inode(self, path: str) -> int:
+        """The file's inode, or 0 if it does not exist any more."""
+        try:
+            return self._disk.stat(path).inode
+        except FileNotFoundError:
+            return 0
+
+    async def _list(self, directory: str) -> list[str]:
+        return list(await self._io_thread.run(partial(self._disk.list, directory)))
+
+    async def _check(
+        self,
+        kind: str,
+        path: str,
+        read: Callable[[], Iterator[int]],
+        rewrite: Callable[[str], bool] | None = None,
+    ) -> None:
+        """Read one file at the limited rate, and handle corruption. A file that no longer exists was
+        dropped."""
+        scope = self.progress.scope.setdefault(kind, [0, 0])
+        try:
+            await self._read(path, read, scope)
+            await self._repair.note_intact(path)
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            await self._handle_corruption(_unreadable(path, error), path, rewrite, may_go=False)
+        except FormatTooNew as error:
+            await self._handle_corruption(Corrupt(error.message), path, rewrite)
+        except Corrupt as error:
+            await self._handle_corruption(error, path, rewrite)
+        else:
+            scope[0] += 1
+
+    async def _handle_corruption(
+        self, corruption: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_go: bool = True
+    ) -> None:
+        corruption.detail = corruption.detail | {"path": path}
+        try:
+            outcome = await self._outcome(corruption, path, rewrite, may_go=may_go)
+        except OSError as error:
+            log.error("%s; the repair failed: %s", corruption.message, error)
+            outcome = "unrepaired"
+        self._record(corruption, path, outcome)
+
+    def _record(self, corruption: Corrupt, path: str, outcome: str) -> None:
+        self.progress.corrupt_count += 1
+        self.progress.unrepaired += outcome == "unrepaired"
+        if len(self.progress.corruption) < _LISTED_MAX:
+            self.progress.corruption.append(
+                {
+                    "path": path,
+                    "error": corruption.message,
+                    "offset": corruption.detail.get("offset"),
+                    "first_index": corruption.detail.get("first_index"),
+                    "outcome": outcome,
+                    "remedy": corruption.remedy or REMEDY
+                    if outcome == "unrepaired"
+                    else "nothing is left to do",
+                }
+            )
+
+    async def _outcome(
+        self, corruption: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_go: bool
+    ) -> str:
+        """Repair the file or remove it: "repaired", "dropped", "set_aside" or "unrepaired"."""
+        if rewrite is None:
+            kind = "segment" if path.startswith(self._paths.wal) else "table"
+            repairing = await self._repair.attempt(corruption)
+            if repairing is not RepairResult.NOT_FOUND:
+                return "repaired" if repairing is RepairResult.REPAIRED else "unrepaired"
+        else:
+            kind = "manifest"
+            if await self._io_thread.run(partial(rewrite, path)):
+                self._metrics.count_corruption(kind, "repaired")
+                log.error("%s; rewritten", corruption.message)
+                return "repaired"
+            self._metrics.count_corruption(kind, "unrepaired")
+        if may_go and (outcome := await self._corrupt_files.discard(path)):
+            self._metrics.count_corruption(kind, outcome)
+            log.error(
+                "%s; no peer has it, and it is not needed: %s", corruption.message, outcome.replace("_", " ")
+            )
+            return outcome
+        return "unrepaired"
+
+    async def _read(self, path: str, read: Callable[[], Iterator[int]], scope: list[int]) -> None:
+        steps = await self._io_thread.run(read)
+        while True:
+            size, is_done = await self._io_thread.run(partial(_step, steps))
+            scope[1] += size
+            await self._throttle(size)
+            if is_done:
+                return
+            # Raises if the file was deleted. A slow pass would otherwise keep its disk space for hours.
+            await self._io_thread.run(partial(self._disk.stat, path))
+
+    async def _throttle(self, read_bytes: int) -> None:
+        rate = self._bytes_per_s()
+        if rate and read_bytes:
+            await asyncio.sleep(read_bytes / rate)
+
+    def _read_table(self, path: str) -> Iterator[int]:
+        table = Table(self._disk, path, None)
+        if names.table_name(table.ref.digest) != path.rpartition("/")[2]:
+            raise Corrupt(f"{path}: holds a different table file, {table.ref.name}")
+        return table.verify_steps()
+
+    def _read_and_note(self, path: str, intact: set[_FileId]) -> Iterator[int]:
+        """Read a table file, and add it to `intact` if it passes."""
+        file_id = posixpath.basename(path), self._inode(path)
+        yield from self._read_table(path)
+        intact.add(file_id)
+
+    def _read_manifest(self, path: str) -> Iterator[int]:
+        data = read_file(self._disk, path)
+        manifest_format.decode(data, path)
+        return iter((len(data),))
+
+    def _read_segment(self, path: str) -> Iterator[int]:
+        return iter((self._segments.read(path.rpartition("/")[2], path).bytes,))
+
+    def _rewrite_manifest(self, path: str) -> bool:
+        """Write the manifest again if it is the store's newest or the newest published one: these are in
+        memory.
+
+        False for any other manifest.
+        """
+        snapshot = names.parse_snapshot(path.split("/")[-2])
+        wanted = names.parse_manifest(path.rpartition("/")[2]) or snapshot
+        for known in (self._context.store.manifest, self._snapshots.published):
+            if known is not None and (known.point.index, known.point.term) == wanted:
+                write_durable(self._disk, path, manifest_format.encode(known))
+                return True
+        return False
+
+    async def _extend_log(self) -> None:
+        """Add the segments before the log's base again, if the corruption that separated them is repaired."""
+        oldest = self._wal.oldest()
+        front = await self._io_thread.run(partial(read_front, self._wal.files, oldest))
+        if front and self._wal.oldest() is oldest and self._wal.take_front(front):
+            log.info("the log now starts after entry %d", self._wal.base.index)
+
+
+def _step(steps: Iterator[int]) -> tuple[int, bool]:
+    """Read the next step: (bytes read, whether the file ended)."""
+    size = 0
+    for taken in steps:
+        size += taken
+        if size >= _STEP_BYTES:
+            return size, False
+    return size, True
+
+
+def _unreadable(path: str, error: OSError) -> Corrupt:
+    return Corrupt(f"{path}: can't be read: {error.strerror or error}")
+
+
+@dataclass(slots=True)
+class ScrubProgress:
+    """The running pass, or the last one.
+
+    `scope`: kind -> [files, bytes] read so far. `not_read`: segments that are not final yet. `corrupt_count`
+    counts corrupt files, `unrepaired` those that are still corrupt. `corruption` describes the first of them.
+    """
+
+    running: bool = False
+    begun_ns: int = 0
+    expected_bytes: int = 0
+    scope: dict[str, list[int]] = field(default_factory=dict)
+    not_read: list[str] = field(default_factory=list)
+    corrupt_count: int = 0
+    unrepaired: int = 0
+    corruption: list[CorruptionJson] = field(default_factory=list)
+
+
+class CorruptFiles:
+    """Removes corrupt files that no other member has and this node does not need.
+
+    Members keep a table, a segment or a snapshot only while they need it. So the last node that has an old
+    file may find no good copy, and would report the corruption forever.
+
+        file                                        what happens to it
+        a table that only an older manifest names   dropped, with that manifest: the newest replaces it
+        an older manifest                           dropped
+        a published snapshot of this history,       the whole directory goes to aside/, so that nothing lists,
+          older than the newest one                 chooses or copies it any more
+        a final segment                             dropped with the log before it, if a published snapshot
+                                                    has the entries, and the archive too if it is on (R7)
+
+    All other files stay, and the next pass tries again: a newer file is needed, and files of another history
+    or release in raft/snapshots/ belong to a user. During a pause of writes, nothing is removed, because
+    the directory may be being copied. A file that another process removed counts as dropped.
+    """
+
+    def __init__(self, context: Context, snapshots: Snapshots, retention: LogRetention) -> None:
+        self.snapshots = snapshots
+        self._context = context
+        self._disk = context.env.disk
+        self._paths = context.paths
+        self._io_thread = context.io_threads.io
+        self._retention = retention
+
+    async def discard(self, path: str) -> str:
+        """Remove this corrupt file if possible. Returns DROPPED, SET_ASIDE, or NEEDED if it stays."""
+        if self._context.state.pause is not None:
+            return NEEDED
+        directory, name = posixpath.split(path)
+        if directory == self._paths.wal:
+            return DROPPED if self._retention.drop_segment(name) else NEEDED
+        if directory != self._paths.store:
+            return str(await self._io_thread.run(partial(self._set_aside, directory)))
+        digest = names.parse_table(name)
+        if digest is not None:
+            return DROPPED if await self.snapshots.checkpointer.drop_table(digest) else NEEDED
+        if (names.parse_manifest(name) or (0, 0)) >= self.snapshots.manifest.point[:2]:
+            return NEEDED
+        with contextlib.suppress(FileNotFoundError):
+            await self._io_thread.run(partial(self._disk.unlink, path))
+        return DROPPED
+
+    def _set_aside(self, directory: str) -> str:
+        """Move the directory of a published snapshot to aside/."""
+        disk, paths, newest = self._disk, self._paths, self.snapshots.published
+        snapshot_id = posixpath.basename(directory)
+        if newest is None or (names.parse_snapshot(snapshot_id) or newest.point) >= newest.point[:2]:
+            return NEEDED
+        if disk.exists(directory) and not _may_be_of(newest.history, disk, directory):
+            return NEEDED
+        aside = f"{paths.aside}/{swap.new_aside_id(disk, paths, self._context.env.clock.wall_ns())}"
+        disk.make_dirs(aside)
+        try:
+            disk.rename(directory, f"{aside}/{snapshot_id}")
+        except FileNotFoundError:
+            disk.remove_tree(aside)
+            return DROPPED
+        disk.sync_dir(aside)
+        disk.sync_dir(paths.snapshots)
+        return SET_ASIDE
+
+
+def _may_be_of(history: History, disk: Disk, directory: str) -> bool:
+    """Whether a snapshot is of this history. True too if its manifest is corrupt and cannot show that."""
+    try:
+        return read_manifest(disk, f"{directory}/{names.MANIFEST}").history == history
+    except Corrupt:
+        return True
+    except (FileNotFoundError, FormatTooNew):
+        return False

@@ -1,0 +1,300 @@
+"""One index of `find`: how it is built, and how it follows the applied changes.
+
+A write only notes its row in `changed`. If few rows have changed, the next call updates them at once.
+Otherwise a task works in *rounds*. A round takes a view and the changed rows, brings the index to that view
+in short steps, and serves the waiting calls from it. The build is the first round. Later writes belong to the
+next round, so every round ends, however busy the table is.
+During the build, cold_lookups.py serves the lookups of a text.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from itertools import accumulate, islice
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from neumann.env.wait import wait_until
+from neumann.errors import NeumannError
+from neumann.format.command import row_key
+from neumann.format.find import Equality, Field
+from neumann.format.table import Version
+from neumann.node.replica.context import Context
+from neumann.node.replica.indexing.cold_lookups import ColdLookups, read_table_page
+from neumann.storage.query.lookup import IndexCopy, candidates_max
+from neumann.storage.store.field_index import FieldIndex
+from neumann.storage.store.view import View
+
+T = TypeVar("T")
+
+_STEP_ROWS = 200
+_STEP_BYTES = 128 * 1024
+"""The event loop indexes at most so much at a time, which takes a millisecond or two."""
+_LOAD_ROWS = 1000
+"""The same for a step of the build."""
+_READ_BYTES = 4 * 1024 * 1024
+_SORTED_ROWS = 20_000
+"""Changed rows are read in sorted groups, so that neighbours share a block."""
+_CHANGED_ROW_BYTES = 120
+_EMPTY_BYTES = 2048
+# Approximate costs in microseconds. Only their ratios matter.
+_NOTE_COST = 1
+_UPDATE_COST = 15
+_LOAD_COST = 3
+_START_COST = 1000
+
+
+class Owner(Protocol):
+    """What an index needs from `Indexes`."""
+
+    turn: asyncio.Lock
+
+    def read(self, work: Callable[[], T]) -> Awaitable[T]: ...
+
+    def enforce_limit(self, grown: Index) -> None: ...
+
+    def drop(self, index: Index, error: NeumannError) -> None: ...
+
+
+class _Call(NamedTuple):
+    since: int
+    select: Callable[[FieldIndex], Any]
+    equality: Equality | None
+
+
+class Index:
+    """`entries` are consistent only after `catch_up` has returned True, and at the end of a round."""
+
+    def __init__(self, context: Context, owner: Owner, table: str, fields: tuple[Field, ...]) -> None:
+        self.table = table
+        self.fields = fields
+        self.entries = FieldIndex(fields)
+        self.is_built = False
+        self.used_s = asyncio.get_running_loop().time()
+        self._upkeep = 0
+        self._cold: ColdLookups | None = ColdLookups(table, fields)
+        self._context = context
+        self._owner = owner
+        self._prefix = row_key(table, "")
+        self._empty_bytes = _EMPTY_BYTES + len(repr((table, fields)))
+        self._changed: dict[str, None] = {}
+        self._changed_in_round: dict[str, None] = {}
+        self._calls: dict[asyncio.Future[Any], _Call] = {}
+        self._task: asyncio.Task[None] | None = None
+        self._error: NeumannError | None = None
+        self._start_rounds()
+
+    @property
+    def size_bytes(self) -> int:
+        return self._empty_bytes + self.entries.size_bytes + len(self._changed) * _CHANGED_ROW_BYTES
+
+    @property
+    def is_wasteful(self) -> bool:
+        """Whether to follow the writes since its last use costs more than to build it again."""
+        return (
+            self.is_built and not self._calls and self._upkeep > _START_COST + self.entries.rows * _LOAD_COST
+        )
+
+    def mark_used(self) -> None:
+        self.used_s = asyncio.get_running_loop().time()
+        self._upkeep = 0
+
+    def note(self, rows: dict[str, None]) -> None:
+        """These rows of the table were written."""
+        known = len(self._changed)
+        self._changed |= rows
+        self._upkeep += len(rows) * _NOTE_COST + (len(self._changed) - known) * _UPDATE_COST
+        if len(self._changed) > _STEP_ROWS:
+            self._start_rounds()
+
+    def catch_up(self) -> bool:
+        """Bring `entries` to the applied state and return True, unless that needs a round."""
+        if self._task is not None:
+            return False
+        if not self._changed:
+            return True
+        rows = list(self._changed)
+        versions, _ = self._context.store.peek_some(rows, _STEP_BYTES) or ([], 0)
+        if len(versions) < len(rows):
+            self._start_rounds()
+            return False
+        self._changed.clear()
+        for row, version in zip(rows, versions, strict=True):
+            self._take(row, version)
+        self._owner.enforce_limit(self)
+        if self._error is not None:
+            raise self._error
+        return True
+
+    def copy(self) -> IndexCopy | None:
+        """Return a copy for a statement on the applied state, unless a scan is cheaper. It never waits."""
+        if not self.is_built or self._error is not None:
+            return None
+        try:
+            self.catch_up()
+        except NeumannError:
+            return None  # It has outgrown the limit, which `find` and the metrics report.
+        if len(self._changed_in_round) + len(self._changed) > candidates_max(self.entries.rows):
+            return None
+        return IndexCopy(self.table, self.entries.copy(), [*self._changed_in_round, *self._changed])
+
+    async def wait(
+        self, select: Callable[[FieldIndex], T], since: int, wait_s: float, equality: Equality | None = None
+    ) -> tuple[T, View]:
+        """Call `select` after the first round whose view includes the log index `since`, and return the
+        result with that view. TimeoutError leaves the rounds running. Call `catch_up` first.
+
+        With an `equality`, `select` may get an index of only the rows that meet it."""
+        if equality is not None and self._cold is not None:
+            if found := self._cold.result(equality, since):
+                entries, view = found
+                return select(entries), view
+            self._cold.want(equality)
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[tuple[T, View]] = loop.create_future()
+        self._calls[future] = _Call(since, select, equality)
+        try:
+            return await wait_until(future, loop.time() + wait_s)
+        finally:
+            self._calls.pop(future, None)
+
+    def close(self, error: NeumannError) -> None:
+        """Stop the rounds, fail the waiting calls, and free the memory."""
+        self._error = error
+        if self._task is not None:
+            self._task.cancel()
+        for future in self._calls:
+            if not future.done():
+                future.set_exception(error)
+        self._release()
+
+    def _release(self) -> None:
+        """Freeing millions of objects at once would block the event loop. But the loop of a replica that
+        has ended may not run again."""
+        while self.entries.release_some():
+            if not self._context.has_ended:
+                asyncio.get_running_loop().call_soon(self._release)
+                return
+
+    def _start_rounds(self) -> None:
+        if self._task is None:
+            self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def _run(self) -> None:
+        try:
+            await self._round()
+            while self._calls or len(self._changed) > _STEP_ROWS:
+                await self._round()
+        except NeumannError as error:
+            self._owner.drop(self, error)
+        except Exception as error:  # An index is only a cache, so the node continues without it.
+            self._owner.drop(self, NeumannError(f"indexing the table {self.table} failed: {error!r}"))
+            raise
+        self._task = None
+
+    async def _round(self) -> None:
+        view = self._context.store.view()
+        applied = self._context.state.applied.index
+        changed = iter(self._changed)
+        self._changed_in_round = self._changed
+        self._changed = {}
+        if self.is_built:
+            while rows := sorted(islice(changed, _SORTED_ROWS)):
+                await self._update(view, rows)
+        else:
+            await self._build(view)
+        self._changed_in_round = {}
+        for future, call in list(self._calls.items()):
+            if call.since <= applied:
+                self._serve(future, self.entries, view)
+
+    def _serve(self, future: asyncio.Future[Any], entries: FieldIndex, view: View) -> None:
+        call = self._calls.pop(future)
+        if future.done():
+            return
+        try:
+            future.set_result((call.select(entries), view))
+        except NeumannError as refusal:
+            future.set_exception(refusal)
+
+    async def _build(self, view: View) -> None:
+        start = self._prefix
+        while True:
+            await self._serve_cold_lookups()
+            page = await self._owner.read(partial(read_table_page, view, self.table, start))
+            if not page.rows:
+                break
+            await self._load_in_steps(page.rows, page.values)
+            start = page.next_start
+        for _ in self.entries.finish_load():
+            async with self._owner.turn:
+                await asyncio.sleep(0)
+        self.is_built = True
+        self._cold = None
+        self.mark_used()
+
+    async def _serve_cold_lookups(self) -> None:
+        cold = self._cold
+        if cold is None or not cold.is_due(self.entries.rows):
+            return
+        view = self._context.store.view()
+        await cold.scan(view, self._context.state.applied.index, self.entries.rows, self._owner.read)
+        for future, call in list(self._calls.items()):
+            if call.equality is None:
+                continue
+            if found := cold.result(call.equality, call.since):
+                self._serve(future, *found)
+            else:
+                cold.want(call.equality)
+
+    async def _load_in_steps(self, rows: list[str], values: list[bytes]) -> None:
+        key_start = len(self._prefix)
+        ends = list(accumulate(map(len, values), initial=0))
+        done = 0
+        while done < len(rows):
+            stop = min(done + _LOAD_ROWS, bisect_right(ends, ends[done] + _STEP_BYTES))
+            async with self._owner.turn:
+                self.entries.load([row[key_start:] for row in rows[done:stop]], values[done:stop])
+                self._owner.enforce_limit(self)
+                await asyncio.sleep(0)
+            done = stop
+
+    async def _update(self, view: View, rows: list[str]) -> None:
+        while rows:
+            versions = await self._owner.read(partial(get_some, view, rows[: 2 * _STEP_ROWS], _READ_BYTES))
+            await self._take_in_steps(list(zip(rows, versions, strict=False)))
+            del rows[: len(versions)]
+
+    async def _take_in_steps(self, rows: Sequence[tuple[str, Version | None]]) -> None:
+        done = 0
+        while done < len(rows):
+            async with self._owner.turn:
+                step_bytes = 0
+                for row, version in rows[done : done + _STEP_ROWS]:
+                    step_bytes += self._take(row, version)
+                    done += 1
+                    if step_bytes > _STEP_BYTES:
+                        break
+                self._owner.enforce_limit(self)
+                await asyncio.sleep(0)
+
+    def _take(self, row: str, version: Version | None) -> int:
+        """Index the version of a row, and return the size of its value."""
+        packed = version[0] if version else None
+        self.entries.replace(row.removeprefix(self._prefix), packed)
+        return len(packed or b"")
+
+
+def get_some(view: View, rows: Iterable[str], bytes_max: int) -> list[Version | None]:
+    """Read the first rows, up to and including the one whose value exceeds `bytes_max` in total."""
+    versions = []
+    size = 0
+    for row in rows:
+        version = view.get(row)
+        versions.append(version)
+        size += len(version[0] or b"") if version else 0
+        if size > bytes_max:
+            break
+    return versions

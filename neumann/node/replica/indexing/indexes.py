@@ -1,0 +1,193 @@
+"""All indexes of a replica, within `[limits] index_bytes_max`.
+
+They are caches, and end with their replica. So a snapshot install or a restore drops them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from neumann.errors import NeumannError, TooLarge, Unavailable
+from neumann.format.command import SEPARATOR
+from neumann.format.counts import row_count
+from neumann.format.find import Field, Query, index_name
+from neumann.format.frame import Frame
+from neumann.node.replica.context import Context
+from neumann.node.replica.files.repair import Repair
+from neumann.node.replica.indexing.index import Index
+from neumann.node.replica.metrics import Gauges
+from neumann.remedy import restart_safely
+from neumann.storage.machine.apply import Rows, derive_rows
+from neumann.storage.query.lookup import IndexCopy
+
+T = TypeVar("T")
+
+IN_USE_S = 60.0
+"""For so long after a call, an index is not evicted to make room for another."""
+IDLE_S = 3600.0
+"""After so long without a call, an index is dropped to free its memory."""
+RETRY_S = 60.0
+"""For so long, a build that has failed is not repeated."""
+_FAILURES_MAX = 1000
+_SEARCHED_TABLES_MAX = 8
+"""A search for their names skips the frames of other tables. For more names, listing the rows is cheaper."""
+_Identity = tuple[str, tuple[Field, ...]]
+
+
+class _Failure(NamedTuple):
+    error: NeumannError
+    until_s: float
+
+
+class Indexes:
+    """`turn` lets one index take a step in each iteration of the event loop, however many are being built."""
+
+    def __init__(self, context: Context, repair: Repair) -> None:
+        self.turn = asyncio.Lock()
+        self.by_table: dict[str, list[Index]] = {}
+        self._context = context
+        self._repair = repair
+        self._indexes: dict[_Identity, Index] = {}
+        self._failures: dict[_Identity, _Failure] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    def use(self, query: Query) -> Index:
+        """Return the index of a query, and start its build if necessary."""
+        identity = query.table, query.fields
+        now_s = asyncio.get_running_loop().time()
+        if identity not in self._indexes and not self._has_failed(identity, now_s):
+            self._create(query)
+        if failure := self._failures.get(identity):
+            raise failure.error.with_traceback(None)
+        index = self._indexes[identity]
+        index.mark_used()
+        return index
+
+    def copies_for(self, sql: str) -> dict[Index, IndexCopy]:
+        """Return copies of the built indexes that a statement may use. Take its view before the next await.
+
+        A search of the text is enough, because a needless copy costs less than to parse the statement."""
+        text = sql.lower()
+        named = [
+            index
+            for index in self._indexes.values()
+            if index.table.lower() in text and any(one.names[0].lower() in text for one in index.fields[:1])
+        ]
+        return {index: copy for index in named if (copy := index.copy())}
+
+    def applied(self, frame: Frame, commands: Sequence[Any] | None, skipped: Sequence[int]) -> None:
+        """Note the rows that a frame has written."""
+        has_few_tables = len(self.by_table) <= _SEARCHED_TABLES_MAX
+        if has_few_tables and not any(_may_name(frame, table) for table in self.by_table):
+            return
+        written: Rows = {}
+        derive_rows(frame.header, commands, frozenset(skipped), written)
+        changed: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        for row in written:
+            table, _, _ = row.partition(SEPARATOR)
+            if table in self.by_table:
+                changed[table][row] = None
+        for table, rows in changed.items():
+            for index in list(self.by_table[table]):
+                index.note(rows)
+                if index.is_wasteful:
+                    self._remove(index)
+
+    def gauges(self) -> Gauges:
+        built = sum(index.is_built for index in self._indexes.values())
+        return {
+            "indexes": {"ready": built, "building": len(self._indexes) - built},
+            "index_bytes": self._size_bytes(),
+            "index_limit_bytes": self._context.config.limits.index_bytes_max,
+        }
+
+    def stop(self) -> None:
+        """Drop all indexes, because the replica ends."""
+        if self._timer is not None:
+            self._timer.cancel()
+        for index in list(self._indexes.values()):
+            self._remove(index)
+
+    async def read(self, work: Callable[[], T]) -> T:
+        """Read from a view in an I/O thread. A corrupt table file is first repaired, if possible."""
+        self._check_running()
+        result: T = await self._repair.read_with_repair(lambda: self._context.io_threads.read.run(work))
+        return result
+
+    def enforce_limit(self, grown: Index) -> None:
+        """Drop indexes until the rest fit: unused ones first, then builds, and last the one that grew."""
+        limit = self._context.config.limits.index_bytes_max
+        while self._size_bytes() > limit:
+            if unused := self._unused_for(IN_USE_S):
+                self._remove(min(unused, key=lambda index: index.used_s))
+                continue
+            builds = [index for index in self._indexes.values() if not index.is_built]
+            victim = max(builds or self._indexes.values(), key=lambda one: (one is grown, one.size_bytes))
+            self.drop(victim, self._too_large(victim, limit))
+
+    def drop(self, index: Index, error: NeumannError) -> None:
+        """Drop an index that has failed. Its calls get the error for RETRY_S."""
+        if len(self._failures) >= _FAILURES_MAX:
+            del self._failures[next(iter(self._failures))]
+        until_s = asyncio.get_running_loop().time() + RETRY_S
+        self._failures[index.table, index.fields] = _Failure(error, until_s)
+        self._context.metrics.index_failures += 1
+        self._remove(index, error)
+
+    def _has_failed(self, identity: _Identity, now_s: float) -> bool:
+        if identity in self._failures and self._failures[identity].until_s <= now_s:
+            del self._failures[identity]
+        return identity in self._failures
+
+    def _check_running(self) -> None:
+        if self._context.has_ended:
+            raise Unavailable("the node is stopping or installing a snapshot", remedy="try again")
+
+    def _create(self, query: Query) -> None:
+        self._check_running()
+        index = Index(self._context, self, query.table, query.fields)
+        self._indexes[query.table, query.fields] = index
+        self.by_table.setdefault(query.table, []).append(index)
+        self._context.metrics.index_builds += 1
+        if self._timer is None:
+            self._drop_idle()
+        self.enforce_limit(index)
+
+    def _remove(self, index: Index, error: NeumannError | None = None) -> None:
+        del self._indexes[index.table, index.fields]
+        self.by_table[index.table].remove(index)
+        if not self.by_table[index.table]:
+            del self.by_table[index.table]
+        name = index_name(index.table, index.fields)
+        index.close(error or Unavailable(f"the node has dropped {name}", remedy="try again"))
+
+    def _drop_idle(self) -> None:
+        for index in self._unused_for(IDLE_S):
+            self._remove(index)
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(IN_USE_S, self._drop_idle) if self._indexes else None
+
+    def _unused_for(self, seconds: float) -> list[Index]:
+        before_s = asyncio.get_running_loop().time() - seconds
+        return [index for index in self._indexes.values() if index.is_built and index.used_s < before_s]
+
+    def _size_bytes(self) -> int:
+        return sum(index.size_bytes for index in self._indexes.values())
+
+    def _too_large(self, index: Index, limit: int) -> TooLarge:
+        return TooLarge(
+            f"{index_name(index.table, index.fields)} does not fit in [limits] index_bytes_max = {limit}: "
+            f"it took {index.size_bytes} bytes at {row_count(index.entries.rows)}, "
+            f"and other indexes in use take {self._size_bytes() - index.size_bytes}",
+            remedy=f"raise index_bytes_max and {restart_safely('the node')}, or use scan",
+            detail={"table": index.table, "setting": "index_bytes_max"},
+        )
+
+
+def _may_name(frame: Frame, table: str) -> bool:
+    """Every MessagePack encoding of a string has its length right before it, as 0xA0 + n or as n."""
+    name = table.encode()
+    return any(bytes([length % 256]) + name in frame.data for length in (0xA0 + len(name), len(name)))

@@ -1,0 +1,374 @@
+"""Decides when all table files are merged into one, to free the space of replaced and deleted rows.
+
+Only the leader decides, and the other members follow its markers. So the decision may depend on samples,
+clocks and free disk space without breaking R5, and a later release may decide differently.
+
+A full merge takes these snapshots. While writes continue, the regular ones serve for all but the first.
+
+1. A marker orders the merge. It has no effect while another compaction is pending, and is then repeated.
+2. When the leader's merge has finished, a marker installs it.
+3. store/ keeps the files of the newest published snapshot, and those of the previous manifest. So the inputs
+   are released by a published snapshot and one more after it.
+
+No earlier step publishes its snapshot, because that would pin the inputs for days.
+admin/compaction.py takes the same steps on request.
+
+While a member is short of disk space, no write may come to cause a regular snapshot. The leader then takes
+steps 2 and 3 for every merge, whether or not it was ordered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from neumann.errors import Corrupt, DiskFull, NeumannError
+from neumann.format.compact_result import CompactResult
+from neumann.format.limits import FULL_MERGE_LEVEL
+from neumann.format.manifest import Manifest, TableRef
+from neumann.format.special import Publish
+from neumann.format.status import Problem
+from neumann.node.replica.context import Context
+from neumann.node.replica.files.repair import REMEDY, ReplicaRepair
+from neumann.node.replica.files.snapshots import Snapshots
+from neumann.node.replica.files.space import hard_reserve
+from neumann.node.replica.leader import Duties
+from neumann.node.replica.peers import Peers
+from neumann.remedy import admin_command
+from neumann.storage.store import compaction, dead_bytes
+from neumann.storage.store.dead_bytes import Estimate
+
+log = logging.getLogger("neumann.replica.snapshots")
+
+DEAD_SHARE_MIN = 0.5
+"""A merge then writes no more than it frees, so the writes that caused it pay for it."""
+_DEAD_SHARE_MIN_WHEN_FULL = 0.1
+"""While writes are refused for lack of disk space, a costlier merge is better than none."""
+DEAD_BYTES_MIN = 8 * 1024 * 1024
+UPGRADE_REMEDY = (
+    f"run {admin_command('compact', '--upgrade')}, or call compact(upgrade=True); after that, release 0.7.0 "
+    "and earlier can neither open this store nor restore its new backups"
+)
+_RESAMPLE_NS = 3_000_000_000
+_RESAMPLE_SHARE = 0.1
+"""A busy store takes many snapshots a second. So the next sample waits for that time, unless at least this
+share of the store has changed and may have made a merge due."""
+_QUIET_NS = 3_000_000_000
+"""After this long without a snapshot, the leader no longer counts on regular ones to release files."""
+_QUIET_WHILE_WRITING_NS = 60_000_000_000
+"""The wait before a snapshot for a minority that is short of space, if there are new rows. Each flush of a
+queue causes another merge, so these snapshots never end while writes continue."""
+_FLUSH_WHEN_FULL_NS = 30_000_000_000
+"""Rows may keep expiring while writes are refused. Their deletes are flushed at most this often."""
+_MARKER_BYTES = 128 * 1024
+"""Enough for a new segment and a manifest. A leader that cannot write its marker steps down (R15), so a
+snapshot with less free space would stop the reads too, and free nothing."""
+_SPACE_REMEDY = "free or add disk space there; see docs/runbook.md, A disk is full"
+
+
+class FullMerges:
+    """The full merges of one replica. No table file has a value that was replaced before `merged_index`."""
+
+    def __init__(
+        self, context: Context, repair: ReplicaRepair, peers: Peers, snapshots: Snapshots, duties: Duties
+    ) -> None:
+        self.merged_index = 0
+        self.request_turn = asyncio.Lock()
+        self.last_request: tuple[int, CompactResult] | None = None
+        """The `merged_index` that the last request has confirmed on all members, and its result."""
+        self._context = context
+        self._clock = context.env.clock
+        self._store = context.store
+        self._repair = repair
+        self._peers = peers
+        self._snapshots = snapshots
+        self._duties = duties
+        self._started_ns = self._snapshot_ns = self._clock.monotonic_ns()
+        self._chosen_index = 0  # of the newest compaction that had all table files as its inputs
+        self._estimate = Estimate()
+        self._sampled: tuple[TableRef, ...] = ()
+        self._sampled_ns = 0
+        self._is_sampling = False
+        self.became_leader()
+
+    def became_leader(self) -> None:
+        """This node became leader: none of its markers is outstanding."""
+        self._marker_index = 0
+        self._ordered_index = 0
+        self._flush_due_ns = 0
+        self._is_release_due = False
+
+    def snapshot_done(self, manifest: Manifest) -> None:
+        """Follow the merges of all table files, whether or not this node has ordered them."""
+        self._snapshot_ns = self._clock.monotonic_ns()
+        pending = manifest.compaction
+        if _is_compact(manifest.tables):
+            self.merged_index = manifest.point.index
+        elif pending is None or pending.chosen_index != self._chosen_index:
+            self.merged_index = max(self.merged_index, self._chosen_index)
+        if pending is not None and len(pending.inputs) == len(manifest.tables):
+            self._chosen_index = pending.chosen_index
+
+    @property
+    def is_running(self) -> bool:
+        """Whether all table files are about to be replaced. A published snapshot would pin them for days."""
+        pending = self._store.manifest.compaction
+        is_pending = pending is not None and pending.chosen_index == self._chosen_index
+        return self.request_turn.locked() or (is_pending and self._snapshots.is_busy)
+
+    # --- the steps -------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Take the next step, if one is due. Call it only on a leader."""
+        state = self._context.state
+        if state.pause is not None or state.ended is not None:
+            return
+        self._sample_if_due()
+        if self._snapshots.newest.last_index < self._marker_index:
+            return
+        if self._should_order():
+            self.order()
+        elif self._snapshots.in_progress:
+            return
+        elif self._should_install():
+            self._propose()
+        elif self._should_release():
+            self._release()
+        elif self._should_free_space():
+            self._free_space()
+
+    def order(self) -> int:
+        """Propose the marker that orders a full merge, and return its index."""
+        log.info("ordering a full merge of %s in table files", _size(self._store.disk_bytes))
+        self._ordered_index = self._propose(orders_merge=True)
+        return self._ordered_index
+
+    def _release(self) -> None:
+        published = self._snapshots.published
+        if published is not None and set(published.tables) <= set(self._store.manifest.tables):
+            self._propose()
+            self.released()
+        else:
+            self._propose(publish=Publish.PERIODIC)
+
+    def _free_space(self) -> None:
+        """Take a snapshot if it brings the deletion of table files or log closer."""
+        checkpointer, published = self._snapshots.checkpointer, self._snapshots.published
+        tables, published_tables = self._store.manifest.tables, published.tables if published else ()
+        has_unpublished_rows = self._store.memtable_bytes or tables != published_tables
+        if not set(published_tables) <= set(tables):
+            self._propose(publish=Publish.PERIODIC)
+        elif checkpointer.finished_compaction or checkpointer.keeps_replaced_tables:
+            self._propose()
+        elif has_unpublished_rows and self._should_flush_early():
+            # The sample sees only flushed deletes, and log is kept from the newest published snapshot on.
+            self._flush_due_ns = self._clock.monotonic_ns() + _FLUSH_WHEN_FULL_NS
+            self._propose(publish=Publish.PERIODIC)
+
+    def released(self) -> None:
+        """The last snapshot of a merge is proposed."""
+        self._is_release_due = False
+
+    def _propose(self, *, orders_merge: bool = False, publish: Publish = Publish.NO) -> int:
+        self._is_release_due = True
+        self._marker_index = self._duties.propose_marker(
+            snapshot=True, orders_merge=orders_merge, publish=publish
+        )
+        return self._marker_index
+
+    # --- the policy ------------------------------------------------------------------------------
+
+    def _is_due(self) -> bool:
+        return self._pays(self._known_dead_bytes(), self._estimate.total_bytes)
+
+    def _pays(self, freed_bytes: int, total_bytes: int) -> bool:
+        share = _DEAD_SHARE_MIN_WHEN_FULL if self._is_full() else DEAD_SHARE_MIN
+        return freed_bytes >= max(DEAD_BYTES_MIN, share * total_bytes)
+
+    def _is_full(self) -> bool:
+        """Whether writes are refused for lack of disk space."""
+        return isinstance(self._context.write_gate(), DiskFull)
+
+    def _known_dead_bytes(self) -> int:
+        return max(0, self._estimate.dead_bytes - self._merged_since(self._estimate))
+
+    def _merged_since(self, estimate: Estimate) -> int:
+        """The size of the sampled files that a merge has replaced since. It has freed at most that much."""
+        remaining = (table.file_bytes for table in self._store.tables if table.ref in estimate.tables)
+        return estimate.total_bytes - sum(remaining)
+
+    def _should_order(self) -> bool:
+        return (
+            self._is_due()
+            and self._context.state.feature_level >= FULL_MERGE_LEVEL
+            and self._store.manifest.compaction is None
+            and self._has_run_long_enough()
+            and self._peers.has_all_reports()
+            and self.obstacle(self._estimate) is None
+        )
+
+    def _has_run_long_enough(self) -> bool:
+        """`close` cancels a merge, and a pending one blocks all others. A program that only ever runs briefly
+        would start a large one again and again, while its table files pile up."""
+        tables = self._store.manifest.tables
+        uptime_s = (self._clock.monotonic_ns() - self._started_ns) / 1e9
+        return compaction.is_small(tables) or uptime_s > compaction.expected_s(tables)
+
+    def _should_install(self) -> bool:
+        """A merge without an order waits for the next regular snapshot, unless it blocks a full merge.
+        Otherwise each snapshot of a busy queue would cause a merge, and each merge a snapshot."""
+        chosen_index = self._snapshots.checkpointer.finished_compaction
+        if not chosen_index:
+            return False
+        is_ordered = chosen_index == self._ordered_index or compaction.is_optional(self._store.manifest)
+        return is_ordered or self._is_due()
+
+    def _should_release(self) -> bool:
+        return self._is_release_due and self._is_quiet() and not self._snapshots.is_busy
+
+    def _is_quiet(self, quiet_ns: int = _QUIET_NS) -> bool:
+        return self._clock.monotonic_ns() - self._snapshot_ns >= quiet_ns
+
+    def _should_free_space(self) -> bool:
+        """If only a minority is short of space, writes continue, and may cause enough regular snapshots."""
+        reserve = self._context.config.store.disk_free_bytes_min
+        quiet_ns = _QUIET_WHILE_WRITING_NS if self._store.memtable_bytes else _QUIET_NS
+        is_needed = self._is_full() or (self._is_quiet(quiet_ns) and bool(self._members_below(reserve)))
+        return is_needed and self._can_write(_MARKER_BYTES)
+
+    def _should_flush_early(self) -> bool:
+        """A flush that does not fit would hold up the snapshots after it, which may release files."""
+        is_due = self._is_full() and self._clock.monotonic_ns() >= self._flush_due_ns
+        return is_due and self._can_write(self._store.memtable_bytes + _MARKER_BYTES)
+
+    def _can_write(self, size_bytes: int) -> bool:
+        """Whether this node and a majority have that much free space."""
+        has_space = self._context.status().free_bytes >= size_bytes
+        return has_space and self._peers.no_space_error(size_bytes) is None
+
+    def _members_below(self, free_bytes_min: int) -> dict[str, int]:
+        """The free space of each reachable member that has less than that."""
+        reports = {self._context.identity.node_id: self._context.status(), **self._peers.reachable()}
+        return {
+            node_id: report.free_bytes
+            for node_id, report in sorted(reports.items())
+            if report.free_bytes < free_bytes_min
+        }
+
+    def obstacle(self, estimate: Estimate) -> NeumannError | None:
+        """Why a full merge would harm a member now, or None."""
+        if corrupt := self._repair.corrupt_in_use():  # a merge that cannot read its inputs stops the node
+            return Corrupt(f"a full merge must wait for the repair of {corrupt[0]}", remedy=REMEDY)
+        freed_bytes = max(0, estimate.dead_bytes_min - self._merged_since(estimate))
+        return self.space_error(self._store.disk_bytes + self._store.memtable_bytes - freed_bytes)
+
+    def space_error(self, output_bytes: int) -> DiskFull | None:
+        """An error that names each reachable member without space for that output, or None. A follower whose
+        disk fills during a merge stops applying."""
+        reserve = hard_reserve(self._context.config)
+        short = self._members_below(reserve + output_bytes)
+        if not short:
+            return None
+        listed = ", ".join(f"{node_id} ({_size(free_bytes)} free)" for node_id, free_bytes in short.items())
+        needed = f"up to {_size(output_bytes)}" if output_bytes else "space"
+        return DiskFull(
+            f"too little disk space for a full merge on {listed}: it needs {needed} above "
+            f"{_size(reserve)}, which is half of disk_free_bytes_min",
+            remedy=_SPACE_REMEDY,
+            detail={"members": list(short)},
+        )
+
+    def backoff_error(self) -> DiskFull | None:
+        """An error while this node's merge waits for disk space, or None."""
+        if not self._snapshots.checkpointer.merge_lacks_space:
+            return None
+        node_id = self._context.identity.node_id
+        return DiskFull(
+            f"the merge in progress does not fit on the disk of {node_id}, and no other can start before it",
+            remedy=_SPACE_REMEDY,
+            detail={"members": [node_id]},
+        )
+
+    def notes(self) -> list[Problem]:
+        """For the leader's status: why a merge that is due cannot run. No data is at risk."""
+        if waiting := self.backoff_error():
+            return [Problem("compaction", waiting.message, waiting.remedy)]
+        if not self._is_due():
+            return []
+        estimate, level = self._estimate, self._context.state.feature_level
+        dead = (
+            f"about {_size(estimate.dead_bytes)} of {_size(estimate.total_bytes)} in table files are "
+            "replaced or deleted rows"
+        )
+        notes = []
+        if level < FULL_MERGE_LEVEL:
+            notes.append(
+                Problem(
+                    "feature-level", f"{dead}, and feature level {level} has no full merge", UPGRADE_REMEDY
+                )
+            )
+        if self._store.manifest.compaction is None and (error := self.obstacle(estimate)):
+            notes.append(Problem("compaction", f"{dead}; {error.message}", error.remedy))
+        return notes
+
+    # --- sampling --------------------------------------------------------------------------------
+
+    async def sample(self, rounds: int = 1) -> Estimate:
+        """Estimate the dead bytes of the current table files. More rounds narrow the margin of error."""
+        run = self._context.io_threads.sample.run
+        reads = [partial(run, self._sampling()) for _ in range(rounds)]  # all of the same files
+        estimates: list[Estimate] = [await self._repair.read_with_repair(read) for read in reads]
+        dead_samples = sum(estimate.dead_samples for estimate in estimates)
+        return estimates[0]._replace(dead_samples=dead_samples, samples=rounds * dead_bytes.SAMPLES)
+
+    def _sampling(self) -> Callable[[], Estimate]:
+        return partial(
+            dead_bytes.estimate, self._store.tables, dead_bytes.draw_points(self._context.env.entropy)
+        )
+
+    def _sample_if_due(self) -> None:
+        tables, now_ns = self._store.manifest.tables, self._clock.monotonic_ns()
+        if self._is_sampling or tables == self._sampled:
+            return
+        if self._store.disk_bytes < DEAD_BYTES_MIN or _is_compact(tables):
+            return
+        if self._may_have_become_due() or now_ns - self._sampled_ns >= _RESAMPLE_NS:
+            self._sampled, self._sampled_ns, self._is_sampling = tables, now_ns, True
+            self._repair.submit(self._context.io_threads.sample, self._sampling(), self._sample_ended)
+
+    def _may_have_become_due(self) -> bool:
+        """Assume that each new row replaces one of its own size, and each tombstone one of the mean size."""
+        tables, total_bytes = self._store.tables, self._store.disk_bytes
+        row_bytes = total_bytes // max(1, sum(table.ref.rows - table.ref.tombstones for table in tables))
+        changed_bytes = sum(
+            table.file_bytes + table.ref.tombstones * row_bytes
+            for table in tables
+            if table.ref not in self._estimate.tables
+        )
+        if changed_bytes < _RESAMPLE_SHARE * total_bytes or self._is_due():
+            return False
+        return self._pays(self._known_dead_bytes() + changed_bytes, total_bytes)
+
+    def _sample_ended(self, estimate: Estimate, error: BaseException | None) -> None:
+        self._is_sampling = False
+        if self._context.has_ended:
+            return
+        if error is None:
+            self._estimate = estimate
+        elif isinstance(error, NeumannError | OSError):
+            log.warning(
+                "cannot sample the table files for dead rows; retrying after the next flush: %s", error
+            )
+            self._estimate = Estimate()
+        else:
+            self._context.fail(error)
+
+
+def _is_compact(tables: Sequence[TableRef]) -> bool:
+    return len(tables) <= 1 and not any(ref.tombstones for ref in tables)
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:,.1f} MiB"

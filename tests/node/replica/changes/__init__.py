@@ -1,0 +1,1 @@
+"""The recent changes, as watches and transactions use them."""

@@ -1,0 +1,1 @@
+"""Snapshots, the retention of the log, scrub and repair."""

@@ -1,0 +1,174 @@
+"""A read that waits for a repair learns how it ended, even if a peer sends rubbish or the node stops."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from neumann.env import Env
+from neumann.env.interfaces import DoneCallback
+from neumann.errors import Corrupt, NeumannError, Unavailable
+from neumann.format import names
+from neumann.format.command import ABSENT, encode_put, pack_value
+from neumann.format.names import Paths
+from neumann.node.replica.files.repair import Repair, _CorruptFile
+from neumann.node.replica.metrics import Metrics
+from neumann.runtime import real_env
+from tests.node.replica.corrupting import tables, with_a_snapshot
+from tests.support.bits import flip
+from tests.support.nodes import TIMEOUT_S, cluster, leads
+from tests.support.polling import until
+
+
+class _AtOnce:
+    """A lane that runs its work at once."""
+
+    def submit(self, work: Callable[[], Any], done: DoneCallback) -> None:
+        try:
+            result = work()
+        except Corrupt as error:
+            done(None, error)
+        else:
+            done(result, None)
+
+    async def run(self, work: Callable[[], Any]) -> Any:
+        return work()
+
+    def close(self) -> None:
+        """Does nothing."""
+
+
+def _answered_with(answer: object, env: Env) -> None:
+    """From now on, peers answer with this when they are asked for tables."""
+    call = env.net.call
+
+    async def asked(address: str, method: str, params: list[object], timeout_s: float) -> Any:
+        if method == "table.read":
+            return answer
+        return await call(address, method, params, timeout_s)
+
+    env.net.call = asked  # type: ignore[method-assign]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("answer", [None, 7], ids=repr)
+async def test_a_malformed_reply_of_a_peer_ends_the_repair(tmp_path: Path, answer: object) -> None:
+    """Bug: the repair ended without a word. A read was never answered, and applying stood still for ever."""
+    async with cluster(tmp_path) as running:
+        follower = (await with_a_snapshot(running)).node
+        leading = next(one.node for one in running if leads(one.node))
+        path = max(tables(tmp_path, follower.config.node.id), key=lambda p: p.stat().st_size)
+        flip(path, 100)
+        _answered_with(answer, follower.env)
+        async with asyncio.timeout(TIMEOUT_S):
+            with pytest.raises(Corrupt, match=path.name):
+                await follower.get("t", "00007", stale=True)
+            await leading.write(encode_put("t", "00007", pack_value(1), (ABSENT,)))
+            assert isinstance(await follower.failed, Corrupt)
+
+
+@asynccontextmanager
+async def _with_a_peer_that_hangs(root: Path) -> AsyncIterator[tuple[Repair, Corrupt]]:
+    """A repair whose peer does not answer yet, and the damage of a table."""
+    env = real_env()
+    paths = Paths(str(root))
+    repair = Repair(env, paths, Metrics(), ["peer:1"])
+
+    async def hangs(_: _CorruptFile, __: str) -> None:
+        await asyncio.sleep(10 * TIMEOUT_S)
+
+    repair._fetch = hangs  # type: ignore[method-assign]
+    try:
+        yield repair, Corrupt("rotten", detail={"path": f"{paths.store}/{names.table_name(bytes(32))}"})
+    finally:
+        await env.net.close()
+        await env.jobs.close()
+
+
+@pytest.mark.parametrize("turns", [0, 1, 3])
+async def test_waiting_reads_hear_that_the_repair_has_stopped(tmp_path: Path, turns: int) -> None:
+    """Bug: work that waited for a repair was forgotten, so a get during an install or a rejoin was never
+    answered. Coroutines that awaited a repair were cancelled, although nobody had cancelled them."""
+    async with _with_a_peer_that_hangs(tmp_path) as (repair, corruption):
+        results: list[tuple[Any, BaseException | None]] = []
+
+        def read() -> Any:
+            raise corruption
+
+        async def reading() -> Any:
+            raise corruption
+
+        repair.submit(_AtOnce(), read, lambda *outcome: results.append(outcome))
+        awaiting = asyncio.create_task(repair.read_with_repair(reading))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        await repair.stop()
+        [(_, error)] = results
+        assert isinstance(error, Unavailable)
+        with pytest.raises(NeumannError) as failure:
+            await awaiting
+        assert isinstance(failure.value, Unavailable if turns else Corrupt)
+        repair.submit(_AtOnce(), read, lambda *outcome: results.append(outcome))
+        assert results[1:] == [(None, corruption)], "and who comes later"
+
+
+async def test_waiting_reads_hear_of_an_unexpected_error(tmp_path: Path) -> None:
+    """Bug: only neumann's own errors and those of the system ended the waiting. Any other error was only
+    logged."""
+    async with _with_a_peer_that_hangs(tmp_path) as (repair, corruption):
+        results: list[tuple[Any, BaseException | None]] = []
+        planted = ValueError("planted")
+
+        async def fails(_: _CorruptFile, __: str) -> None:
+            raise planted
+
+        def read() -> Any:
+            raise corruption
+
+        repair._fetch = fails  # type: ignore[method-assign]
+        repair.submit(_AtOnce(), read, lambda *outcome: results.append(outcome))
+        await until(lambda: bool(results), "it is told")
+        assert results == [(None, planted)]
+        await repair.stop()
+
+
+async def test_a_read_waits_for_the_repair_of_several_files(tmp_path: Path) -> None:
+    """Bug: the second damaged file was not repaired. A scan was refused, and an apply that needed the rows
+    ended the node, although a peer had both files."""
+    async with _with_a_peer_that_hangs(tmp_path) as (repair, _):
+        corrupt = [f"{tmp_path}/store/{names.table_name(bytes([n]) * 32)}" for n in range(3)]
+
+        async def fetched(asked: _CorruptFile, _: str) -> None:
+            if asked.path != again:
+                corrupt.remove(asked.path)
+
+        def read() -> str:
+            if corrupt:
+                raise Corrupt("rotten", detail={"path": corrupt[0]})
+            return "rows"
+
+        async def reading() -> str:
+            return read()
+
+        async def submitted() -> tuple[Any, BaseException | None]:
+            results: list[tuple[Any, BaseException | None]] = []
+            repair.submit(_AtOnce(), read, lambda *outcome: results.append(outcome))
+            await until(lambda: bool(results), "it is told")
+            return results[0]
+
+        repair._fetch = fetched  # type: ignore[method-assign]
+        files, again = list(corrupt), ""
+        assert await repair.read_with_repair(reading) == "rows"
+        corrupt += files
+        assert await submitted() == ("rows", None)
+        corrupt, again = list(files), files[2]
+        with pytest.raises(Corrupt, match="rotten"):
+            await repair.read_with_repair(reading)
+        result, error = await submitted()
+        assert result is None and isinstance(error, Corrupt), "what is damaged again at once is not for ever"
+        await repair.stop()

@@ -1,0 +1,203 @@
+"""The work that frees disk space continues while writes are refused, on a virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from neumann.errors import BackPressure, DiskFull
+from neumann.format import command
+from neumann.node.replica.reclaiming import full_merge
+from neumann.storage.store import compaction, helper_jobs
+from tests.sim import merges
+from tests.sim.disk import UNLIMITED_BYTES
+from tests.sim.small_store import (
+    HARD_RESERVE,
+    LIVE_BYTES,
+    RESERVE,
+    SETTLE_S,
+    VALUE_BYTES,
+    ask,
+    configure,
+    copies,
+    follower,
+    leave_free,
+    simulated,
+    status,
+    write,
+)
+from tests.sim.world import World
+
+pytestmark = pytest.mark.integration
+FULL_TIER = "abcdefgh"
+"""As many tables of live rows as cause a merge without an order."""
+EXPIRES_S = 5.0
+
+
+@pytest.fixture
+def world(request, monkeypatch):
+    monkeypatch.setattr(full_merge, "DEAD_BYTES_MIN", LIVE_BYTES // 4)
+    with World(request.node.name, configure=configure) as world:
+        yield world
+
+
+@pytest.fixture
+def failing_merges(monkeypatch):
+    """Maps each disk on which merges do not fit to the number of attempts."""
+    attempts, write_runs = {}, helper_jobs.write_runs
+
+    def write_or_fail(disk, directory, runs, block_bytes, label):
+        if label == "merge" and disk in attempts:
+            attempts[disk] += 1
+            raise DiskFull("no space left")
+        return write_runs(disk, directory, runs, block_bytes, label)
+
+    monkeypatch.setattr(helper_jobs, "write_runs", write_or_fail)
+    return attempts
+
+
+async def fill(machines, free_bytes):
+    await asyncio.gather(*(leave_free(machine, free_bytes) for machine in machines))
+
+
+async def write_files(world, tables):
+    """The pause keeps the first row of a table out of the file of the one before."""
+    for table in tables:
+        await write(world, table)
+        await asyncio.sleep(0.2)
+
+
+async def write_session(world):
+    value = command.pack_value(world.random("session").randbytes(LIVE_BYTES + VALUE_BYTES))
+    batch = [(command.PUT, "s", "k", None, value), command.expiry_record("s", "k", EXPIRES_S)]
+    await ask(world, lambda node: node.write(command.encode_batch(batch)))
+
+
+def has_session(world):
+    return "s" in world.leader().store.view().tables()
+
+
+async def assert_idle(world):
+    last = world.leader().raft.last
+    await asyncio.sleep(SETTLE_S)
+    assert world.leader().raft.last == last
+
+
+@pytest.mark.parametrize("short", ["all", "one follower"])
+@simulated
+async def test_a_chosen_merge_is_installed_and_released_without_a_write(world, short):
+    await write_files(world, FULL_TIER)
+    await asyncio.sleep(2)
+    assert copies(world) == {2 * compaction.FAN}
+    await fill(world.machines if short == "all" else [follower(world)], HARD_RESERVE // 10)
+    await asyncio.sleep(SETTLE_S)
+    assert copies(world) == {compaction.FAN}
+    await assert_idle(world)
+
+
+@simulated
+async def test_a_follower_without_space_does_not_make_a_queue_take_snapshots_all_the_time(world):
+    """Bug: each snapshot chose a merge of the new tombstones, and each merge caused another snapshot."""
+    leader = world.leader()
+    leader.config = replace(leader.config, snapshot=replace(leader.config.snapshot, interval_entries=10_000))
+    await fill([follower(world)], HARD_RESERVE)
+    snapshots = set()
+    for second in range(90):
+        put = command.encode_put("jobs", str(second + 1), command.pack_value(0))
+        for step in put, command.encode_delete("jobs", str(second)):
+            await ask(world, lambda node, step=step: node.write(step))
+        if second == 1:
+            await ask(world, lambda node: node.snapshot())
+        await asyncio.sleep(1)
+        snapshots.add(leader.snapshots.newest)
+    assert 2 < len(snapshots) < 10
+
+
+@simulated
+async def test_a_disk_without_space_for_a_marker_keeps_its_leader(world):
+    await write_files(world, FULL_TIER)
+    await asyncio.sleep(2)
+    for machine in world.machines:
+        machine.disk.capacity_bytes = machine.disk.used_bytes()
+    await assert_idle(world)
+
+
+@simulated
+async def test_fewer_dead_rows_justify_a_merge_while_writes_are_refused(world):
+    await write_files(world, "abca")
+    await asyncio.sleep(SETTLE_S)
+    assert copies(world) == {4}
+    await fill(world.machines, RESERVE - 1)
+    await asyncio.sleep(SETTLE_S)
+    assert copies(world) == {3}
+
+
+@simulated
+async def test_a_merge_that_does_not_fit_backs_off_until_space_is_freed(world, failing_merges):
+    leading = world.leading()
+    failing_merges[leading.disk] = 0
+    await leave_free(leading, RESERVE)
+    await write_files(world, FULL_TIER)
+    await asyncio.sleep(35)
+    assert failing_merges[leading.disk] <= 6
+    assert [note.step for note in (await status(world)).notes] == ["compaction"]
+    with pytest.raises(DiskFull):
+        await merges.compact(leading, upgrade=False)
+    failing_merges.clear()
+    await leave_free(leading, UNLIMITED_BYTES)
+    await asyncio.sleep(2)
+    assert world.leader().snapshots.checkpointer.finished_compaction
+
+
+@simulated
+async def test_a_merge_that_does_not_fit_does_not_keep_the_inputs_of_the_last_one(world, failing_merges):
+    await write_files(world, FULL_TIER[:-1])
+    await ask(world, lambda node: node.snapshot())  # It pins seven inputs until the next publication.
+    await write_files(world, "h")
+    await asyncio.sleep(2)
+    failing_merges.update({machine.disk: 0 for machine in world.machines})
+    await write_files(world, "ijklmno")
+    await asyncio.sleep(2)
+    assert all(failing_merges.values()) and copies(world) == {15 + 7}
+    await fill(world.machines, HARD_RESERVE // 10)
+    await asyncio.sleep(SETTLE_S)
+    assert copies(world) == {15}
+
+
+@simulated
+async def test_expiry_frees_space_while_the_deletes_of_clients_are_refused(world):
+    await write_session(world)
+    await fill(world.machines, HARD_RESERVE + 2 * LIVE_BYTES)
+    assert copies(world) == {1}
+    with pytest.raises(DiskFull):
+        await ask(world, lambda node: node.write(command.encode_delete("s", "k")))
+    await asyncio.sleep(4 * SETTLE_S)
+    assert not has_session(world) and copies(world) == {0}
+
+
+@pytest.mark.parametrize(("short", "expires"), [([0], False), ([1], True), ([1, 2], False)])
+@simulated
+async def test_expiry_needs_half_of_the_reserve_on_the_leader_and_a_majority(world, short, expires):
+    await write_session(world)
+    leader_first = sorted(world.machines, key=lambda machine: machine is not world.leading())
+    await fill(world.machines, HARD_RESERVE)
+    await fill([leader_first[position] for position in short], HARD_RESERVE - 1)
+    await asyncio.sleep(EXPIRES_S)
+    assert has_session(world) != expires
+
+
+@pytest.mark.parametrize("refusal", ["pause", "archive lag"])
+@simulated
+async def test_expiry_obeys_the_refusals_that_a_full_disk_hides(world, refusal):
+    await write_session(world)
+    leader = world.leader()
+    if refusal == "pause":
+        await ask(world, lambda node: node.pause_writes(600.0))
+    else:
+        leader.config = replace(leader.config, wal=replace(leader.config.wal, archive_lag_max_s=1.0))
+        leader.archiving.gate = lambda: BackPressure("the archive is behind")
+    await fill(world.machines, RESERVE - 1)
+    await asyncio.sleep(EXPIRES_S)
+    assert has_session(world)

@@ -1,0 +1,1 @@
+"""What a replica does with the reports of other nodes."""
