@@ -49,7 +49,15 @@ LAYERS = {
     "neumann.cli": (("changes", "checks"), ("backups", "rows")),
     "neumann.offline": (("changes", "tools"),),
     "neumann.client": (("transactions",), ("queues",), ("locks", "typed", "undo", "rpc")),
-    "neumann.node": (("protection",), ("admin",), ("reads",), ("lifecycle",), ("discovery",), ("replica",)),
+    "neumann.node": (
+        ("protection",),
+        ("admin",),
+        ("reads",),
+        ("lifecycle",),
+        ("status",),
+        ("discovery",),
+        ("replica",),
+    ),
     "neumann.node.replica": (("archive", "reclaiming"), ("indexing", "changes"), ("files",), ("reports",)),
     "neumann.backup": (
         ("retention", "restore"),

@@ -5,7 +5,7 @@ forwarding.py         forwards requests to the leader
 named_writes.py       keeps named sessions for the writers over HTTP
 direct.py             fast paths for a caller in the only member's process
 leader_operations.py  what the leader does for admin operations
-status.py             what a node reports about itself; change_log.py logs when that changes
+change_log.py         logs when the status changes
 missing_nodes.py      the remedies for silent members, and for too few voters
 archive_gap.py        what the status reports about a gap in the archive
 peers_note.py         the note in the status about an outdated `peers`
@@ -15,6 +15,7 @@ protection/  the leader's automatic backups
 admin/       the admin operations
 reads/       scans, `find`, SQL, watches and due jobs
 lifecycle/   starts and stops the replica in a data directory
+status/      the verdict, the replies that describe the cluster, and the metrics
 discovery/   decides which cluster and timeline a node belongs to
 replica/     the write path
 """

@@ -12,9 +12,10 @@ from collections.abc import Awaitable, Callable
 from logging import INFO, WARNING
 
 from neumann.format.status import Problem, ProtectionStatus
-from neumann.node import status
 from neumann.node.lifecycle.host import Host
 from neumann.node.replica.replica import Replica
+from neumann.node.status.members import heard_lately
+from neumann.node.status.verdict import protection_status, verdict
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +87,7 @@ class ChangeLog:
         failed_step, _ = self._pending.get(f"peer {peer}", ("never probed", 0))
         if failed_step or not replica.raft.leader:
             return True
-        is_heard = peer in status.heard_lately(replica) if replica.leads else peer == replica.raft.leader
+        is_heard = peer in heard_lately(replica) if replica.leads else peer == replica.raft.leader
         return self._round % (_ROUNDS_IF_HEARD if is_heard else _ROUNDS_IF_RESPONDING) == 0
 
     def _has_changed(self, subject: str, state: object, samples: int = _STABLE_SAMPLES) -> bool:
@@ -119,19 +120,19 @@ class ChangeLog:
         serves, reason, remedy = self._host.serving()
         state: object
         if not serves or replica is None:
-            level, verdict = WARNING if remedy else INFO, "DOWN on this node"
+            level, headline = WARNING if remedy else INFO, "DOWN on this node"
             state = _NUMBER.sub("", reason), remedy
         elif replica.leads:
-            protection = status.protection_status(replica)
-            now = status.verdict(replica, replica.archiving.archiver, protection)
-            verdict, reason, remedy = now.verdict, now.reason, now.remedy
+            protection = protection_status(replica)
+            now = verdict(replica, replica.archiving.archiver, protection)
+            headline, reason, remedy = now.verdict, now.reason, now.remedy
             level = INFO if all(_is_expected(problem, protection) for problem in now.problems) else WARNING
             state = level, [(problem.step, problem.remedy) for problem in now.problems]
         else:
-            level, verdict, reason = INFO, "serving", "the leader logs the verdict of the cluster"
-            state = verdict
+            level, headline, reason = INFO, "serving", "the leader logs the verdict of the cluster"
+            state = headline
         if self._has_changed("verdict", state):
-            log.log(level, "%s: %s%s", verdict, reason, remedy and f"; remedy: {remedy}")
+            log.log(level, "%s: %s%s", headline, reason, remedy and f"; remedy: {remedy}")
 
 
 def _is_expected(problem: Problem, protection: ProtectionStatus | None) -> bool:

@@ -35,10 +35,13 @@ from neumann.format.manifest import layout_digest
 from neumann.format.special import Break, Pause, Publish, Resume
 from neumann.format.status import Problem, problem_to_json
 from neumann.format.times import time_text
-from neumann.node import missing_nodes, status
+from neumann.node import missing_nodes
 from neumann.node.discovery.address_check import LISTEN, advertises_loopback
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.waiters import Condition
+from neumann.node.status.members import heard_lately, voters_configured
+from neumann.node.status.report import member_statuses
+from neumann.node.status.verdict import HELD, HELD_REMEDY
 from neumann.raft.quorum import majority
 from neumann.remedy import admin_command
 
@@ -328,7 +331,7 @@ async def wait_protected(replica: Replica, index: int) -> WaitProtectedReply:
             remedy="pass protect to neumann.open, or set [backup] protect on every node",
         )
     if replica.archiving.archiver.is_held:
-        raise RefusedByState(f"archiving is held: {status.HELD}", remedy=status.HELD_REMEDY)
+        raise RefusedByState(f"archiving is held: {HELD}", remedy=HELD_REMEDY)
     is_first = not index
     index = index or await replica.reader.read_index()
     check_leads(replica)
@@ -416,7 +419,7 @@ async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
             remedy="set [wal] archive_command on every node",
         )
     if replica.archiving.archiver.is_held:
-        raise RefusedByState(f"archiving is held: {status.HELD}", remedy=status.HELD_REMEDY)
+        raise RefusedByState(f"archiving is held: {HELD}", remedy=HELD_REMEDY)
     replica.archiving.archiver.retry()
     term = replica.raft.term
     if not await _wait_in_term(replica, term, "archiving", lambda: replica.state.archiving.on, timeout_s):
@@ -432,9 +435,9 @@ def member_list(replica: Replica) -> MembersReply:
     configuration = replica.raft.configuration
     return {
         "index": replica.raft.configuration_index,
-        "members": status.member_statuses(replica),
+        "members": member_statuses(replica),
         "removed": list(configuration.removed),
-        "voters_wanted": status.voters_configured(replica),
+        "voters_wanted": voters_configured(replica),
     }
 
 
@@ -503,7 +506,7 @@ async def member_promote(replica: Replica, node_id: str) -> MembersReply:
             remedy = "; ".join(missing_nodes.remedies_from_probe(replica, [node_id]))
         raise _refusal("not_joined", f"{node_id} has not joined yet", remedy)
     if not replica.membership.has_caught_up(node_id):
-        member = next(member for member in status.member_statuses(replica) if member["node_id"] == node_id)
+        member = next(member for member in member_statuses(replica) if member["node_id"] == node_id)
         match = member["match"]
         lag = (
             f"lacks {entry_count(replica.raft.last.index - match)}" if match else "has confirmed no entry yet"
@@ -528,7 +531,7 @@ async def member_remove(replica: Replica, node_id: str) -> MembersReply:
                 f"{node_id} is the only voter: without it there is no cluster",
                 "add another node first, or shut this one down permanently",
             )
-        heard = [voter for voter in rest if voter in status.heard_lately(replica)]
+        heard = [voter for voter in rest if voter in heard_lately(replica)]
         if len(heard) < majority(len(rest)):
             raise _refusal(
                 "no_majority",
@@ -547,7 +550,7 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> Leader
     if _known_member(replica, to).role != VOTER:
         raise _refusal("is_learner", f"{to} is a learner", f"{admin_command('member-promote', to)} first")
     if to != own:
-        if to not in status.heard_lately(replica) or not raft.progress[to].counts:
+        if to not in heard_lately(replica) or not raft.progress[to].counts:
             raise Unavailable(f"{to} has not been heard lately", remedy="is it running and connected?")
         replica.transfer_to(to)
 

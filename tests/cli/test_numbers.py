@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from neumann.node import status
 from neumann.node.replica.metrics import Metrics
+from neumann.node.status.gauges import node_gauges
 from tests.support.cli import Server, run_admin
 from tests.support.polling import wait_until
 
@@ -60,10 +60,10 @@ def test_sizes_match_the_disk_and_the_snapshot_survives_a_restart(
 def test_a_conflict_of_timelines_ends() -> None:
     """Bug: after one message from an old timeline the gauge stayed at 1 until the process ended."""
     metrics = Metrics()
-    assert status.node_gauges(metrics, True, "", 5)["timeline_conflict"] == 0
+    assert node_gauges(metrics, True, "", 5)["timeline_conflict"] == 0
     metrics.reject_peer("storage", 5)
-    assert status.node_gauges(metrics, True, "", 6)["timeline_conflict"] == 0
+    assert node_gauges(metrics, True, "", 6)["timeline_conflict"] == 0
     metrics.reject_peer("timeline", 5)
-    assert status.node_gauges(metrics, True, "", 4 + MINUTE_NS)["timeline_conflict"] == 1
-    assert status.node_gauges(metrics, True, "", 5 + MINUTE_NS)["timeline_conflict"] == 0
+    assert node_gauges(metrics, True, "", 4 + MINUTE_NS)["timeline_conflict"] == 1
+    assert node_gauges(metrics, True, "", 5 + MINUTE_NS)["timeline_conflict"] == 0
     assert metrics.rejected_peers == {"storage": 1, "timeline": 1}

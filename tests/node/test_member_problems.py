@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from neumann.node import status
+from neumann.node.status import verdict as status_verdict
 from tests.node.replica.corrupting import scrubbed, tables
 from tests.support.bits import flip
 from tests.support.nodes import cluster, leads, write_rows
@@ -20,7 +20,7 @@ def leader_of(running):
 async def until_verdict(running, verdict, step="", subject=""):
     def holds():
         leader = leader_of(running)
-        now = status.verdict(leader.replica, None) if leader else None
+        now = status_verdict.verdict(leader.replica, None) if leader else None
         if now is None or now.verdict != verdict:
             return False
         return not step or any(one.step == step and subject in one.cause for one in now.problems)
@@ -29,7 +29,7 @@ async def until_verdict(running, verdict, step="", subject=""):
 
 
 async def test_a_stalled_flush_and_unrepaired_corruption_of_a_follower(tmp_path, monkeypatch):
-    monkeypatch.setattr(status, "_STALLED_FLUSH_S", 0.1)
+    monkeypatch.setattr("neumann.node.status.verdict._STALLED_FLUSH_S", 0.1)
     async with cluster(tmp_path) as running:
         leader = leader_of(running)
         follower = next(one.node for one in running if one.node is not leader)

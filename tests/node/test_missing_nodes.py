@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from neumann.errors import RefusedByState
-from neumann.node import status
 from neumann.node.lifecycle import readiness
+from neumann.node.status.verdict import verdict
 from tests.campaigns.advice.rules import needless_starts
 from tests.sim.formed import formed, start_alone
 from tests.sim.world import World
@@ -25,7 +25,7 @@ def unready(machine):
 
 
 def remedies(leading):
-    return [problem.remedy for problem in status.verdict(leading.node.replica, None).problems]
+    return [problem.remedy for problem in verdict(leading.node.replica, None).problems]
 
 
 def says_to_start(machine, lines):

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format.ids import LogPoint
 from neumann.format.status import as_reply, down
-from neumann.node import leader_operations, status
+from neumann.node import leader_operations
 from neumann.node.admin import compaction, published
 from neumann.node.admin.counting import SnapshotCounts
 from neumann.node.admin.inputs import (
@@ -46,6 +46,7 @@ from neumann.node.reads.job_counter import JobCounter
 from neumann.node.reads.log_reads import RestorePoints
 from neumann.node.reads.queries import Scans
 from neumann.node.replica.replica import Replica
+from neumann.node.status.report import cluster_info, cluster_status
 from neumann.storage.snapshot import listing
 from neumann.storage.snapshot.transfer import CHUNK_BYTES_MAX
 from neumann.storage.store.job_counts import counts_to_json
@@ -246,7 +247,7 @@ async def _leader_status(replica: Replica, inputs: Inputs) -> StatusReply:
     if replica.protector is not None and not inputs["cached"]:
         await replica.protector.refresh()
         await replica.protector.refresh_copy()
-    return status.cluster_status(replica, replica.archiving.archiver)
+    return cluster_status(replica, replica.archiving.archiver)
 
 
 @operation("status", "metrics", "GET /admin/status", query=[Flag("cached")], on_leader=_leader_status)
@@ -267,7 +268,7 @@ async def get_status(admin: Admin, inputs: Inputs) -> StatusReply:
         else:
             if serves:
                 reason, remedy = f"the leader has not reported: {error.message}", "try again in a few seconds"
-            report = status.cluster_status(host.replica) | as_reply(down(reason, remedy, steps))
+            report = cluster_status(host.replica) | as_reply(down(reason, remedy, steps))
     for part in admin.status_parts:
         report |= part()
     report |= {"encryption_key_file": host.config.backup.encryption_key_file}
@@ -279,9 +280,9 @@ async def get_cluster(admin: Admin, inputs: Inputs) -> ClusterInfoReply:
     """The output of neumann-admin cluster-info. It reads every row; with ?count=false, `rows` is null."""
     replica = admin.host.running_replica()
     if not inputs["count"]:
-        return status.cluster_info(replica, 0) | {"rows": None}
+        return cluster_info(replica, 0) | {"rows": None}
     rows, _ = await admin.scans.count()
-    return status.cluster_info(replica, rows)
+    return cluster_info(replica, rows)
 
 
 @operation("stats", "read", "GET /admin/stats")

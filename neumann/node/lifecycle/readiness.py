@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from neumann.errors import Unavailable
 from neumann.format.ids import voters_wanted
-from neumann.node import missing_nodes, status
+from neumann.node import missing_nodes
 from neumann.node.lifecycle.host import Host
+from neumann.node.status.members import heard_lately
 
 _REDUNDANT_VOTERS = 3
 
@@ -31,7 +32,7 @@ def problem(host: Host, *, is_embedded: bool) -> Unavailable | None:
     if len(voters) // 2 < wanted // 2 and not is_growing:
         return Unavailable(
             f"writes would not reach a majority of peers: the only voters are {', '.join(voters)}",
-            remedy=missing_nodes.remedy_for_few_voters(host.replica, status.heard_lately(host.replica)),
+            remedy=missing_nodes.remedy_for_few_voters(host.replica, heard_lately(host.replica)),
         )
     if own.id in peers - set(voters) and len(voters) < wanted and host.config.raft.auto_promote:
         return Unavailable(f"{own.id} is a learner that has not been promoted yet", remedy="wait")

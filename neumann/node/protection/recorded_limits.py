@@ -13,7 +13,7 @@ from neumann.node.node import Node
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.monitor import Monitor
 from neumann.node.replica.replica import Replica
-from neumann.node.status import voters_configured
+from neumann.node.status.members import voters_configured
 
 _log = logging.getLogger("neumann.protection")
 _PATIENCE_S = 10.0

@@ -25,7 +25,7 @@ from neumann.format.helper_messages import (
 )
 from neumann.format.special import Publish
 from neumann.format.status import StepResult
-from neumann.node import leader_operations, status
+from neumann.node import leader_operations
 from neumann.node.node import Node
 from neumann.node.protection import helper_jobs
 from neumann.node.protection.failures import Failures
@@ -34,6 +34,7 @@ from neumann.node.protection.monitor import Monitor, View, wait_for
 from neumann.node.protection.recorded_limits import RecordedLimits
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
+from neumann.node.status.report import cluster_info
 from neumann.storage.wal import SegmentInfo
 
 _log = logging.getLogger("neumann.protection")
@@ -290,7 +291,7 @@ class Schedule:
         node = self._node
         while (counted := await node.counts.poll(snapshot))["rows"] is None:
             pass  # each call waits for some seconds
-        info = status.cluster_info(self._replica, counted["rows"])
+        info = cluster_info(self._replica, counted["rows"])
         directory = f"{node.paths.snapshots}/{snapshot}"
         count = cast(CountedSnapshot, counted)  # Once it has `rows`, no field is None.
         request: TakeBackupRequest = {

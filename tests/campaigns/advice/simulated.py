@@ -27,9 +27,9 @@ from neumann.config import BackupConfig, Config
 from neumann.env import Env
 from neumann.errors import Corrupt, InUse, NeumannError
 from neumann.format.command import encode_put, pack_value
-from neumann.node import status
 from neumann.node.discovery.formation import remedy_elsewhere
 from neumann.node.lifecycle import readiness, rejoin
+from neumann.node.status.verdict import verdict
 from neumann.storage.store.manifests import load_newest
 from tests.campaigns.advice.rules import needless_starts
 from tests.campaigns.advice.steps import Step, steps
@@ -303,7 +303,7 @@ class DeadEnd:
         _, node = machine.running
         _, _, of_health = node.serving()
         unready = readiness.problem(node.host, is_embedded=False)
-        problems = status.verdict(node.replica, None).problems if node.replica is not None else ()
+        problems = verdict(node.replica, None).problems if node.replica is not None else ()
         return [of_health, unready.remedy if unready else "", *(problem.remedy for problem in problems)]
 
     def _check_remedies(self) -> None:

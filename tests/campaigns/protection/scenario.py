@@ -14,8 +14,8 @@ from neumann.backup.files import retire
 from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.status import Status
-from neumann.node import status as node_status
 from neumann.node.protection.report import LAG_S_MAX
+from neumann.node.status.report import cluster_status
 from tests.campaigns.protection import mounts
 from tests.campaigns.protection.link import HANG_S
 from tests.campaigns.protection.world import DAY_S, Host, World
@@ -129,7 +129,7 @@ class Scenario:
         if (host := self.world.leader()) is None:
             return None
         replica = host.node.replica
-        return Status(host.process.run(node_status.cluster_status, replica, replica.archiving.archiver))
+        return Status(host.process.run(cluster_status, replica, replica.archiving.archiver))
 
     async def watch_verdict(self):
         reason = ""

@@ -10,9 +10,10 @@ from unittest.mock import patch
 import pytest
 
 from neumann.errors import BadInput, NotFound, NotLeader, OutcomeUnknown, Unavailable
-from neumann.node import leader_operations, status
+from neumann.node import leader_operations
 from neumann.node.forwarding import FORWARDED_WRITE
 from neumann.node.replica.responses import FutureSink
+from neumann.node.status.members import heard_lately
 from tests.support.nodes import (
     Running,
     cluster,
@@ -54,7 +55,7 @@ async def _caught_up(running: list[Running], node_id: str) -> None:
 
 def _heard(one: Running) -> set[str]:
     assert one.node.replica is not None
-    return status.heard_lately(one.node.replica)
+    return heard_lately(one.node.replica)
 
 
 async def _roles(one: Running) -> dict[str, str]:

@@ -21,9 +21,10 @@ from neumann.format.frame import Kind
 from neumann.format.ids import Configuration
 from neumann.format.ids import Member as Line
 from neumann.format.message import Envelope, VoteReply, VoteRequest
-from neumann.node import leader_operations, status
+from neumann.node import leader_operations
 from neumann.node.replica.leader import Membership
 from neumann.node.replica.replica import Replica
+from neumann.node.status.verdict import verdict
 from tests.support.nodes import (
     Running,
     cluster,
@@ -57,7 +58,7 @@ def _follower(running: list[Running]) -> Running:
 
 
 def _verdict(one: Running) -> tuple[str, str]:
-    report = status.verdict(_replica_of(one), None)
+    report = verdict(_replica_of(one), None)
     return report.verdict, report.reason
 
 
@@ -107,7 +108,7 @@ async def test_a_voter_with_an_empty_disk_takes_its_old_place(tmp_path: Path) ->
         # After a stall of this process, the leader briefly misses the other follower too.
         reason = f"no recent contact with {config.node.id}; tolerates the loss of 0 of 3 nodes"
         await until(lambda: _verdict(leader) == ("DEGRADED", reason), "only that one is missed")
-        assert [one.step for one in status.verdict(_replica_of(leader), None).problems] == ["contact"]
+        assert [one.step for one in verdict(_replica_of(leader), None).problems] == ["contact"]
         again = await start(config)
         running.append(again)
         await until(lambda: again.node.replica is not None, "it has joined")

@@ -9,10 +9,11 @@ import pytest
 
 from neumann.config import BackupConfig, SecurityConfig
 from neumann.format.status import Problem
-from neumann.node import change_log, status
+from neumann.node import change_log
 from neumann.node.discovery import diagnosis
 from neumann.node.discovery.decision import PeerReport
 from neumann.node.discovery.quorum_loss import Advice, NodeState, recovery_steps
+from neumann.node.status import verdict as status_verdict
 from neumann.server.running import running
 from tests.server.authority import Authority
 from tests.support.nodes import cluster, config_of, configs_of, leads, start
@@ -188,7 +189,7 @@ async def test_a_silent_member_outside_peers_may_be_retired(tmp_path):
         name = gone.node.config.node.id
 
         def remedies():
-            verdicts = [status.verdict(one.node.replica, None) for one in nodes]
+            verdicts = [status_verdict.verdict(one.node.replica, None) for one in nodes]
             return [p.remedy for verdict in verdicts for p in verdict.problems if p.step == "contact"]
 
         await until(remedies, "it is missed")

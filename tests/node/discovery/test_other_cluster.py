@@ -5,13 +5,13 @@ import asyncio
 import pytest
 
 from neumann.errors import RefusedByState, Unauthorized
-from neumann.node import status
 from neumann.node.discovery import diagnosis
 from neumann.node.discovery.decision import Action, DiskState, remedy_without_leader
 from neumann.node.discovery.formation import remedy_elsewhere
 from neumann.node.discovery.other_cluster import choose_a_cluster
 from neumann.node.discovery.quorum_loss import NodeState, begin
 from neumann.node.lifecycle.rejoin import request_consent_offline
+from neumann.node.status.verdict import verdict
 from tests.node.discovery.reports import CLUSTER, FOREIGN, OLD, OTHER, choose, leader
 from tests.sim.formed import LIMIT_S, formed, start_alone, write
 from tests.sim.world import World
@@ -81,7 +81,7 @@ def simulate(script):
 async def steps_of(*machines):
     """The steps of the problems that each of these leaders reports, once it has probed its peers."""
     await asyncio.sleep(4)
-    return [[one.step for one in status.verdict(machine.node.replica, None).problems] for machine in machines]
+    return [[one.step for one in verdict(machine.node.replica, None).problems] for machine in machines]
 
 
 def test_both_clusters_name_the_other_one_and_the_remedy_keeps_the_rows():
@@ -93,7 +93,7 @@ def test_both_clusters_name_the_other_one_and_the_remedy_keeps_the_rows():
         stray.set_peers(world.machines)
         assert await steps_of(leading, stray) == [["other-cluster", "contact"], ["other-cluster", "voters"]]
         choice = choose_a_cluster({m.name: OTHER if m is stray else CLUSTER for m in world.machines})
-        assert {status.verdict(m.node.replica, None).remedy for m in (leading, stray)} == {choice}
+        assert {verdict(m.node.replica, None).remedy for m in (leading, stray)} == {choice}
 
         await world.stop(stray)
         process = stray.power_on()  # as for an `init-cluster` that has found corruption

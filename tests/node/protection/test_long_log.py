@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from neumann.node import status
+from neumann.node.status.gauges import replica_gauges
 from tests.node.protection.simulated import simulated
 
 pytestmark = pytest.mark.integration
@@ -50,7 +50,7 @@ async def calls_after(it, segments):
     assert replica.scrub.describe()["scope"]["log"]["files"] >= segments
     with counting_calls() as minute:
         await it.segments(1)
-        gauges = status.replica_gauges(replica)
+        gauges = replica_gauges(replica)
         await asyncio.sleep(60)
     assert gauges["wal_segments"] > segments
     return scrub, minute

@@ -18,11 +18,11 @@ from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BackPressure, ConfigError
 from neumann.format.frame import FrameHeader, Kind
-from neumann.node import status
 from neumann.node.node import Node
 from neumann.node.replica import applier
 from neumann.node.replica.applier import ArchiveLag
 from neumann.node.replica.replica import Replica
+from neumann.node.status.verdict import verdict
 from neumann.runtime import real_env
 from tests.support.nodes import (
     TIMEOUT_S,
@@ -233,7 +233,7 @@ async def test_a_verdict_declares_no_break(tmp_path: Path) -> None:
         unbounded, before = node.config, through(node)
         wal = replace(unbounded.wal, archive_backlog_bytes_max=1, archive_backlog_action="break")
         node.take_config(replace(unbounded, wal=wal))
-        status.verdict(replica_of(node), None)
+        verdict(replica_of(node), None)
         node.take_config(unbounded)  # before any tick
         await rounds(replica_of(node))
         await node.write(put("later"))

@@ -15,7 +15,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import DiskFull
 from neumann.format import names
 from neumann.node.node import Node
-from neumann.node.status import verdict
+from neumann.node.status.verdict import verdict
 from neumann.runtime import real_env
 from neumann.storage.snapshot.publish import publish
 from tests.storage.snapshot.published import snapshot

@@ -9,7 +9,7 @@ import pytest
 
 from neumann.errors import DiskFull
 from neumann.node.node import Node
-from neumann.node.status import verdict
+from neumann.node.status.verdict import verdict
 from tests.support.nodes import cluster, leads, put, write_rows
 from tests.support.polling import until
 

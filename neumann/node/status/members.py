@@ -1,0 +1,26 @@
+"""Tells which members respond to the leader, and how many voters the cluster should have."""
+
+from __future__ import annotations
+
+from neumann.format.ids import voters_wanted
+from neumann.node.replica.replica import Replica
+
+_FRESH_TIMEOUTS = 3
+
+
+def heard_lately(replica: Replica) -> set[str]:
+    """This leader, and the members that have replied to it within three election timeouts. A member that has
+    given up its state (lifecycle/rejoin.py) does not count."""
+    now = replica.env.clock.monotonic_ns()
+    fresh_ns = _FRESH_TIMEOUTS * replica.config.raft.election_timeout_ms * 1_000_000
+    heard = {n for n, state in replica.peers.states.items() if now - state.heard_ns <= fresh_ns}
+    responded = {n for n, progress in replica.raft.progress.items() if progress.incarnation is not None}
+    return (heard & responded) | {replica.identity.node_id}
+
+
+def voters_configured(replica: Replica) -> int:
+    """The number of voters that the cluster should have, counting members and configured nodes that have not
+    joined yet."""
+    own, configuration = replica.config.node, replica.raft.configuration
+    wanted = {*own.peers, own.id, *(m.node_id for m in configuration.members)}
+    return voters_wanted(len(wanted - {*configuration.removed} - {*configuration.held}))

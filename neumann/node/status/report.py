@@ -1,0 +1,232 @@
+"""Builds the replies of cluster-info and cluster-status.
+
+They fit in JSON, with digests in hex and times in ISO 8601, UTC.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from neumann.backup.archive.archiver import Archiver
+from neumann.config import hide
+from neumann.format.manifest import Manifest
+from neumann.format.status import (
+    Problem,
+    ProtectionStatus,
+    as_reply,
+    problem_to_json,
+    protection_to_json,
+)
+from neumann.format.times import time_text
+from neumann.node.archive_gap import gap_notes, is_gap_critical
+from neumann.node.backup_setup_note import backup_setup_notes
+from neumann.node.peers_note import peers_notes
+from neumann.node.replica.replica import Replica
+from neumann.node.status.members import heard_lately, voters_configured
+from neumann.node.status.verdict import archive_problem, protection_status, verdict
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import ClusterInfoReply, SnapshotJson
+    from neumann.format.status_replies import ArchiveReply, MemberJson, PublishedJson, StatusReply
+
+
+def cluster_info(replica: Replica, rows: int) -> ClusterInfoReply:
+    """Ids, history of timelines, members, the newest snapshot, and counts of entries and rows."""
+    manifest = replica.manifest
+    history = manifest.history
+    return {
+        "cluster_id": history.cluster_id.hex(),
+        "timeline": str(history.timeline),
+        "node_id": replica.identity.node_id,
+        "storage_id": replica.identity.storage_id.hex(),
+        "protect": replica.config.backup.protect,
+        "leader": replica.raft.leader,
+        "term": replica.raft.term,
+        "history": [
+            {
+                "timeline": str(record.timeline),
+                "parent": str(record.parent) if record.parent else None,
+                "fork_index": record.fork_index,
+                "fork_time": time_text(record.fork_time_ns) if record.fork_time_ns else None,
+                "base_index": record.base_index,
+                "created": time_text(record.time_ns),
+                "reason": record.reason,
+            }
+            for record in history.records
+        ],
+        "members": [
+            {
+                "node_id": m.node_id,
+                "address": m.address,
+                "role": m.role,
+                "storage_id": m.storage_id.hex(),
+            }
+            for m in replica.raft.configuration.members
+        ],
+        "snapshot": snapshot_info(manifest, replica.snapshots.newest.digest),
+        "commit_index": replica.raft.commit_index,
+        "applied_index": replica.applier.applied_index,
+        "last_index": replica.raft.last.index,
+        "time": time_text(replica.state.time_ns),
+        "rows": rows,
+        "feature_level": manifest.feature_level,
+    }
+
+
+def snapshot_info(manifest: Manifest, digest: bytes) -> SnapshotJson:
+    """One snapshot, with the keys of `POST /admin/snapshot`."""
+    return {
+        "id": manifest.snapshot_id,
+        "index": manifest.point.index,
+        "term": manifest.point.term,
+        "time": time_text(manifest.time_ns) if manifest.time_ns else None,
+        "digest": digest.hex(),
+    }
+
+
+def member_statuses(replica: Replica) -> list[MemberJson]:
+    """One dictionary for each member, as this node knows it. The leader knows most."""
+    raft, now = replica.raft, replica.env.clock.monotonic_ns()
+    own, successors = replica.identity.node_id, replica.peers.successors
+    members: list[MemberJson] = []
+    for m in raft.configuration.members:
+        progress = raft.progress.get(m.node_id)
+        state = replica.peers.states.get(m.node_id)
+        match = raft.durable_index if m.node_id == own else None
+        if progress is not None and progress.counts:
+            match = progress.match_index
+        free = replica.space.free_bytes if m.node_id == own else state.status.free_bytes if state else None
+        heard = 0.0 if m.node_id == own else (now - state.heard_ns) / 1e9 if state else None
+        members.append(
+            {
+                "node_id": m.node_id,
+                "role": "leader" if m.node_id == raft.leader else m.role,
+                "address": m.address,
+                "storage_id": m.storage_id.hex(),
+                "joined": bool(m.storage_id),
+                "successor": successors[m.node_id].storage_id.hex() if m.node_id in successors else None,
+                "match": match,
+                "lag_entries": raft.last.index - match if match is not None else None,
+                "contact_age_s": round(heard, 3) if heard is not None else None,
+                "free_bytes": free,
+            }
+        )
+    return members
+
+
+def cluster_status(replica: Replica, archiver: Archiver | None = None) -> StatusReply:
+    """The status as the leader knows it. Without `archiver` it has fewer fields about the archive."""
+    protection = protection_status(replica)
+    raft, state = replica.raft, replica.state
+    notes = _leader_notes(replica) if replica.leads else []
+    notes += gap_notes(replica)
+    return {
+        **as_reply(verdict(replica, archiver, protection)),
+        "notes": [problem_to_json(note) for note in notes],
+        "node_id": replica.identity.node_id,
+        "cluster_id": replica.identity.cluster_id.hex(),
+        "timeline": str(replica.identity.timeline),
+        "leader": raft.leader,
+        "term": raft.term,
+        "commit_index": raft.commit_index,
+        "applied_index": replica.applier.applied_index,
+        "leader_time": time_text(replica.log_time.now_ns()) if replica.leads else None,
+        "batch_rows_max": replica.config.limits.batch_rows_max if replica.leads else None,
+        "voters_wanted": voters_configured(replica),
+        "members": member_statuses(replica),
+        "snapshot": _published_snapshot(replica),
+        "archive": {"on": state.archiving.on, "through": state.archiving.through}
+        if archiver is None
+        else archive_status(replica, archiver, protection),
+        "protection": protection_to_json(protection) if protection is not None else None,
+        "paused": None
+        if state.pause is None
+        else {
+            "owner": state.pause.owner,
+            "until": time_text(replica.duties.pause_until_ns(), 3),
+            "reason": state.pause.reason,
+        },
+    }
+
+
+def _leader_notes(replica: Replica) -> list[Problem]:
+    heard = heard_lately(replica)
+    return replica.full_merges.notes() + peers_notes(replica, heard) + backup_setup_notes(replica, heard)
+
+
+def _published_snapshot(replica: Replica) -> PublishedJson | None:
+    """The newest snapshot in raft/snapshots/. It has its age, because a client's clock may differ."""
+    manifest = replica.snapshots.published
+    if manifest is None:
+        return None
+    # The first snapshot of a timeline has the time of the restored state, or none.
+    time_ns = max(manifest.time_ns, manifest.history.records[-1].time_ns)
+    return {
+        "id": manifest.snapshot_id,
+        "index": manifest.point.index,
+        "time": time_text(time_ns),
+        "age_s": round(max(0, replica.env.clock.wall_ns() - time_ns) / 1e9, 3),
+    }
+
+
+def archive_status(replica: Replica, archiver: Archiver, protection: ProtectionStatus | None) -> ArchiveReply:
+    """The state of the archive."""
+    archiving, status, lag = replica.state.archiving, archiver.status, archiver.lag()
+    problem = next(iter(protection.problems), None) if protection else archive_problem(replica, archiver)
+    trouble, reached_ns = problem.cause if problem else "", recoverable_until_ns(replica, protection)
+    age_s = (
+        protection.lag_s if protection else max((replica.env.clock.wall_ns() - reached_ns) / 1e9, lag.seconds)
+    )
+    end = replica.wal.end_at(archiving.through)
+    body: ArchiveReply = {
+        "on": archiving.on,
+        "state": "off" if not archiving.on else "trouble" if trouble else "archiving",
+        "trouble": trouble,
+        "command": hide(replica.config.wal.archive_command),
+        "through": archiving.through,
+        "chain": end.chain if end is not None else None,
+        "backlog_segments": lag.segments,
+        "backlog_bytes": lag.bytes,
+        "lag_seconds": round(lag.seconds, 3),
+        "lag_entries": lag.entries,
+        "broken": is_archive_broken(replica, protection),
+        "files_total": status.files_total,
+        "failures": dict(status.failures),
+        "failures_in_a_row": status.failures_in_a_row,
+        "recoverable_until": time_text(reached_ns) if reached_ns else None,
+        "recoverable_age_s": round(age_s, 3) if reached_ns else None,
+        "protect": None,
+        "last_file": status.last_file,
+        "last_error": status.last_error,
+        "last_success": time_text(status.last_success_ns, 3) if status.last_success_ns else None,
+        "last_failure": time_text(status.last_failure_ns, 3) if status.last_failure_ns else None,
+    }
+    if protection is not None:  # the same status under the names of earlier releases
+        seen, window = replica.metrics.protected, protection_to_json(protection)["window"]
+        body["protect"] = {
+            "place": replica.config.backup.protect,
+            "last_backup": time_text(seen.backup_ns, 3) if seen.backup_ns else None,
+            "last_verified": time_text(seen.proven_ns, 3) if seen.proven_ns else None,
+            "proven_by": seen.proven_by,
+            "failures": dict(seen.failures),
+            "last_error": trouble,
+        }
+        body["repo"] = {
+            "place": protection.repository,
+            "windows": [window] if window else [],
+            "is_good": bool(window) if window or protection.broken else None,
+            "error": "" if window else trouble,
+        }
+    return body
+
+
+def recoverable_until_ns(replica: Replica, protection: ProtectionStatus | None) -> int:
+    """Everything that was written before this time is in the archive; 0 if that is unknown."""
+    if protection is None:
+        return replica.applier.lag.archived_time_ns
+    return replica.env.clock.wall_ns() - round(protection.lag_s * 1e9) if protection.window else 0
+
+
+def is_archive_broken(replica: Replica, protection: ProtectionStatus | None) -> bool:
+    """Return whether the archive counts as broken. With `protect`, its status decides."""
+    return protection.broken if protection is not None else is_gap_critical(replica)

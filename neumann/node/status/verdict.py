@@ -1,0 +1,185 @@
+"""Decides whether the cluster is SAFE, and collects the problems that say why it is not."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from neumann.backup.archive.archiver import Archiver
+from neumann.format.status import (
+    Problem,
+    ProtectionStatus,
+    Status,
+    assess,
+    down,
+)
+from neumann.node import missing_nodes
+from neumann.node.archive_gap import open_gap_index
+from neumann.node.discovery import diagnosis
+from neumann.node.replica import flush_limits
+from neumann.node.replica.replica import Replica
+from neumann.node.status.members import heard_lately, voters_configured
+from neumann.raft.quorum import majority
+from neumann.remedy import admin_command, restart_safely
+
+HELD = "this cluster was restored from another cluster's backup, and archiving has not been confirmed"
+HELD_REMEDY = f"give it a repository of its own, then run {admin_command('archive-check', '--begin')}"
+
+_WAIT = f"wait: {admin_command('status', '--wait', 300)}"
+_FREE_SPACE = "free disk space on {}; see neumann-admin aside-list, snapshot-list and archive-check"
+_FIX_COMMAND = "fix the cause that the leader's log shows, then run neumann-admin archive-check"
+_NEW_BASE = "take a base backup: neumann-admin backup, or POST /admin/snapshot and copy that snapshot"
+_REPAIR = (
+    "start a node that has an intact copy, or restore a backup; the next scrub checks again, and "
+    f"{admin_command('verify-checksums', '--admin', 'URL')} starts one"
+)
+_STEPS_ON_MEMBERS = "contact", "voters", "rollback", "disk-space", diagnosis.LEADER_PORT
+_STALLED_FLUSH_S, _HELD_WRITES_S = 20.0, 5.0
+"""A flush is stalled after the first time, or after the second if writes already wait for it."""
+_FAILURES_MAX = 3
+_LAG_TIMEOUTS_MAX, _ARCHIVE_TIMEOUT_S_MIN = 3, 20.0
+
+
+def protection_status(replica: Replica) -> ProtectionStatus | None:
+    """None unless this node leads and has `protect`."""
+    return replica.protector.status() if replica.protector is not None else None
+
+
+def verdict(
+    replica: Replica, archiver: Archiver | None, protection: ProtectionStatus | None = None
+) -> Status:
+    """Collect every problem that the leader knows of, and count how many lost nodes a write survives now.
+    Only a voter that responds, has caught up and has disk space can replace a lost one."""
+    if not replica.leads:
+        return down("no leader has committed an entry yet", "try again in a few seconds")
+    voters = replica.raft.configuration.voters
+    members = [member.node_id for member in replica.raft.configuration.members if member.storage_id]
+    silent = sorted({*voters, *members} - heard_lately(replica))
+    rolled_back = _rolled_back(replica, silent)
+    free_min = replica.config.store.disk_free_bytes_min
+    full = [v for v in replica.peers.without_space(free_min) if v not in silent]
+    behind = [m for m in members if m not in silent + rolled_back and replica.membership.is_behind(m)]
+    replaced = [v for v in silent if v in replica.peers.successors]
+    lost = [v for v in silent if v not in replaced]
+    # A node from 0.6.0 on reports its full disk itself, with what holds the space.
+    unexplained = [v for v in full if all(p.step != "disk-space" for p in replica.reports.problems_of(v))]
+    wanted = voters_configured(replica)
+    problems = list(protection.problems) if protection is not None else []
+    problems += _address_problems(replica, silent, lacks_voters=len(voters) < wanted)
+    problems += _other_cluster_problems(replica, lost, lacks_voters=len(voters) < wanted)
+    awaited = missing_nodes.without_vote(replica) if len(voters) < wanted else []
+    problems += missing_nodes.other_timeline_problems(replica, lost + awaited)
+    problems += [missing_nodes.contact_problem(replica, lost)] if lost else []
+    problems += [diagnosis.of_rollback(n, replica.reports.polled[n].flags) for n in rolled_back]
+    problems += [
+        Problem(step, cause.format(", ".join(nodes)), remedy.format(", ".join(nodes)))
+        for nodes, step, cause, remedy in (
+            (replaced, "replacement", "{} lost its disk, and the new one is catching up", _WAIT),
+            (unexplained, "disk-space", "too little disk space on {}", _FREE_SPACE),
+            (behind, "replication", "{} cannot keep up", "check the disk and the network of {}"),
+        )
+        if nodes
+    ]
+    problems += own_problems(replica)
+    for member in replica.raft.configuration.members:
+        if member.node_id not in silent:
+            problems += replica.reports.problems_of(member.node_id)
+    if len(voters) < wanted:
+        remedy = missing_nodes.remedy_for_few_voters(replica, heard_lately(replica))
+        problems.append(Problem("voters", f"{len(voters)} of {wanted} voters", remedy))
+    if archiver is not None and protection is None and (problem := archive_problem(replica, archiver)):
+        problems.append(problem)
+    if (refusal := replica.write_gate()) is not None:
+        problems.append(Problem("writes", refusal.message, refusal.remedy or _WAIT))
+    if protection is not None and protection.copy is not None and protection.copy.problem is not None:
+        problems.append(protection.copy.problem)  # last, because every other remedy is more urgent
+    spare = max(0, len({*voters} - {*silent, *full, *behind, *rolled_back}) - majority(len(voters)))
+    redundancy = f"tolerates the loss of {spare} of {len(voters)} nodes"
+    if len(voters) == 1:
+        redundancy = "single node, no redundancy"
+    return assess([_with_address(replica, problem) for problem in problems], redundancy)
+
+
+def _with_address(replica: Replica, problem: Problem) -> Problem:
+    """Direct the remedy's commands to this leader, unless they may be meant for another node."""
+    if problem.step in _STEPS_ON_MEMBERS:
+        return problem
+    return replace(problem, remedy=replica.config.node_flags.add_address_to(problem.remedy))
+
+
+def _address_problems(replica: Replica, silent: list[str], *, lacks_voters: bool) -> list[Problem]:
+    """A suspicious address changes no verdict, because a proxy may forward it. It is named only if it
+    explains too few voters, or a member that cannot reach this leader."""
+    heard = [m.node_id for m in replica.raft.configuration.members if m.node_id not in silent]
+    steps = {problem.step for node_id in heard for problem in replica.reports.problems_of(node_id)}
+    return replica.reports.address_problems() if lacks_voters or diagnosis.LEADER_PORT in steps else []
+
+
+def _rolled_back(replica: Replica, silent: list[str]) -> list[str]:
+    """The members that still run on the storage that was found to be an old image."""
+    rolled_back = replica.reports.rolled_back
+    heard = {state.storage_id for node_id, state in replica.peers.states.items() if node_id not in silent}
+    return sorted(n for n, incarnation in rolled_back.items() if incarnation.storage_id in heard)
+
+
+def _other_cluster_problems(replica: Replica, lost: list[str], *, lacks_voters: bool) -> list[Problem]:
+    """Peers of another cluster are named only if they explain a lost member or too few voters. They change
+    no verdict, because a machine that this cluster does not need may serve another one."""
+    foreign = {
+        node_id: cluster_id
+        for node_id, cluster_id in replica.reports.foreign.items()
+        if node_id not in replica.raft.configuration.removed
+    }
+    if not any(lacks_voters or node_id in lost for node_id in foreign):
+        return []
+    own = dict.fromkeys(heard_lately(replica), replica.identity.cluster_id)
+    return [diagnosis.of_other_cluster(own, foreign)]
+
+
+def own_problems(replica: Replica) -> list[Problem]:
+    """The problems with this member's files and connections. Followers report them to the leader."""
+    own, problems = replica.identity.node_id, []
+    if (problem := replica.reports.follower_problem) and problem.step == diagnosis.LEADER_PORT:
+        problems.append(problem)
+    if corrupt := replica.repair.corrupt_in_use():
+        more = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
+        problems.append(Problem("corruption", f"unrepaired corruption on {own}: {corrupt[0]}{more}", _REPAIR))
+    if replica.space.is_short and own in replica.raft.configuration.voters:
+        cause = f"too little disk space on {own}, which has {replica.metrics.usage.describe()}"
+        problems.append(
+            Problem("disk-space", cause, replica.config.node_flags.add_to(_FREE_SPACE.format(own)))
+        )
+    holds_writes = flush_limits.holds_writes(replica.store)
+    if (stalled_s := replica.snapshots.stalled_s) > (_HELD_WRITES_S if holds_writes else _STALLED_FLUSH_S):
+        remedy = f"check the disk, the CPU load and the helper processes of {own}, or {restart_safely(own)}"
+        problems.append(Problem("flush", f"a flush on {own} has not finished for {stalled_s:.0f} s", remedy))
+    return problems
+
+
+def archive_problem(replica: Replica, archiver: Archiver) -> Problem | None:
+    """What is wrong with the archive, decided by what it lacks and not by whether a task runs. A single
+    failure that the next attempt repairs does not count."""
+    config = replica.config
+    if archiver.is_held:
+        return Problem("archive", HELD, HELD_REMEDY) if config.archives else None
+    if config.backup.protect:
+        return Problem("starting", "protection has not started yet", _WAIT)
+    if not replica.state.archiving.on:
+        return None
+    if not config.archives:
+        remedy = (
+            "set [wal] archive_command or [backup] protect on every node; or, to drop the log that is not "
+            "archived, so that no restore reaches those writes, run neumann-admin archive-stop"
+        )
+        return Problem("archive", "archiving is on, and the leader has no archive_command", remedy)
+    status, lag, timeout_s = archiver.status, archiver.lag(), config.wal.archive_timeout
+    if status.failures_in_a_row >= _FAILURES_MAX:
+        cause = f"the archive has failed {status.failures_in_a_row} times in a row: {status.last_error}"
+        return Problem("archive", cause, status.remedy or _FIX_COMMAND)
+    if timeout_s and lag.seconds > _LAG_TIMEOUTS_MAX * max(timeout_s, _ARCHIVE_TIMEOUT_S_MIN):
+        why = status.last_error or "archive_command has not finished"
+        cause = f"the archive is {lag.seconds:.0f} s behind (archive_timeout {timeout_s} s): {why}"
+        return Problem("archive", cause, status.remedy or _FIX_COMMAND)
+    if break_index := open_gap_index(replica):
+        cause = f"archiving was interrupted before index {break_index}, and no later base backup is known"
+        return Problem("archive", cause, _NEW_BASE)
+    return None
