@@ -6,10 +6,6 @@ named_writes.py       keeps named sessions for the writers over HTTP
 direct.py             fast paths for a caller in the only member's process
 leader_operations.py  what the leader does for admin operations
 change_log.py         logs when the status changes
-missing_nodes.py      the remedies for silent members, and for too few voters
-archive_gap.py        what the status reports about a gap in the archive
-peers_note.py         the note in the status about an outdated `peers`
-backup_setup_note.py  the note about voters that would not continue the backups
 
 protection/  the leader's automatic backups
 admin/       the admin operations

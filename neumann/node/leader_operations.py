@@ -35,10 +35,10 @@ from neumann.format.manifest import layout_digest
 from neumann.format.special import Break, Pause, Publish, Resume
 from neumann.format.status import Problem, problem_to_json
 from neumann.format.times import time_text
-from neumann.node import missing_nodes
 from neumann.node.discovery.address_check import LISTEN, advertises_loopback
 from neumann.node.replica.replica import Replica
 from neumann.node.replica.waiters import Condition
+from neumann.node.status import missing_nodes
 from neumann.node.status.members import heard_lately, voters_configured
 from neumann.node.status.report import member_statuses
 from neumann.node.status.verdict import HELD, HELD_REMEDY

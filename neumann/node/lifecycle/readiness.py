@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from neumann.errors import Unavailable
 from neumann.format.ids import voters_wanted
-from neumann.node import missing_nodes
 from neumann.node.lifecycle.host import Host
+from neumann.node.status import missing_nodes
 from neumann.node.status.members import heard_lately
 
 _REDUNDANT_VOTERS = 3

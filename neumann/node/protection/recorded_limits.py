@@ -8,11 +8,11 @@ from collections.abc import Callable
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.retention import limits
 from neumann.errors import NeumannError
-from neumann.node import missing_nodes
 from neumann.node.node import Node
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.monitor import Monitor
 from neumann.node.replica.replica import Replica
+from neumann.node.status import missing_nodes
 from neumann.node.status.members import voters_configured
 
 _log = logging.getLogger("neumann.protection")

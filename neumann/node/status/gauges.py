@@ -12,9 +12,9 @@ from neumann.errors import DiskFull
 from neumann.format.status import (
     CopyStatus,
 )
-from neumann.node.backup_setup_note import backup_setup_notes
 from neumann.node.replica.metrics import Gauges, Metrics
 from neumann.node.replica.replica import Replica
+from neumann.node.status.backup_setup_note import backup_setup_notes
 from neumann.node.status.members import heard_lately, voters_configured
 from neumann.node.status.report import is_archive_broken, recoverable_until_ns
 from neumann.node.status.verdict import protection_status, verdict

@@ -18,11 +18,11 @@ from neumann.format.status import (
     protection_to_json,
 )
 from neumann.format.times import time_text
-from neumann.node.archive_gap import gap_notes, is_gap_critical
-from neumann.node.backup_setup_note import backup_setup_notes
-from neumann.node.peers_note import peers_notes
 from neumann.node.replica.replica import Replica
+from neumann.node.status.archive_gap import gap_notes, is_gap_critical
+from neumann.node.status.backup_setup_note import backup_setup_notes
 from neumann.node.status.members import heard_lately, voters_configured
+from neumann.node.status.peers_note import peers_notes
 from neumann.node.status.verdict import archive_problem, protection_status, verdict
 
 if TYPE_CHECKING:

@@ -12,11 +12,11 @@ from neumann.format.status import (
     assess,
     down,
 )
-from neumann.node import missing_nodes
-from neumann.node.archive_gap import open_gap_index
 from neumann.node.discovery import diagnosis
 from neumann.node.replica import flush_limits
 from neumann.node.replica.replica import Replica
+from neumann.node.status import missing_nodes
+from neumann.node.status.archive_gap import open_gap_index
 from neumann.node.status.members import heard_lately, voters_configured
 from neumann.raft.quorum import majority
 from neumann.remedy import admin_command, restart_safely
