@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, cast
 
 from neumann.backup.take import RowCount
 from neumann.env.clock import RealClock, sleep
@@ -13,7 +13,17 @@ from neumann.format.status import StatusView
 from neumann.format.times import NS_PER_S
 from neumann.storage.snapshot.transfer import CHUNK_BYTES_MAX
 
-Operation = Callable[[str, Mapping[str, object]], Mapping[str, Any]]
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import (
+        ClusterInfoReply,
+        LogPointReply,
+        SnapshotContentReply,
+        SnapshotReadReply,
+        SnapshotTakenReply,
+    )
+    from neumann.format.helper_messages import CountedSnapshot
+
+Operation = Callable[[str, Mapping[str, object]], Mapping[str, object]]
 """Runs the admin operation with this name and these inputs, and blocks until it has a result."""
 
 _POLL_S_MIN, _POLL_S_MAX, _POLL_GROWTH = 0.02, 0.5, 1.1
@@ -27,26 +37,27 @@ class RemoteCluster:
         self._run = run
 
     def snapshot(self) -> str:
-        return str(self._run("snapshot", {})["id"])
+        return cast("SnapshotTakenReply", self._run("snapshot", {}))["id"]
 
     def files(self, snapshot_id: str) -> _SnapshotFiles:
         return _SnapshotFiles(self._run, snapshot_id)
 
     def count(self, snapshot_id: str) -> RowCount:
         pause_s = _POLL_S_MIN
-        while (count := self._run_without("wait", "snapshot_content", id=snapshot_id))["rows"] is None:
+        while (reply := self._poll_count(snapshot_id))["rows"] is None:
             sleep(pause_s := min(_POLL_S_MAX, _POLL_GROWTH * pause_s))
+        count = cast("CountedSnapshot", reply)  # Once it has `rows`, no field is None.
         return RowCount(count["rows"], count["content_digest"], count["node_id"])
 
-    def info(self) -> Mapping[str, object]:
-        return self._run_without("count", "cluster_info")
+    def info(self) -> ClusterInfoReply:
+        return cast("ClusterInfoReply", self._run_without("count", "cluster_info"))
 
     def has_log_point(self, point: LogPoint) -> bool | None:
         try:
-            is_in_log: bool | None = self._run("log_point", {"id": "-".join(map(str, point))})["found"]
+            reply = self._run("log_point", {"id": "-".join(map(str, point))})
         except (NotFound, BadInput, Forbidden):  # how earlier releases reject an unknown operation
             return None
-        return is_in_log
+        return cast("LogPointReply", reply)["found"]
 
     def flush_archive(self) -> bool:
         status = StatusView.from_json(self._run("status", {}))
@@ -57,7 +68,10 @@ class RemoteCluster:
         self._run("archive_flush", {})
         return True
 
-    def _run_without(self, flag: str, operation: str, **inputs: object) -> Mapping[str, Any]:
+    def _poll_count(self, snapshot_id: str) -> SnapshotContentReply:
+        return cast("SnapshotContentReply", self._run_without("wait", "snapshot_content", id=snapshot_id))
+
+    def _run_without(self, flag: str, operation: str, **inputs: object) -> Mapping[str, object]:
         """Turn off the part of an operation that could outlast the caller's timeout in a large store."""
         try:
             return self._run(operation, {**inputs, flag: False})
@@ -81,12 +95,12 @@ class _SnapshotFile:
     def __init__(self, run: Operation, file: Mapping[str, object]) -> None:
         self._run = run
         self._file = file
-        self._size = int(run("snapshot_read", {**file, "offset": 0, "length": 1})["size"])
+        self._size = self._read(offset=0, length=1)["size"]
 
     def pread(self, length: int, offset: int) -> bytes:
         end, started_ns = min(offset + length, self._size), RealClock.monotonic_ns()
         data = b"".join(
-            self._read(start, min(CHUNK_BYTES_MAX, end - start))
+            self._read(start, min(CHUNK_BYTES_MAX, end - start))["data"]
             for start in range(offset, end, CHUNK_BYTES_MAX)
         )
         sleep(min(_PAUSE_S_MAX, _PAUSE_FACTOR * (RealClock.monotonic_ns() - started_ns) / NS_PER_S))
@@ -98,5 +112,6 @@ class _SnapshotFile:
     def close(self) -> None:
         """Nothing is open."""
 
-    def _read(self, offset: int, length: int) -> bytes:
-        return bytes(self._run("snapshot_read", {**self._file, "offset": offset, "length": length})["data"])
+    def _read(self, offset: int, length: int) -> SnapshotReadReply:
+        reply = self._run("snapshot_read", {**self._file, "offset": offset, "length": length})
+        return cast("SnapshotReadReply", reply)

@@ -6,9 +6,8 @@ RPC or in process, and automatic protection. `upload.py` does the copy.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.backup import admission, upload
@@ -27,6 +26,9 @@ from neumann.format.manifest import Manifest
 from neumann.format.times import NS_PER_S, time_text
 from neumann.pickling import accepts_older_pickles
 from neumann.progress import Progress
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import ClusterInfoReply
 
 _NAME_CHARS_MAX = 100
 
@@ -51,7 +53,7 @@ class Cluster(admission.Writer, Protocol):
     def count(self, snapshot_id: str) -> RowCount:
         """Wait until a member has counted the rows of that snapshot."""
 
-    def info(self) -> Mapping[str, object]:
+    def info(self) -> ClusterInfoReply:
         """The response of `GET /admin/cluster`. Its `rows` may be None."""
 
 
@@ -153,11 +155,11 @@ def _snapshot(repository: RepositoryFiles, cluster: Cluster) -> str:
         ) from error
 
 
-def _describe_cluster(repository: RepositoryFiles, info: Mapping[str, object], config: Config | None) -> None:
+def _describe_cluster(repository: RepositoryFiles, info: ClusterInfoReply, config: Config | None) -> None:
     """Store what a replacement cluster needs: the members, and the configuration without secrets."""
     repository.write_record(CLUSTER, "info", info)
     if config is not None:
-        limits.record_without_lowering(repository, limits.config_record(str(info["cluster_id"]), config))
+        limits.record_without_lowering(repository, limits.config_record(info["cluster_id"], config))
 
 
 def _flush_archive(cluster: Cluster, manifest: Manifest) -> bool:

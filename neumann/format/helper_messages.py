@@ -9,7 +9,10 @@ The messages travel as MessagePack, so a list or a NamedTuple arrives as a plain
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Generic, NotRequired, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Generic, NotRequired, TypedDict, TypeVar
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import ClusterInfoReply
 
 RequestT = TypeVar("RequestT", bound=Mapping[str, object])
 ResultT = TypeVar("ResultT", bound=Mapping[str, object])
@@ -134,7 +137,7 @@ class TakeBackupRequest(RepositoryRequest):
 
     directory: str
     count: CountedSnapshot
-    info: Mapping[str, object]
+    info: ClusterInfoReply
     """The description of the cluster, which the repository stores as `cluster/info`."""
 
 

@@ -13,6 +13,7 @@ from neumann.backup.replay.content import COUNT
 from neumann.backup.restore.archived_members import SEARCH_MEMBERS
 from neumann.backup.restore.init_cluster import CHECK
 from neumann.env import worker
+from neumann.format.admin_replies import ClusterInfoReply
 from neumann.format.helper_messages import CountedSnapshot
 from neumann.node.lifecycle.restoring import RESTORE_LATEST
 from neumann.node.protection.helper_jobs import EXPIRE_BACKUPS, LIST_BACKUPS, TAKE_BACKUP, VERIFY_BACKUP
@@ -57,7 +58,7 @@ RELEASED_KEYS = {
 
 
 def declared_keys(message_type):
-    hints = get_type_hints(message_type, include_extras=True)
+    hints = get_type_hints(message_type, localns={"ClusterInfoReply": ClusterInfoReply}, include_extras=True)
     return " ".join(f"{key}?" if get_origin(hint) is NotRequired else key for key, hint in hints.items())
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from neumann.backends.base import Backend
@@ -47,6 +47,7 @@ from neumann.node.protection.hedging import storage_error
 from neumann.runtime import EnvJob
 
 if TYPE_CHECKING:  # a helper does not load the node
+    from neumann.format.admin_replies import ClusterInfoReply
     from neumann.node.node import Node
 
 TAKE_BACKUP = HelperJob[TakeBackupRequest, TakeBackupResult]("take_backup")
@@ -201,7 +202,7 @@ class _LocalCluster:
         self._directory: str = params["directory"]
         count = params["count"]
         self._count = take.RowCount(count["rows"], count["content_digest"], count["node_id"])
-        self._info: Mapping[str, object] = params["info"]
+        self._info = params["info"]
         self._disk = disk
 
     def snapshot(self) -> str:
@@ -213,7 +214,7 @@ class _LocalCluster:
     def count(self, snapshot_id: str) -> take.RowCount:
         return self._count
 
-    def info(self) -> Mapping[str, object]:
+    def info(self) -> ClusterInfoReply:
         return self._info
 
     def has_log_point(self, point: LogPoint) -> bool | None:
