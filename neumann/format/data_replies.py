@@ -69,7 +69,7 @@ class HelloReply(TypedDict):
     node_id: str
     leader: str
     has_ended: NotRequired[bool]
-    feature_level: int
+    feature_level: NotRequired[int]
     capabilities: NotRequired[Sequence[str]]
     members: Mapping[str, str]
     limits: LimitsJson

@@ -6,6 +6,7 @@ from typing import is_typeddict
 import pytest
 
 from neumann.format import peer_replies
+from neumann.format.data_replies import HelloReply, LimitsJson
 from neumann.format.peer_replies import AnnounceReply, DescribeSnapshotReply, LeaveReply, WhoReply
 from neumann.node.discovery.formation import _parse_report
 from tests.support.nodes import configs_of, start
@@ -21,10 +22,16 @@ KEYS = {
     AnnounceReply: ("accepted text term", "remedy"),
     LeaveReply: ("text", ""),
     DescribeSnapshotReply: ("id manifest tables segments", ""),
+    HelloReply: (
+        "cluster_id timeline node_id leader members limits",
+        "has_ended feature_level capabilities has_spare_connections stamps",
+    ),
+    LimitsJson: ("key_bytes_max value_bytes_max batch_rows_max query_timeout_s", ""),
 }
+PEER_REPLIES = [value for value in vars(peer_replies).values() if is_typeddict(value)]
 
 
-@pytest.mark.parametrize("reply", [value for value in vars(peer_replies).values() if is_typeddict(value)])
+@pytest.mark.parametrize("reply", [*PEER_REPLIES, HelloReply, LimitsJson])
 def test_a_reply_keeps_its_keys(reply: type) -> None:
     required, optional = KEYS[reply]
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from neumann.errors import NeumannError, WrongHistory
 from neumann.format import rpc
@@ -30,6 +30,9 @@ from neumann.node.discovery.decision import Activity, PeerReport
 from neumann.node.discovery.fencing import Meeting, PeerTimeline, Verdict
 from neumann.node.discovery.formation import Formation
 from neumann.node.replica.replica import Replica
+
+if TYPE_CHECKING:
+    from neumann.format.data_replies import HelloReply
 
 log = logging.getLogger(__name__)
 
@@ -476,7 +479,7 @@ async def _served_timeline(replica: Replica, node_id: str, address: str) -> Time
     """The timeline of this cluster that a node serves, according to the greeting that every client gets."""
     params: list[object] = [rpc.PROTOCOL_VERSION, "", replica.identity.cluster_id, None]
     try:
-        hello = await replica.env.net.call_separately(address, "hello", params, _HELLO_TIMEOUT_S)
+        hello: HelloReply = await replica.env.net.call_separately(address, "hello", params, _HELLO_TIMEOUT_S)
         is_served = hello["node_id"] == node_id and hello["leader"] and not hello.get("has_ended")
         return Timeline.parse(hello["timeline"]) if is_served else None
     except (NeumannError, LookupError, TypeError, ValueError) as error:
