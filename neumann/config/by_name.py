@@ -9,12 +9,12 @@ from neumann.config.keys import SECTIONS, Config
 
 
 def encode_config(config: Config) -> str:
-    """Every key by its name. This is JSON, because MessagePack can't hold every integer."""
+    """Encode every key by its name. The format is JSON, because MessagePack can't hold every integer."""
     return json.dumps({section: asdict(getattr(config, section)) for section in SECTIONS})
 
 
 def decode_config(text: str) -> Config:
-    """A key that the sender lacks gets its default. A key that this release lacks is ignored."""
+    """Decode the result of `encode_config`. A missing key gets its default, and an unknown one is ignored."""
     sent = json.loads(text)
     sections = {}
     for section, kind in SECTIONS.items():

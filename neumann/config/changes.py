@@ -1,4 +1,4 @@
-"""What a changed configuration means for a running node: which keys it takes, and which need a restart."""
+"""Compares a reloaded configuration with the running one: which changes apply now, and which at a restart."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ class Changes(NamedTuple):
 
 
 def changes(running: Config, given: Config) -> Changes:
-    """Compare two configurations. ConfigError if the taken keys contradict the running values of others."""
+    """Apply the reloadable keys of `given` to `running`, and list all differences, with secrets hidden.
+
+    Raises ConfigError if the reloaded keys contradict the running values of the others.
+    """
     taken: list[SettingChange] = []
     waiting: list[SettingChange] = []
     sections = {section: getattr(running, section) for section in SECTIONS}
@@ -34,6 +37,7 @@ def changes(running: Config, given: Config) -> Changes:
         old, new = (getattr(getattr(config, section), key.name) for config in (running, given))
         if old == new:
             continue
+
         change = SettingChange(f"[{section}] {key.name}", old, new)
         if key.metadata["secret"]:
             change = change._replace(running=hide(change.running), given=hide(change.given))
@@ -42,6 +46,7 @@ def changes(running: Config, given: Config) -> Changes:
             sections[section] = replace(sections[section], **{key.name: new})
         else:
             waiting.append(change)
+
     config = replace(given, **sections)  # `given` knows which keys the user has set
     check(config, needs_ports=bool(config.node.listen and config.node.admin_listen))
     return Changes(config, tuple(taken), tuple(waiting))

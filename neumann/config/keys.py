@@ -1,8 +1,9 @@
-"""The keys of the configuration, their defaults, bounds and relations. No other module defines them.
+"""Declares every configuration key, with its default, bounds and description. No other module defines keys.
 
-Each key states its unit and what a change costs.
-An embedded node builds a `Config` in code and calls `check`; other callers get one from the reader,
-which has called it.
+Each section of the TOML file is a frozen dataclass, each key is a field declared with `setting`, and `Config`
+holds all sections. A key's description states its unit and what a change costs.
+
+reader.py builds a validated `Config`. Code that builds one directly calls `config.check` itself.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ ROLES: Mapping[str, frozenset[str]] = {
     "backup": frozenset({"metrics", "read", "backup"}),
     "operate": frozenset({"metrics", "read", "write", "backup", "operate"}),
 }
-"""Role of a token -> what it may do."""
+"""The permissions that each role of a token grants."""
 PLAIN_PATH = re.compile(r"[\w@%+=:,./-]+")
 """A path that a shell takes for one word."""
 _MOVES_FILE = re.compile(r"""(^|[\s;&|({])mv\s+(-\S+\s+)*["']?%p""")
@@ -49,9 +50,20 @@ def setting(
     reload: bool = False,
     secret: bool = False,
 ) -> Any:
-    """One key. `size`: bytes, also as "64 MiB"; `duration`: seconds, also as "1d"; `ratio`: a float that is
-    not in seconds; `reload`: a change takes effect while the node runs, else at a restart; `secret`: the
-    value is never shown or stored."""
+    """Declare a key, as a dataclass field with these arguments as its metadata.
+
+    Args:
+        default: The default value, which also determines the type.
+        text: The description for users.
+        size: The value is in bytes, and may be written like "64 MiB".
+        duration: The value is in seconds, and may be written like "1d".
+        ratio: The value is a float that is not in seconds.
+        least: The minimum of a number.
+        most: The maximum of a number.
+        choices: The allowed values, if they are limited.
+        reload: A change takes effect while the node runs, and needs no restart.
+        secret: The value is never shown or stored.
+    """
     metadata = {"text": text, "size": size, "duration": duration, "least": least, "most": most}
     metadata |= {"ratio": ratio, "choices": choices, "reload": reload, "secret": secret}
     if isinstance(default, dict):
@@ -60,7 +72,7 @@ def setting(
 
 
 def hide(secret: object) -> str:
-    """The placeholder for the value of a secret setting; "" if it is not set."""
+    """Return the placeholder for the value of a secret setting; "" if it is not set."""
     return "<hidden>" if secret else ""
 
 
@@ -362,7 +374,7 @@ class LogConfig:
 
 @dataclass(frozen=True)
 class Config:
-    """All of it; each section under its name."""
+    """The complete configuration, with one attribute for each section."""
 
     node: NodeConfig = field(default_factory=NodeConfig)
     raft: RaftConfig = field(default_factory=RaftConfig)
@@ -390,7 +402,7 @@ class Config:
         return flags
 
     def is_set(self, section: str, key: str) -> bool:
-        """Whether the user has chosen this key's value, and has not just left it at its default."""
+        """Return whether the user has chosen this key's value, and has not just left it at its default."""
         value, default = (getattr(keys, key) for keys in (getattr(self, section), SECTIONS[section]()))
         return (section, key) in vars(self)["explicit_keys"] or value != default
 
@@ -411,14 +423,18 @@ _SECURITY_FILES = (*_TLS_FILES, "token_file", "tokens_file")
 def check(
     config: Config, origins: Mapping[tuple[str, str], str] | None = None, *, needs_ports: bool = True
 ) -> None:
-    """Raise ConfigError for the first relation between keys that does not hold."""
+    """Raise ConfigError for the first relation between keys that does not hold.
+
+    `origins` says where each (section, key) was set, for the message. Without `needs_ports`, addresses may be
+    empty, as in an embedded store.
+    """
     for section, key, message, remedy in _broken_relations(config, needs_ports):
         origin = (origins or {}).get((section, key), "configuration")
         raise refusal(origin, section, key, message, remedy)
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """("host", port) of "host:port", also "[::1]:7878"; BadInput for anything else, such as a URL."""
+    """Split "host:port" or "[::1]:7878" into host and port. Raises BadInput for other text, such as a URL."""
     host, _, port = address.rpartition(":")
     is_port = port.isdecimal() and 0 < int(port) < 65536
     if host.startswith("[") and host.endswith("]"):
@@ -429,7 +445,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches that host."""
+    """Return whether only this machine reaches that host."""
     return _LOOPBACK.fullmatch(host) is not None
 
 
@@ -441,7 +457,7 @@ def _is_ipv6(host: str) -> bool:
 
 
 def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, str, str, str]]:
-    """(section, key, what is wrong, remedy), worst first."""
+    """Yield the problems of a configuration, the worst first."""
     node, raft, security = config.node, config.raft, config.security
     if not NODE_ID.fullmatch(node.id):
         rule = '1 to 64 letters, digits, ".", "_", "-"'
@@ -523,5 +539,6 @@ def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, 
 
 
 def refusal(origin: str, section: str, key: str, message: str, remedy: str) -> ConfigError:
+    """Build the error for a key. `origin` says where its value came from, such as a file and line."""
     name = f"[{section}] {key}".strip()
     return ConfigError(f"{origin}: {name} {message}", remedy=remedy, detail={"place": origin, "key": name})

@@ -1,8 +1,11 @@
-"""Builds one `Config` from TOML text, the environment and the command line; a later source wins.
+"""Builds one `Config` from TOML text, the environment and the command line. A later source wins.
 
-Nothing is guessed or ignored. An unknown key, a wrong type, a key that is given twice, values that contradict
-each other, a key whose feature is not in this release: each raises a ConfigError that names its location and
-the remedy (R13). Nothing here reads a file; the caller passes the text.
+Each source is first read into a map from (section, key) to the raw value and its *origin*, such as a file and
+line. `_build` then converts the merged values, and checks them against each other.
+
+Nothing is guessed or ignored. An unknown or repeated key, a wrong type, contradictory values, or a key whose
+feature is not in this release raises a ConfigError with the origin and a remedy (R13 in
+docs/internals/architecture.md). This module reads no file: the caller passes the text.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ _MEANT = {
     for key in keys
     for words in (f"{section}{key}", key if section == "node" else f"{section}{key}")
 }
-"""Names in the environment by their letters, so that NEUMANN_DATA_DIR finds NEUMANN_NODE__DATA_DIR."""
+"""The correct variable for a name without prefix and underscores: "datadir" gives NEUMANN_NODE__DATA_DIR."""
 _POSITION = re.compile(r"\(at line (\d+), column (\d+)\)")
 """Where tomllib found an error."""
 _KUBERNETES = re.compile(
@@ -47,6 +50,7 @@ _KUBERNETES = re.compile(
 
 _OF_A_STORE = tuple(name for name in SECTIONS if name != "log")
 """The sections whose keys `neumann.open` takes. No key is in two of them."""
+# These keys are not among the settings that `from_names` accepts.
 _ARGUMENTS = ("id", "data_dir")
 
 _Key = tuple[str, str]
@@ -67,7 +71,7 @@ def load(
     environ: Mapping[str, str] | None = None,
     overrides: Mapping[str, object] | None = None,
 ) -> Config:
-    """The configuration in TOML `text`, which came from `where`. Raises ConfigError.
+    """Build the configuration from TOML `text`, whose source `where` names. Raises ConfigError.
 
     `environ` may hold anything; only NEUMANN_X__Y is read. `overrides` come from the command line, such as
     {"node.id": "n1"}; None among them means not given.
@@ -93,7 +97,10 @@ def _from_text(text: str, where: str) -> dict[_Key, _Given]:
 
 
 def decode(data: bytes) -> str:
-    """The text of a file in UTF-8 or UTF-16, with or without a byte-order mark. ValueError names the line."""
+    """Decode a file in UTF-8 or UTF-16, with or without a byte-order mark.
+
+    Raises ValueError with the number of the line that can't be decoded.
+    """
     encoding = json.detect_encoding(data)
     try:
         return data.decode(encoding)
@@ -105,17 +112,18 @@ def decode(data: bytes) -> str:
 
 
 def from_dict(tree: Mapping[str, Mapping[str, object]], where: str = "configuration") -> Config:
-    """The same from a mapping of sections. Here too, sizes may be text."""
+    """Build the configuration from a mapping of sections. As in TOML, sizes may be text."""
     return _build(_from_tree(tree, where, {}))
 
 
 def from_names(
     node_id: str, settings: Mapping[str, object], where: str, arguments: Collection[str] = ()
 ) -> Config:
-    """The same for an embedded store, from keys without their sections: `value_bytes_max="4 MiB"`.
+    """Build the configuration of an embedded store from keys without sections: `value_bytes_max="4 MiB"`.
 
     It has no default ports: an address that is not given stays empty. `arguments` are the caller's other
-    parameters, of which an unknown name may be a typo."""
+    parameters, of which an unknown name may be a typo.
+    """
     sections = {key: section for section in _OF_A_STORE for key in _KEYS[section] if key not in _ARGUMENTS}
     tree: dict[str, dict[str, object]] = {"node": {"id": node_id, "listen": "", "admin_listen": ""}}
     for name, value in settings.items():
@@ -128,7 +136,7 @@ def from_names(
 
 
 def parse_size(value: object) -> int:
-    """The bytes in 1048576, "1048576" or "1 MiB"; ValueError for anything else."""
+    """Parse 1048576, "1048576" or "1 MiB" into bytes. Raises ValueError for anything else."""
     if isinstance(value, int) and not isinstance(value, bool):
         return value
     match = _SIZE.fullmatch(value.strip()) if isinstance(value, str) else None
@@ -138,7 +146,7 @@ def parse_size(value: object) -> int:
 
 
 def parse_duration(text: str) -> float:
-    """Seconds, from `90`, `90s`, `10m`, `1.5h` or `7d`. BadInput for anything else."""
+    """Parse `90`, `90s`, `10m`, `1.5h` or `7d` into seconds. Raises BadInput for anything else."""
     match = _DURATION.fullmatch(text.strip())
     if match is not None:
         return float(match[1]) * _UNIT_S[match[2]]
@@ -152,8 +160,10 @@ def parse_duration(text: str) -> float:
 
 
 def parse_peers(entries: list[str]) -> dict[str, str]:
-    """Node id -> address from ["n1=host:7878", ...]; ValueError if one is invalid. An entry may hold several
-    nodes, with commas or spaces between them."""
+    """Parse ["n1=host:7878", ...] into addresses by node id. Raises ValueError for an invalid entry.
+
+    An entry may hold several nodes, with commas or spaces between them.
+    """
     peers: dict[str, str] = {}
     for entry in " ".join(entries).replace(",", " ").split():
         node_id, equals, address = entry.partition("=")
@@ -163,6 +173,7 @@ def parse_peers(entries: list[str]) -> dict[str, str]:
             split_address(address)
         except BadInput as error:
             raise ValueError(f'entries like "n1=host:7878"; {error.message}') from error
+
         if node_id in peers:
             raise ValueError(f"each node once; {node_id} is there twice")
         if address in peers.values():
@@ -189,7 +200,7 @@ def _from_tree(tree: Mapping[str, Any], where: str, lines: Mapping[_Key, list[in
 
 
 def unknown_names(environ: Mapping[str, str]) -> list[str]:
-    """The names NEUMANN_... that mean nothing to us. They may belong to a script of the user."""
+    """Return the NEUMANN_... variables that have no meaning here. They may belong to a user's script."""
     return [name for name in _our_names(environ) if "__" not in name and name not in _OTHER_NAMES]
 
 
@@ -215,12 +226,13 @@ def empty_variable_warnings(
 
 
 def _our_names(environ: Mapping[str, str]) -> list[str]:
-    """The names NEUMANN_..., in any case, without those that Kubernetes makes."""
+    """Return the variables named NEUMANN_..., in any case, except those that Kubernetes sets."""
     ours = [name for name in environ if name.upper().startswith("NEUMANN_")]
     return [name for name in ours if not _KUBERNETES.fullmatch(f"{name}={environ[name]}")]
 
 
 def _from_environ(environ: Mapping[str, str]) -> dict[_Key, _Given]:
+    """Read the variables NEUMANN_SECTION__KEY, and refuse near misses such as NEUMANN_DATA_DIR."""
     given: dict[_Key, _Given] = {}
     for name in _our_names(environ):
         meant = _MEANT.get(name[len("NEUMANN") :].replace("_", "").lower(), name)
@@ -228,6 +240,7 @@ def _from_environ(environ: Mapping[str, str]) -> dict[_Key, _Given]:
             raise ConfigError(f"environment: {name} has no effect", remedy=f"did you mean {meant}?")
         if "__" not in name:
             continue
+
         section, _, key = name.removeprefix("NEUMANN_").lower().partition("__")
         origin = f"environment, {name}"
         if section not in _KEYS:
@@ -239,7 +252,7 @@ def _from_environ(environ: Mapping[str, str]) -> dict[_Key, _Given]:
 
 
 def _key_lines(text: str) -> Iterator[tuple[_Key, list[int]]]:
-    """((section, key), line numbers) of TOML text; the key "" stands for the section's header.
+    """Yield each (section, key) of TOML text with its line numbers. The key "" is the section's header.
 
     tomllib does not report positions. This reads lines and skips multi-line strings. Error messages use it to
     name the line.
@@ -257,6 +270,7 @@ def _key_lines(text: str) -> Iterator[tuple[_Key, list[int]]]:
                 path = f"{section}.{key[1]}".strip(".")
                 outer, _, inner = path.rpartition(".")
                 numbers.setdefault((outer, inner), []).append(number)
+
         for quotes in re.findall(r'"""|\'\'\'', line):
             inside = "" if inside == quotes else inside or quotes
     yield from numbers.items()
@@ -266,6 +280,7 @@ def _key_lines(text: str) -> Iterator[tuple[_Key, list[int]]]:
 
 
 def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
+    """Convert the raw values into a `Config`, and validate it."""
     sections: dict[str, Any] = {}
     for name, section in SECTIONS.items():
         values = {
@@ -275,6 +290,7 @@ def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
         }
         sections[name] = section(**values)
     config = Config(**sections, explicit_keys=frozenset(given))
+
     origins = {key: value.origin for key, value in given.items()}
     check(config, origins, needs_ports=needs_ports)
     if config.backup.protect and config.wal.archive_command:
@@ -285,6 +301,7 @@ def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
             "archives the log automatically, and [wal] archive_command is set too",
             "remove archive_command; to continue the archive X/wal that it fills, set protect to X",
         )
+
     command = config.wal.archive_command
     if config.backup.encryption_key_file and command and "--encryption-key-file" not in command:
         raise refusal(
@@ -299,7 +316,7 @@ def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
 
 
 def _convert(section: str, spec: Field[Any], given: _Given) -> object:
-    """The value in the key's own type, checked against its bounds."""
+    """Convert a raw value to the type of its key, and check its bounds. Raises ConfigError."""
     metadata = spec.metadata
     default = spec.default if spec.default is not MISSING else {}
     special = next((kind for kind in ("size", "duration", "ratio") if metadata[kind]), "")
@@ -403,11 +420,13 @@ def _unknown_key(origin: str, section: str, key: str) -> ConfigError:
 
 
 def _not_toml(error: ValueError, text: str, where: str, lines: Mapping[_Key, list[int]]) -> ConfigError:
+    """Explain a TOML syntax error, naming a repeated key or a non-ASCII character if there is one."""
     for (section, key), numbers in lines.items():
         if len(numbers) > 1:
             listed = ", ".join(map(str, numbers[:-1])) + f" and {numbers[-1]}"
             remedy = "keep one" if key else "join them into one"
             return refusal(f"{where}, lines {listed}", section, key, f"is given {len(numbers)} times", remedy)
+
     remedy = ""
     if position := _POSITION.search(str(error)):
         number, column = int(position[1]) - 1, int(position[2]) - 1

@@ -1,4 +1,8 @@
-"""Says which condition of a command did not hold. The log keeps only that one did not. PURE."""
+"""Explains which condition of a rejected command did not hold. No I/O.
+
+The outcome of an entry says only that some condition failed. To name it, the caller lists the conditions with
+`conditions_of`, reads their rows if there are several, and passes both to `explained`.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,12 @@ COMPARED_MAX = 100
 
 
 class Condition(NamedTuple):
-    """A condition on a row: its kind, and the revision or value that it wants. `op` is the number of its
-    operation in the batch, from 1."""
+    """A condition on one row.
+
+    Attributes:
+        condition: Its kind, and the expected revision or value, if any.
+        op: The number of its operation in the batch, from 1.
+    """
 
     table: str
     key: str
@@ -36,15 +44,18 @@ def conditions_of(command: Command) -> list[Condition]:
 def explained(
     error: ConditionFailed, conditions: Sequence[Condition], rows: Sequence[Version | None]
 ) -> ConditionFailed:
-    """The error with the row and the condition: the only one, or the first that does not hold for `rows`,
-    which were read after the failure. The same error if all hold by now.
+    """Return a copy of `error` that names the row and the condition that failed.
 
-    If several do not hold, `failed` in the detail has the numbers of their operations."""
+    That is the only condition, or else the first that does not hold for `rows`, which were read after the
+    failure. If all hold by now, `error` itself is returned. If several do not, `failed` in the error's detail
+    has the numbers of their operations.
+    """
     failed = list(conditions)
     if len(failed) > 1:
         failed = [one for one, row in zip(failed, rows, strict=False) if not holds(one.condition, row)]
     if not failed:
         return error
+
     table, key, (kind, wanted), _ = failed[0]
     what = "if_absent" if kind == ABSENT else f"if_revision {wanted}" if kind == REVISION else "if_value"
     several = {"failed": [one.op for one in failed]} if len(failed) > 1 else {}

@@ -1,4 +1,4 @@
-"""The outcome of an entry, and the response that its client gets. PURE."""
+"""The outcomes of applying a command, and the errors that they become for its client. No I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from neumann.errors import ConditionFailed, NeumannError, Paused, SessionExpired
 
 
 class Outcome(IntEnum):
-    """These numbers are part of the RPC, and of the manifest: sessions keep them in their responses."""
+    """Whether a command took effect, or why not.
+
+    The numbers must not change: they are part of the RPC, and of the sessions' responses in a manifest.
+    """
 
     APPLIED = 0
     CONDITION_FAILED = 1

@@ -1,11 +1,12 @@
-"""Client sessions: a command that is sent twice is applied once, and gets the first response again. PURE.
+"""Client sessions: a command that is sent twice is applied once, and gets the first response again.
 
 Raft thesis, section 6.3. A client opens a session with a command of its own (`OPEN`); the index of that entry
 is the session's id. The client then numbers its commands with serials. If it hears no response, it sends the
 command again with the same serial, through any node. The first copy in the log decides. Each later copy
 changes nothing, and gets the first one's index and outcome.
 
-Rules (R3: the log alone decides, and every replica holds the same table).
+The log alone determines the session table, so every replica holds the same one. Its rules are:
+
 * A client must open a session; a first use does not create it. Otherwise the late copy of a command whose
   session was evicted would look like the first command of a new session, and be applied twice.
 * There are at most SESSIONS_MAX sessions. One more evicts the session whose newest command is furthest back
@@ -29,7 +30,10 @@ from neumann.storage.machine.outcome import Outcome
 
 
 class _Session:
-    """The responses of one session, serial -> (serial, index, outcome), in the order of the log."""
+    """The highest serial of one session, and its remembered responses in the order of the log.
+
+    `responses` maps a serial to (serial, index, outcome), which is the form that the manifest stores.
+    """
 
     __slots__ = ("highest", "responses")
 
@@ -50,21 +54,23 @@ class Sessions:
         }
 
     def open(self, index: int) -> None:
-        """The entry `index` opens a session with that id."""
+        """Open the session whose id is `index`. If the table is full, evict the least recently used one."""
         if len(self._table) >= SESSIONS_MAX:
             del self._table[next(iter(self._table))]
         self._table[index] = _Session(0, {})
 
     def recall(self, session_id: int, serial: int, index: int) -> tuple[int, int] | None:
-        """The remembered response, (index, Outcome), for the entry `index` with this serial.
+        """Mark the session as used, and return the response (index, Outcome) if the entry must be skipped.
 
-        None: it is the first with its serial. The caller then applies it, and passes its outcome to `note`.
+        Returns None if the entry at `index` is the first with its serial. The caller then applies it, and
+        passes its outcome to `note`.
         """
         table = self._table
         session = table.pop(session_id, None)
         if session is None:
             return index, Outcome.SESSION_EXPIRED
-        table[session_id] = session
+        table[session_id] = session  # Reinserting makes it the most recently used.
+
         response = session.responses.get(serial)
         if response is not None:
             return response[1], response[2]
@@ -73,32 +79,38 @@ class Sessions:
         return None
 
     def response_to(self, session_id: int, serial: int) -> tuple[int, int] | None:
-        """The response to the first copy of this serial, (index, Outcome); None if it is not known here.
-        Changes nothing, so it may be called between entries."""
+        """Return the response (index, Outcome) to the first copy of a serial, or None if it is unknown.
+
+        Unlike `recall`, this changes nothing, so it may be called between entries.
+        """
         session = self._table.get(session_id)
         response = session.responses.get(serial) if session is not None else None
         return response[1:] if response is not None else None
 
     def apply(self, session_id: int, serial: int, index: int) -> tuple[int, int] | None:
-        """`recall`, and `note` with APPLIED, for a command that can't fail. None: the caller applies it."""
+        """Combine `recall` and `note` for a command that can't fail. On None, the caller must apply it."""
         session = self._table.get(session_id)
         if session is None or serial != session.highest + 1:
             response = self.recall(session_id, serial, index)
             if response is None:
                 self.note(session_id, serial, index, Outcome.APPLIED)
             return response
+
+        # Fast path: the next serial in order cannot be a repeat, so both methods are inlined.
         del self._table[session_id]
         self._table[session_id] = session
         session.highest = serial
         responses = session.responses
         responses.pop(serial - SESSION_SERIALS_MAX, None)
-        responses[serial] = (serial, index, 0)
+        responses[serial] = (serial, index, 0)  # 0 is Outcome.APPLIED
         return None
 
     def note(self, session_id: int, serial: int, index: int, outcome: int) -> None:
         """Remember the outcome of the entry `index`, for which `recall` returned None."""
         session = self._table[session_id]
         responses = session.responses
+
+        # A higher serial moves the window of remembered responses. Forget those that fall out of it.
         if serial == session.highest + 1:
             responses.pop(serial - SESSION_SERIALS_MAX, None)
             session.highest = serial
@@ -113,14 +125,14 @@ class Sessions:
         self._table.clear()
 
     def records(self) -> tuple[SessionRecord, ...]:
-        """The table as the manifest holds it."""
+        """Return the table as the manifest holds it."""
         return tuple(
             SessionRecord(session_id, session.highest, tuple(session.responses.values()))
             for session_id, session in self._table.items()
         )
 
     def copy(self) -> Sessions:
-        """A copy that later changes to this table do not reach."""
+        """Return a copy that later changes to this table do not reach."""
         other = Sessions()
         other._table = {i: _Session(one.highest, one.responses.copy()) for i, one in self._table.items()}
         return other

@@ -1,7 +1,8 @@
-"""The small part of the state that is not rows: what special entries set, and the sessions.
+"""The replicated state apart from the rows, such as the membership, a pause and the client sessions.
 
-Every manifest holds it, as of the manifest's index. Only `apply_special` changes it, with two exceptions:
-data frames also move `applied`, and apply.py changes the sessions.
+Every snapshot's manifest holds this state as of its index. It is changed by *special* entries, those that are
+not client commands (format/special.py), through `apply_special`. Data frames (apply.py) only advance
+`applied` and `time_ns`, and change the sessions.
 """
 
 from __future__ import annotations
@@ -18,11 +19,18 @@ from neumann.storage.machine.sessions import Sessions
 
 @dataclass(slots=True)
 class MachineState:
-    """The state at `applied`, the end of a frame with the time `time_ns`.
+    """The state after the log has been applied up to `applied`.
 
-    `configuration_index` is the entry that set the configuration. A manifest does not keep that index; a
-    state from a manifest has the manifest's own index instead. `term_gaps` are the newest gaps between two
-    terms, with the one that each Noop ends. They show when the cluster was inactive (discovery/fencing.py).
+    Attributes:
+        configuration: The members of the cluster.
+        configuration_index: The entry that set the configuration. A manifest does not keep it, so a state
+            from a manifest has the manifest's own index instead.
+        pause: The entry that paused writes, while they are paused.
+        applied: The end of the last applied frame.
+        time_ns: The time of that frame.
+        term_gaps: The newest gaps between two terms, each ended by a Noop. They show when the cluster was
+            inactive (discovery/fencing.py).
+        ended: The first entry that ended this timeline, if any.
     """
 
     configuration: Configuration
@@ -54,7 +62,7 @@ class MachineState:
     def manifest(
         self, before: Manifest, tables: tuple[TableRef, ...], compaction: Compaction | None = None
     ) -> Manifest:
-        """The snapshot of this state with these tables, on the timeline of `before`."""
+        """Build the manifest of this state with these table files, on the timeline of `before`."""
         return before._replace(
             point=self.applied,
             time_ns=self.time_ns,
@@ -70,12 +78,12 @@ class MachineState:
         )
 
     def copy(self) -> MachineState:
-        """A copy that later entries do not change."""
+        """Return a copy that later entries do not change."""
         return replace(self, sessions=self.sessions.copy())
 
 
 def apply_special(state: MachineState, header: FrameHeader, special: Special | None) -> None:
-    """Apply a frame's special entry. None is one that can't be decoded, and changes nothing (R3)."""
+    """Apply a frame's special entry. None stands for an undecodable one, which is passed over."""
     match special:
         case Configuration():
             state.configuration = special
@@ -97,5 +105,6 @@ def apply_special(state: MachineState, header: FrameHeader, special: Special | N
             state.term_gaps = (*state.term_gaps, gap)[-TERM_GAPS_MAX:]
         case Ended():
             state.ended = state.ended or special
+
     state.applied = header.end
     state.time_ns = header.time_ns

@@ -1,4 +1,7 @@
-"""Which fields are declared INTEGER, so that SQLite compares them with a text, such as a key, as numbers.
+"""Decides which fields are declared as INTEGER columns. All other fields get a column without a type.
+
+SQLite calls the declared type of a column its *affinity*. It matters in a comparison with text, such as a
+key: 7 in an INTEGER column equals '7', but 7 in an untyped column does not.
 
 Only a scan could prove that a field holds nothing else. So a field is INTEGER if the statement reads integers
 in it, and no other type. The table's first row counts as read. The statement runs again if it reads a cell
@@ -26,10 +29,15 @@ class Restart(Exception):
 
 
 class Affinity:
-    """What all runs of one statement have learned about one field. `is_untyped` is final.
+    """What all runs of one statement have learned about the type of one field.
 
-    `classes` are those of the values that were read. `indexed_types` are the stored types of all rows, if an
-    index has skipped some."""
+    Attributes:
+        is_integer: Integers were read, and so far no other type.
+        is_untyped: The column gets no type. Once set, this never changes.
+        integer_guess: Whether to declare INTEGER while neither of those is set. None if there is no guess.
+        classes: The Python classes of the values that were read.
+        indexed_types: The stored types (store/stored_types.py) of all rows, if an index has skipped some.
+    """
 
     def __init__(self, may_be_integer: bool) -> None:
         self.is_integer = False
@@ -56,19 +64,20 @@ class Affinity:
 
     @property
     def is_mixed(self) -> bool:
-        """Whether it has integers beside floats or texts."""
+        """Whether the field holds integers as well as floats or texts."""
         return INTEGER in self.stored_types and bool({REAL, TEXT} & self.stored_types)
 
     def learn(self, value: Any) -> bool:
-        """Take note of a value, and return whether that changes `is_integer`."""
+        """Record a value that the statement has read, and return whether that changes `is_integer`."""
         self.classes.add(type(value))
         if value is None or self.is_untyped:
             return False
+
         was_integer = self.is_integer
         self.is_integer = type(value) in _INTEGERS
         self.is_untyped = not self.is_integer
         return self.is_integer != was_integer
 
     def guess(self, value: Any) -> None:
-        """Take note of a value that the statement may never read."""
+        """Guess the type from a value that the statement may never read."""
         self.integer_guess = type(value) in _INTEGERS

@@ -1,6 +1,10 @@
 """Finds the columns that a statement treats as numbers, and whether a table's keys sort like numbers.
 
-Only warnings depend on it. It follows bare columns, and leaves out a name that could mean something else.
+Keys are text, so with the keys "9" and "10", `MAX(key)` is "9". A text field in `price > 5` is just as
+surprising. warnings.py reports both, and no result depends on this module.
+
+The analysis follows bare columns, and leaves out a name that could mean something else. It works on the
+tokens and groups of tokens.py, in which names are *folded* to lower case.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ _KEYS_AT_EACH_END = 12
 
 
 class NumericUse:
-    """How one statement uses its columns. `tables` are all that it reads."""
+    """Finds where one statement uses columns as numbers. `tables` are all the tables that it reads."""
 
     def __init__(
         self,
@@ -55,7 +59,7 @@ class NumericUse:
         self._has_number = any(isinstance(one, int | float) for one in values) or bool(_DIGIT.search(sql))
 
     def compared_with_number(self, table: str) -> set[str]:
-        """The folds of the table's columns that are compared with a number."""
+        """Return the folded names of the table's columns that are compared with a number."""
         if not self._has_number:
             return set()
         groups, reused = self._parse(table)
@@ -63,30 +67,38 @@ class NumericUse:
         return {name for names in sides for name in names} - reused
 
     def key_lengths(self, view: View, table: str) -> KeyLengths | None:
-        """What collects the lengths of the table's keys, if the key is in MIN, MAX or a range.
+        """Return a collector for the table's keys if the key is in MIN, MAX or a range, and otherwise None.
 
-        `key = 7` is correct, because SQLite converts the number. So is paging from a text."""
+        `key = 7` needs none, because SQLite converts the number. Paging from a text is correct too.
+        """
         sql = self._sql.lower()
         if "key" not in sql or not any(sign in sql for sign in _EXTREMES + _RANGES):
             return None  # Most statements need no parsing.
         groups, reused = self._parse(table)
         if "key" in reused:
             return None
+
         lengths = KeyLengths(table)
         if any(_has_extreme_key(group) or _bounds_key(group, ANY_NUMBER) for group in groups):
             lengths.add_ends(view)
             return lengths
+
         # A range of texts is usually correct, so it does not pay for reading more keys.
         has_range = any(_bounds_key(group, ANY_TEXT) for group in groups)
         return lengths if has_range and not _PAGING.search(sql) else None
 
     def _parse(self, table: str) -> tuple[list[Sequence[Token]], set[str]]:
-        """The groups in which a bare name can be a column of the table, and the names that are reused."""
+        """Return the groups in which a bare name can be a column of the table, and the ambiguous names.
+
+        A name is ambiguous if the statement also defines it, for example as an alias.
+        """
         groups: list[Sequence[Token]] = []
         reused: set[str] = set()
         for select in _selects(_with_numbers(tokens_of(self._sql, self._params, table))):
             self._check()
             reused.update(_names_defined(select))
+
+            # Skip a SELECT that names only other tables. Subqueries get their own turn in this loop.
             named = self._tables & {name for token in select for name in token.yields}
             pending: list[Sequence[Token]] = [select] if not named or fold(table) in named else []
             while pending:
@@ -104,7 +116,7 @@ def _selects(tokens: Sequence[Token]) -> Iterator[list[Token]]:
 
 
 def _with_numbers(tokens: Sequence[Token]) -> list[Token]:
-    """The same tokens, with one for all digits of a number, its point and its sign."""
+    """Merge the sign, digits and decimal point of each number into one token."""
     joined: list[Token] = []
     for token in tokens:
         if not token.word.isdecimal() and token.word != ".":
@@ -117,12 +129,14 @@ def _with_numbers(tokens: Sequence[Token]) -> list[Token]:
 
 
 def _names_defined(select: Sequence[Token]) -> Iterator[str]:
+    """Yield the names that a SELECT introduces: aliases, and the columns of JSON functions and of WITH."""
     yield from aliases_of(select)
     for token, following in pairwise(select):
         if token.word == "as" and not following.inner:
             yield from following.yields
         if following.function in ("json_each", "json_tree"):
             yield from _OF_JSON_EACH
+
     for head, keyword, body in zip(select, select[1:], select[2:], strict=False):
         if keyword.word == "as" and body.inner:  # WITH name(columns) AS (...)
             yield from (name for column in head.inner for name in column.yields)
@@ -132,22 +146,27 @@ def _beside(group: Sequence[Token], kind: str) -> Iterator[tuple[str, frozenset[
     """Yield the operator and the other side of each comparison with a value of this kind."""
     for operator, left, right in comparisons_in(group):
         for side, other in ((left, right), (right, left)):
-            # In a row value, it may belong to another column.
+            # In a row value such as `(a, b) = (1, 'x')`, the value may belong to another column.
             if other == {kind} or (kind in other and len(side) == 1):
                 yield operator, side
 
 
 def _bounds_key(group: Sequence[Token], kind: str) -> bool:
+    """Return whether the group limits the key to a range, with a bound of this kind."""
     return any(operator in _RANGES and "key" in names for operator, names in _beside(group, kind))
 
 
 def _has_extreme_key(group: Sequence[Token]) -> bool:
+    """Return whether the group contains MIN(key) or MAX(key)."""
     arguments = (one.inner for one in group if one.function in _EXTREMES)
     return any(len(inner) == 1 and "key" in operand(inner, 0) for inner in arguments)
 
 
 class KeyLengths:
-    """Whether the keys that a statement reads of a table are all numbers, and of different lengths."""
+    """Tracks whether the keys that a statement reads are all numbers, and differ in length.
+
+    Such keys may sort differently as text than as numbers.
+    """
 
     def __init__(self, table: str) -> None:
         self._prefix = row_key(table, "")
@@ -163,6 +182,7 @@ class KeyLengths:
                 self.add([address for address, _ in rows])
 
     def add(self, addresses: Sequence[str]) -> None:
+        """Record the keys of these row addresses, each of which is the table's prefix and a key."""
         if self._are_numbers:
             self._are_numbers = all(map(_NUMERIC_KEY.fullmatch, addresses, repeat(len(self._prefix))))
             self._lengths.update(map(len, addresses))

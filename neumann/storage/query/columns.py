@@ -1,5 +1,6 @@
-"""The columns of a table and their cells. A table has no schema: its columns are the fields that its rows
-have.
+"""Maps stored rows to SQL columns and cells.
+
+A table has no schema, so its columns are the fields that its rows have:
 
     key, revision, time   in every row; time is ISO 8601 in UTC with nanoseconds
     <field>               if the value is a map whose keys are text; NULL in rows without that field
@@ -32,38 +33,41 @@ from neumann.storage.store.view import View
 
 FIXED = ("key", "revision", "time")
 COLUMNS_MAX = 1_900
-"""Of one table, besides the fixed columns; SQLite takes 2,000."""
+"""The most columns of one table, besides the fixed ones. SQLite allows 2,000."""
 
 SqlValue = None | int | float | str | bytes
 Interrupt = Callable[[], None]
 """Called often while rows are read; an exception in it ends the reading."""
 
 _FIRST_ROWS = 200
+"""After this many rows, the search for a field also tries the last row."""
 _CACHED_BLOCKS = 4
-"""Of each table file. Every statement begins its search for a field in the same blocks."""
+"""How many blocks of each table file to cache. Every search for a field begins in the same blocks."""
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _ONLY_TEXT = frozenset({str})
 _SQL_TYPES = frozenset({str, float, bytes, type(None)})
 _first_rows: WeakKeyDictionary[View, dict[tuple[str, bool], bytes | None]] = WeakKeyDictionary()
-"""By table and direction. A view never changes, and one statement needs the same row several times."""
+"""Caches `first_row` by table and direction. A view never changes, and a statement needs that row often."""
 
 
 def fold(name: str) -> str:
-    """The name in lower case (ASCII only). To SQL names with the same fold are one name."""
+    """Return the name with its ASCII letters in lower case. SQL treats names with the same fold as equal."""
     return name.lower() if name.isascii() else name.translate(_LOWER)  # `lower` is much faster.
 
 
 def column_of(field: str) -> str:
-    """The column that shows a field."""
+    """Return the column that shows a field."""
     return f"_{field}" if not field or fold(field) in FIXED else field
 
 
 @lru_cache(maxsize=4096)
 def fold_of(field: str) -> str:
+    """Return the folded name of the column that shows a field."""
     return fold(column_of(field))
 
 
 def fields_of(packed: bytes | None) -> dict[str, Any]:
+    """Decode a stored value into its fields. Anything but a map with text keys is the one field `value`."""
     assert packed is not None, "a view shows no tombstones"
     value = unpack_value(packed)
     if type(value) is dict and _ONLY_TEXT.issuperset(map(type, value)):
@@ -72,7 +76,8 @@ def fields_of(packed: bytes | None) -> dict[str, Any]:
 
 
 def cell(value: Any) -> SqlValue:
-    """A field's value for SQLite. HOT PATH: a `match` on classes costs several times as much."""
+    """Convert the value of a field for SQLite."""
+    # Hot path: a `match` on classes would cost several times as much.
     kind = type(value)
     if kind in _SQL_TYPES or (kind is int and value < 2**63):  # MessagePack has none below -2**63
         return value  # type: ignore[no-any-return]  # mypy does not narrow by a set of types
@@ -87,10 +92,10 @@ def cell(value: Any) -> SqlValue:
 
 
 def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> set[str]:
-    """Those of these fixed columns that one of the values has as a field. HOT PATH: it decodes only values
-    that contain the name, and finds them without a Python loop."""
+    """Return the fixed `columns` that hide a field of the same name in one of the values."""
     present, hidden = list(filter(None, values)), set()
     for column in columns:
+        # Hot path: decode only the values that contain the name, and find them without a Python loop.
         counts = map(bytes.count, map(bytes.lower, present), repeat(pack_value(column)))
         if any(column in map(fold, fields_of(value)) for value in compress(present, counts)):
             hidden.add(column)
@@ -98,15 +103,15 @@ def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> s
 
 
 def lacking_fields(values: Sequence[Any], fields: frozenset[str]) -> set[str]:
-    """Those of these fields that one of the values lacks.
-
-    HOT PATH: msgspec confirms that all values have them all without decoding any. A search for the names
-    would be misled by nested values."""
+    """Return the `fields` that are absent from at least one of the packed values."""
     import msgspec  # Only typed tables need it.
 
+    # Hot path: msgspec confirms that no field is absent without decoding any. A search for the names would be
+    # misled by nested values.
     with suppress(msgspec.MsgspecError, ValueError, RecursionError):  # The loop below decides.
         _decoder_requiring(fields).decode(b"".join([b"\xdd", len(values).to_bytes(4, "big"), *values]))
         return set()
+
     lacking: set[str] = set()
     for value in values:
         present = {*map(fold_of, fields_of(value))}
@@ -116,6 +121,7 @@ def lacking_fields(values: Sequence[Any], fields: frozenset[str]) -> set[str]:
 
 @lru_cache(maxsize=64)
 def _decoder_requiring(fields: frozenset[str]) -> Any:
+    """Build a decoder for a list of rows that fails if a row lacks one of the fields."""
     import msgspec
 
     names = {f"field{number}": field for number, field in enumerate(fields)}
@@ -124,7 +130,10 @@ def _decoder_requiring(fields: frozenset[str]) -> Any:
 
 
 def first_row(view: View, table: str, reverse: bool = False) -> list[bytes | None]:
-    """The value of the table's first row, or in `reverse` its last, in a list that is empty without rows."""
+    """Return the packed value of the table's first row, or with `reverse` of its last.
+
+    The value comes in a list, which is empty if the table has no rows.
+    """
     known = _first_rows.setdefault(view, {})
     if (table, reverse) not in known:
         rows = view.scan(row_key(table, ""), table_end(table), 1, reverse)
@@ -138,13 +147,17 @@ def first_row(view: View, table: str, reverse: bool = False) -> list[bytes | Non
 def find_fields(
     view: View, table: str, folds: Collection[str], guesses: Collection[str], check: Interrupt
 ) -> list[str] | None:
-    """The field of each of these columns, as its first row spells it; None if no row has one of them.
+    """Find the stored field for each of the folded column names, or return None if one is in no row.
+
+    Each field is spelled as in the first row that has it.
 
     A field that the first rows lack was probably added later. So if the last row has one of the names in
-    `guesses`, the search for it ends early."""
+    `guesses`, the search for it ends early.
+    """
     missing, matches = set(folds), []
     if not missing:
         return []
+
     for field in _field_names(view, table, missing, guesses, check):
         if fold_of(field) in missing:
             missing.remove(fold_of(field))
@@ -159,6 +172,7 @@ def _field_names(
 ) -> Iterator[str]:
     """Yield the fields of the rows that may have a `missing` column. The caller removes those it finds."""
     yield from chain.from_iterable(map(fields_of, first_row(view, table)))  # This is usually enough.
+
     passed = 0
     start, stop = row_key(table, ""), table_end(table)
     for rows in view.runs(start, stop, blocks_per_read=1, cached_blocks=_CACHED_BLOCKS):
@@ -172,6 +186,6 @@ def _field_names(
 
 
 def _may_have_any(values: Sequence[Any], folds: Collection[str]) -> bool:
-    """Whether a value may have one of these columns. To search for the names is faster than to decode."""
+    """Return whether a value may have one of these columns. Searching is faster than decoding."""
     packed = b"".join(values).lower()
     return any(one == WHOLE_VALUE or one.removeprefix("_").encode() in packed for one in folds)

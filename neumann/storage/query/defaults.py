@@ -1,5 +1,11 @@
 """Recognizes the common conditions that treat NULL like a field's default, and therefore need no warning.
 
+If a row lacks a field, SQL reads NULL where a typed table reads the model's default. With the default 'new',
+`status = 'new'` misses such a row, but `status IS NULL OR status = 'new'` is safe.
+
+The statement is normalized, with the placeholder COLUMN for the field. Regular expressions then cross out the
+safe uses, and the statement is safe if no COLUMN remains.
+
 Only the client knows the value of a default, so it runs this check before it requests the warning.
 """
 
@@ -17,7 +23,7 @@ _END = r"(?:or|then|as|from|where|left|join|group|order|limit|union|[),;]) "
 
 
 def treats_null_as(sql: str, column: str, default: object) -> bool:
-    """Whether the statement names this folded column, and each time handles NULL like `default`."""
+    """Return whether the statement names this folded column, and each time handles NULL like `default`."""
     if not isinstance(default, int | str):
         return False
     text = _normalized(sql, column, default)
@@ -48,14 +54,18 @@ def _without_column(match: re.Match[str]) -> str:
 
 
 def _tests_passed_by(default: int | str) -> list[str]:
-    """Patterns of conditions that are true for the default, with {} for the column."""
+    """Return patterns of conditions that are true for the default, with {} for the column."""
     if isinstance(default, bool):
         return ["{}", "{} (?:=|is) (?:1|true)"] if default else ["not {}", "{} (?:=|is) (?:0|false)"]
     return ["{} = DEFAULT" if isinstance(default, str) else "{} = " + " ".join(f"{default:d}")]
 
 
 def _normalized(sql: str, column: str, default: int | str) -> str:
-    """The words in lower case between single spaces, with COLUMN, DEFAULT and TEXT as placeholders."""
+    """Return the words of the statement in lower case, between single spaces.
+
+    The column becomes COLUMN, a text literal that equals the default DEFAULT, and any other one TEXT. Each
+    digit of a number is a word of its own.
+    """
     words = []
     for word, _ in words_of(sql):
         name = next(names_in(word), "")

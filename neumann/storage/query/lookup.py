@@ -1,4 +1,7 @@
-"""Serves equalities from the indexes of `find`. SQLite checks each candidate, so extra rows do no harm.
+"""Answers SQL equalities, such as `customer = 7`, from the indexes that the `find` API has built.
+
+A virtual table (virtual.py) asks `Lookups.find` for *candidates*, and reads those rows by key instead of
+scanning. SQLite checks each candidate, so extra rows do no harm.
 
 The candidates are every row that could make a difference in a scan:
 
@@ -34,24 +37,31 @@ from neumann.storage.store.stored_types import BLOB, INTEGER, OTHER, REAL, TEXT
 from neumann.storage.store.view import View
 
 _SCANNED_PER_READ = 50
-"""A scan passes about so many rows in the time that it takes to read one from the disk by its key."""
+"""A scan passes about this many rows in the time that it takes to read one from the disk by its key."""
 _CANDIDATES_MIN = 32
-"""So many reads are cheap even beside the scan of a small table."""
+"""This many reads are cheap even compared with the scan of a small table."""
 _SCANS_PER_JOIN = 5
-"""What a JoinIndex costs. A join changes to one once its lookups have cost as much."""
+"""The cost of a JoinIndex (join_index.py), in scans. A join switches to one once its lookups have cost as much."""
 _NOT_INTEGERS = frozenset({REAL, TEXT, BLOB, OTHER})
 _PLAIN_INTEGER = re.compile(r"-?[0-9]{1,18}")
 
 
 def candidates_max(rows: int) -> int:
-    """How many rows of a table are cheaper to read by key than by a scan."""
+    """Return how many rows of a table are cheaper to read by key than by a scan."""
     return max(_CANDIDATES_MIN, rows // _SCANNED_PER_READ)
 
 
 class IndexCopy:
-    """One statement's copy of an index. It matches the view, except for the rows in `changed`.
+    """One statement's copy of an index. Until `catch_up`, it may be outdated for the rows in `changed`.
 
-    `budget` is the number of rows that the statement may still read through it."""
+    Attributes:
+        names: The leading fields of the index, for which it records the stored types.
+        candidates_max: The most rows that one lookup may return.
+        budget: How many rows the statement may still read through this index.
+        is_used: Whether the index has answered a lookup.
+        needs_settled_types: Whether to avoid the index while a row could still change the declared type of a
+            field that is looked up.
+    """
 
     def __init__(self, table: str, entries: FieldIndex, changed: list[str]) -> None:
         self.table = table
@@ -72,12 +82,13 @@ class IndexCopy:
         self._changed = []
 
     def stored_types(self, name: str) -> set[int]:
+        """Return the types that a field has in all rows of the table."""
         number = self.names.index(name)
         return {types[number] for types, _ in self.entries.by_stored_types()}
 
 
 class _Candidates(NamedTuple):
-    """What an index yields for the equalities of the fields `names`. `rows` is an upper bound."""
+    """The entries that an index selects for equalities on the fields `names`. `rows` is an upper bound."""
 
     source: IndexCopy
     names: list[str]
@@ -86,9 +97,11 @@ class _Candidates(NamedTuple):
 
 
 class Lookups:
-    """The indexes of one table, for one run of a statement. `affinities` has the fields that they may serve.
+    """Chooses among the indexes of one table, during one run of a statement.
 
-    With `mixes_affinities`, SQLite may compare two texts as numbers (syntax.py)."""
+    `affinities` has the fields for which an index may be used. With `mixes_affinities`, SQLite may compare
+    two texts as numbers (syntax.py).
+    """
 
     def __init__(
         self,
@@ -109,12 +122,16 @@ class Lookups:
         return name in self._affinities and any(index.names[0] == name for index in self._indexes)
 
     def find(self, operands: Mapping[str, Collection[SqlValue]]) -> set[str] | None:
-        """The addresses of the rows in which each field may equal one of its operands, or None to scan."""
+        """Return the addresses of the rows in which each field may equal one of its operands.
+
+        Returns None if the caller has to scan instead.
+        """
         choices = [
             choice for index in self._indexes if index.budget > 0 for choice in self._choices(index, operands)
         ]
         if not choices:
             return None
+
         index, names, rows, positions = min(choices, key=lambda choice: choice.rows)
         index.budget -= rows
         index.is_used = True
@@ -125,21 +142,30 @@ class Lookups:
     def _choices(
         self, index: IndexCopy, operands: Mapping[str, Collection[SqlValue]]
     ) -> Iterator[_Candidates]:
-        """Yield the candidates for the first field of an index, for the first two, and so on, if few."""
+        """Yield the candidates for the first field of an index, for the first two, and so on.
+
+        A choice with too many rows is left out.
+        """
         names = list(takewhile(lambda name: name in operands and name in self._affinities, index.names))
         if not names:
             return
+
         index.catch_up(self._view, self._check)
         index.budget -= 1
         if not self._keeps_types(index, names):
             return
+
         entries, prefixes = index.entries, {b""}
         included_types: list[set[int]] = []
         for depth, (name, field) in enumerate(zip(names, entries.fields, strict=False), 1):
             if len(prefixes) * len(operands[name]) > index.candidates_max:
                 return
+
+            # Select the rows with an equal value, by the prefixes of their index entries.
             keys = {sort_key(field.kind, value) for one in operands[name] for value in _equal_values(one)}
             prefixes = {prefix + key for prefix in prefixes for key in keys}
+
+            # Add the rows that are candidates because of their type, whatever their value.
             converted = map(self._converted_types, operands[name])
             included_types.append({OTHER}.union(self._contradicting_types(index, name), *converted))
             groups = [
@@ -147,34 +173,37 @@ class Lookups:
                 for types, group in entries.by_stored_types()
                 if any(one in included for one, included in zip(types, included_types, strict=False))
             ]
+
             rows = sum(map(entries.count_prefix, prefixes)) + sum(map(len, groups))
             if rows <= index.candidates_max:
                 positions = chain(*map(entries.with_prefix, prefixes), *groups)
                 yield _Candidates(index, names[:depth], rows, positions)
 
     def _keeps_types(self, index: IndexCopy, names: Sequence[str]) -> bool:
-        """Whether the statement learns the same types of these fields as without the index.
+        """Return whether the statement learns the same types of these fields as without the index.
 
-        A repeated scan builds a JoinIndex, which also reads the cells of rows that SQLite rejects earlier.
-        So a join on a field with mixed types starts again, and scans until it has met both."""
+        A repeated scan builds a JoinIndex, which also reads the cells of rows that SQLite rejects earlier. So
+        a join on a field with mixed types raises Restart, and then scans until it has met both types.
+        """
         is_repeated = index in self._asked
         self._asked.add(index)
         if not any(self._contradicting_types(index, name) for name in names):
             return True
+
         if is_repeated and not index.needs_settled_types:
             index.needs_settled_types = True
             raise Restart
         return not index.needs_settled_types
 
     def _contradicting_types(self, index: IndexCopy, name: str) -> set[int]:
-        """The stored types that could still prevent the field from being INTEGER."""
+        """Return the stored types that could still prevent the field from being INTEGER."""
         if self._affinities[name].is_untyped:
             return set()
         types = index.stored_types(name)
         return types & _NOT_INTEGERS if types & {INTEGER, OTHER} else set()
 
     def _converted_types(self, operand: SqlValue) -> set[int]:
-        """The types that may equal an operand with values other than `_equal_values`, as '05' equals 5."""
+        """Return the types in which values beyond `_equal_values` may equal an operand, as '05' equals 5."""
         if isinstance(operand, int | float):
             return {TEXT}
         if not isinstance(operand, str) or not may_be_converted(operand):
@@ -184,7 +213,7 @@ class Lookups:
 
 
 def _equal_values(operand: SqlValue) -> list[object]:
-    """The stored values that may equal an operand. Each may have another sort key."""
+    """Return the stored values that may equal an operand. Each may have another sort key."""
     if isinstance(operand, str) and _PLAIN_INTEGER.fullmatch(operand):
         return [operand, *_equal_values(int(operand))]
     if isinstance(operand, int | float) and abs(operand) <= 2**63:

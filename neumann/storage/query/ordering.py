@@ -1,6 +1,8 @@
-"""Reads from the text of a statement whether the order of a column's values affects the result.
+"""Finds out from the text of a statement whether the order of a column's values affects the result.
 
-Only warnings depend on it. It follows aliases, positions in ORDER BY, and functions that return an argument.
+For example, a Decimal is stored as text, so `SELECT price` is fine, but `ORDER BY price` deserves a warning.
+Only warnings.py acts on the answer. The analysis follows aliases, positions in ORDER BY, and functions that
+return an argument. It works on the tokens and groups of tokens.py, in which names are *folded* to lower case.
 """
 
 from __future__ import annotations
@@ -16,16 +18,20 @@ _EXTREMES = ("min", "max")
 _PASSING = ("", "coalesce", "ifnull", *_EXTREMES)
 """The functions that return one of their arguments. A plain parenthesis has no name."""
 _COMPARING_ROWS = frozenset({"distinct", "natural", "with", "union", "intersect", "except"})
-"""These can compare a column without naming it."""
+"""These keywords can compare a column without naming it."""
 
 
 def is_only_shown(sql: str, table: str, column: str) -> bool:
-    """Whether the statement at most returns this folded column, converts it, or tests its type."""
+    """Return whether the statement at most returns this folded column, converts it, or tests its type."""
     tokens = tokens_of(sql, (), table)
+
+    # A position, as in ORDER BY 2, can use the column without naming it, and so can some keywords.
     after_by = dropwhile("by".__ne__, (token.word for token in tokens))
     has_position = any(before in ("by", ",") and word.isdecimal() for before, word in pairwise(after_by))
     if has_position or any(word in _COMPARING_ROWS for word, _ in words_of(sql)):
         return False
+
+    # Apart from conversions and tests, each mention must be a bare result column of the outermost SELECT.
     *_, statement = groups_of(tokens)
     shown = sum(
         len(item) == 1 and column in item[0].yields and not item[0].inner for item in _items(statement)
@@ -41,20 +47,25 @@ def is_only_shown(sql: str, table: str, column: str) -> bool:
 
 
 def ordered_or_compared(sql: str, table: str, columns: Collection[str]) -> set[str]:
-    """Those of a table's folded columns that the statement compares, sorts, or passes to MIN or MAX."""
+    """Return those of the folded `columns` that the statement compares, sorts, or passes to MIN or MAX."""
     affected: set[str] = set()
     stored = {column: {column} for column in columns}
     derived = dict(stored)  # the columns that each name stands for in the results of subqueries
+
+    # Subqueries come first, so their aliases are known when the enclosing SELECT is reached.
     for select in groups_of(tokens_of(sql, (), table)):
         if not is_select(select):
             continue
         inputs = derived | stored if any(fold(table) in token.yields for token in select) else derived
+
+        # Find the stored columns behind each result column, by its alias and by its position.
         aliases: dict[str, set[str]] = {}
         positions: dict[str, set[str]] = {}
         for number, item in enumerate(_items(select), 1):
             expression, names = _without_alias(item)
             positions[str(number)] = _columns_of(expression[0], inputs) if len(expression) == 1 else set()
             aliases.update(dict.fromkeys(names, positions[str(number)]))
+
         # An alias hides a column in the ORDER BY of its SELECT. Everywhere else, the column hides the alias.
         in_order, elsewhere = inputs | aliases, aliases | inputs
         for term in _order_terms(select):
@@ -70,19 +81,19 @@ def is_select(group: Sequence[Token]) -> bool:
 
 
 def aliases_of(select: Sequence[Token]) -> set[str]:
-    """The names that a SELECT gives to its result columns, with or without AS."""
+    """Return the names that a SELECT gives to its result columns, with or without AS."""
     return {name for item in _items(select) for name in _without_alias(item)[1]}
 
 
 def _items(select: Sequence[Token]) -> list[list[Token]]:
-    """The result columns of a SELECT."""
+    """Return the result columns of a SELECT."""
     rest = list(dropwhile(lambda token: token.word != "select", select))[1:]
     listed = takewhile(lambda token: token.word != "from", rest)
     return [list(item) for is_comma, item in groupby(listed, lambda token: token.word == ",") if not is_comma]
 
 
 def _without_alias(item: list[Token]) -> tuple[list[Token], Collection[str]]:
-    """The expression of a result column, and its alias if it has one."""
+    """Split a result column into its expression and its alias, if it has one."""
     if len(item) < 2 or item[-1].inner or item[-2].word in ARITHMETIC | COMPARING:
         return item, ()
     return item[: -2 if item[-2].word == "as" else -1], item[-1].yields
@@ -110,6 +121,7 @@ def _operands(select: Sequence[Token]) -> Iterator[Token]:
             elif token.word == "and" and awaits_upper_bound:
                 sides, awaits_upper_bound = (at + 1,), False
             yield from (group[side] for side in sides if is_whole(group, side))
+
             if token.function in _EXTREMES:
                 yield token
             if token.inner and not is_select(token.inner):
@@ -118,7 +130,10 @@ def _operands(select: Sequence[Token]) -> Iterator[Token]:
 
 
 def _columns_of(operand: Token, meanings: Mapping[str, set[str]]) -> set[str]:
-    """The columns whose unconverted values an operand can have."""
+    """Return the columns whose unconverted values an operand can have.
+
+    `meanings` maps each name in scope to the columns that it stands for.
+    """
     columns: set[str] = set()
     pending = [operand]
     while pending:

@@ -1,4 +1,6 @@
-"""Rules out rows before they are decoded: a value with a field that equals a text contains that text's bytes.
+"""Rules out rows before they are decoded, by a search in their packed bytes.
+
+A row can match `city = 'Oslo'` only if its value contains the bytes `Oslo`.
 
 SQLite checks the remaining rows, so a false match costs only time. The search omits the MessagePack header of
 the text, because a client may have written a longer one than necessary.
@@ -19,21 +21,28 @@ _CONVERTED = re.compile(r"[\[{]|\s*+[-+]?(?:Inf|\d*+\.?\d*+(?:[eE][-+]?\d*+)?)\s
 
 
 def may_be_converted(text: str) -> bool:
-    """Whether it can equal a cell with other bytes: JSON of a nested value, or a number under an affinity."""
+    """Return whether a text can equal a cell that is stored with other bytes.
+
+    That is so if it looks like the JSON of a nested value, or like a number, which SQLite may convert.
+    """
     return bool(_CONVERTED.match(text.partition("\0")[0]))
 
 
 class Prefilter(NamedTuple):
-    """A matching value contains one of the `needles`; if `is_folded`, after it is put in lower case."""
+    """A test that passes the values that contain one of the `needles`, ignoring case if `is_folded`."""
 
     needles: Collection[bytes]
     is_folded: bool
 
     @classmethod
     def of(cls, constants: Collection[SqlValue], collation: str) -> Prefilter | None:
-        """For a field that must equal one of the constants. None if a search could miss such a row."""
+        """Build the filter for a field that must equal one of the constants.
+
+        Returns None if a search could miss a matching row, or would not pay off.
+        """
         if not 0 < len(constants) <= _TEXTS_MAX:
             return None
+
         needles, is_folded = set[bytes](), collation == "NOCASE"
         for constant in constants:
             if not isinstance(constant, str):
@@ -45,10 +54,12 @@ class Prefilter(NamedTuple):
         return cls(needles, is_folded)
 
     def keep(self, values: Sequence[Any], positions: Sequence[int]) -> list[int]:
-        """Those of the positions whose values may match. HOT PATH: `count` is faster than `in` on bytes."""
+        """Return those `positions` in `values` at which the value may match."""
         if len(positions) < len(values):
             values = [values[position] for position in positions]
         if self.is_folded:
             values = list(map(bytes.lower, values))
+
+        # Hot path: on bytes, `count` is faster than `in`.
         counts: list[Iterable[int]] = [map(bytes.count, values, repeat(needle)) for needle in self.needles]
         return list(compress(positions, map(any, zip(*counts, strict=True)) if counts[1:] else counts[0]))

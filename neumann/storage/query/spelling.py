@@ -1,7 +1,8 @@
-"""Names that differ only in the case of ASCII letters. SQL takes them for one name, and a store does not.
+"""Keeps apart names that differ only in the case of ASCII letters, which SQL takes for one name.
 
-A mark after a name makes it another one for SQLite. The statement gets the mark wherever it spells that name
-exactly, and the result loses it again.
+A row can have both the fields `id` and `ID`. To make them two columns, the second is declared with a *mark*,
+a special character after its name. The statement gets the same mark wherever it spells that name exactly, and
+`plain` removes the marks from column headers and errors. Table names work the same way.
 """
 
 from __future__ import annotations
@@ -16,15 +17,17 @@ from neumann.storage.query.columns import column_of, fold
 
 _T = TypeVar("_T")
 _CACHED_CHARS_MAX = 1000
-"""The tokens of a statement can take 100 times its size."""
+"""A longer statement is not cached, because its tokens can take 100 times its size."""
 _OF_SQLITE = ("sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema")
 _MARK = "\ue000"
-"""Of the characters for private use; SQLite takes it as a letter."""
+"""A Unicode private-use character, which SQLite accepts as a letter."""
 
 
 @cache
 def _tokens() -> re.Pattern[str]:
-    """Compiled at the first query: it takes longer than any module takes to load.
+    """Return the pattern that matches a text literal, a comment, a named parameter or a name.
+
+    It is compiled at the first query, because that takes longer than loading any module.
 
     An unclosed quote or comment extends to the end. Otherwise each one would be searched to the end again.
     SQLite skips a byte order mark before any token, so that counts as a comment.
@@ -57,7 +60,7 @@ def _cached_if_short(parse: Callable[[str], Iterator[_T]]) -> Callable[[str], It
 
 @_cached_if_short
 def names_in(sql: str) -> Iterator[str]:
-    """All words of the statement that may be names, as they are spelled; texts come last."""
+    """Yield each word that may be a name, as it is spelled but without quotes. Text literals come last."""
     texts: list[str] = []
     for token in _tokens().finditer(sql):
         if (text := token["text"]) is not None:
@@ -69,7 +72,11 @@ def names_in(sql: str) -> Iterator[str]:
 
 @_cached_if_short
 def words_of(sql: str) -> Iterator[tuple[str, int]]:
-    """(token, its end) for all but spaces and comments. A bare word is in lower case; quotes are kept."""
+    """Yield each word of the statement with the offset of its end, skipping spaces and comments.
+
+    A bare word is in lower case, and a quoted one keeps its quotes. Each character of an operator or a number
+    is a word of its own: `A <= 10` gives `a`, `<`, `=`, `1` and `0`.
+    """
     end = 0
     for token in chain(_tokens().finditer(sql), [None]):
         start = token.start() if token else len(sql)
@@ -84,7 +91,7 @@ def words_of(sql: str) -> Iterator[tuple[str, int]]:
 
 
 def unique(names: Sequence[str], others: Collection[str] = ()) -> list[str]:
-    """The same names, with marks where SQL would take one for an earlier one, or for one of the `others`."""
+    """Return the names, with a mark on each that SQL would confuse with an earlier one or with `others`."""
     taken = set(others)
     distinct: list[str] = []
     for name in names:
@@ -97,18 +104,20 @@ def unique(names: Sequence[str], others: Collection[str] = ()) -> list[str]:
 
 
 def tables_of(names: Sequence[str]) -> list[str]:
-    """The names of these tables in SQLite, which has tables of its own."""
+    """Return the names of these tables in SQLite, which has tables of its own."""
     return unique(names, _OF_SQLITE)
 
 
 def columns_of(fields: Sequence[str]) -> list[str]:
-    """The columns that show these fields."""
+    """Return the columns that show these fields."""
     return unique([column_of(field) for field in fields])
 
 
 def mark(sql: str, names: Collection[str], keywords: Collection[str]) -> str:
-    """The statement with marks after the names that have one in `names`. A keyword counts as a name only in
-    quotes."""
+    """Insert the marks of the declared `names` wherever the statement spells one of them.
+
+    A keyword counts as a name only in quotes.
+    """
     marked = {plain(name): name for name in names if name.endswith(_MARK)}
     if not marked:
         return sql
@@ -124,11 +133,12 @@ def mark(sql: str, names: Collection[str], keywords: Collection[str]) -> str:
 
 
 def plain(text: str) -> str:
-    """The text without marks."""
+    """Return the text without marks."""
     return text.replace(_MARK, "")
 
 
 def _name(token: re.Match[str]) -> str:
+    """Return the name in a token without its quotes, or "" if the token is not a name."""
     if (double := token["double"]) is not None:
         return double.replace('""', '"')
     return token["back"] or token["square"] or token["bare"] or ""

@@ -1,8 +1,11 @@
 """Finds all columns of a table, as `SELECT *` needs them, without decoding every row for each statement.
 
-A table file never changes, so it is searched once for the first occurrence of each field. That may be in a
-row that has since been replaced or deleted. It therefore only tells where to start looking among the live
-rows, which alone decide the columns and their order.
+A table has no schema, so any row can add a column. `all_fields` works in two steps:
+
+1. Find the *start* of each field: the lowest row address (table and key) at which it occurs. A table file
+   never changes, so it is searched only once.
+2. Read the live rows from each start until one has the field. The row at the start may have been replaced or
+   deleted since, and only the live rows decide the columns and their order.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ _Starts = Mapping[str, str]
 
 
 class _Search(NamedTuple):
-    """What a table file has of one table, below the address `resume_at`."""
+    """The progress of the search for one table's fields in a table file, up to the address `resume_at`."""
 
     starts: _Starts | None
     """None if the fields allow no skipping, so that their names take no memory."""
@@ -33,11 +36,11 @@ class _Search(NamedTuple):
 
 
 _searches: WeakKeyDictionary[SortedRows, dict[str, _Search]] = WeakKeyDictionary()
-"""By table file and table. Threads need no lock, because a lost update only repeats some work."""
+"""The searches by table file and table. Threads need no lock: a lost update only repeats some work."""
 
 
 def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
-    """The field of every column, in the order of their first rows."""
+    """Return the field of every column, in the order of first occurrence. Raises BadInput for too many."""
     starts = _starts_in_view(view, table, check)
     rows = _all_rows(view, table, check) if starts is None else _first_rows(view, table, starts, check)
     columns = _columns_of(rows)
@@ -50,6 +53,11 @@ def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
 
 
 def _columns_of(rows: Iterator[dict[str, Any]]) -> list[str]:
+    """Return the fields of these rows that become columns.
+
+    Fields that differ only in case share the column of the first spelling, unless one row has several of
+    them. Then each spelling gets a column.
+    """
     known: set[str] = set()
     seen: dict[str, dict[str, None]] = {}
     together: set[str] = set()
@@ -98,11 +106,12 @@ def _first_rows(view: View, table: str, starts: _Starts, check: Interrupt) -> It
 
 
 def _starts_in_view(view: View, table: str, check: Interrupt) -> _Starts | None:
-    """No live row has a field before its start. None if every row has to be read."""
+    """Return, for each field, an address before which no live row has it, or None to read every row."""
     starts: _Starts | None = {}
     for file in view.files:
         if (starts := _merged(starts, _starts_in_file(file, table, check))) is None:
             return None
+
     for rows in view.unflushed(row_key(table, ""), table_end(table)):
         check()
         if (starts := _merged(starts, _starts_in_run(rows))) is None:
@@ -111,24 +120,30 @@ def _starts_in_view(view: View, table: str, check: Interrupt) -> _Starts | None:
 
 
 def _starts_in_file(file: SortedRows, table: str, check: Interrupt) -> _Starts | None:
-    """A statement that runs out of time leaves its progress to the next one. Otherwise, deleted rows could
-    make every statement on a small table time out."""
+    """Return the starts in one table file, or None if they allow no skipping.
+
+    A statement that runs out of time leaves its progress to the next one. Otherwise, deleted rows could make
+    every statement on a small table time out.
+    """
     searches, stop = _searches.setdefault(file, {}), table_end(table)
     starts, resume_at = searches.get(table, _Search({}, row_key(table, "")))
     if resume_at == stop:
         return starts
+
     for rows in file.chunks(resume_at, stop, False, *Reading(BLOCKS_PER_READ, cached_blocks=1)):
         if (starts := _merged(starts, _starts_in_run(rows))) is None:
             searches[table] = _Search(None, stop)
             return None
         searches[table] = _Search(starts, rows.keys[-1] + "\0")
         check()
+
     if table in searches:  # An absent table is not remembered, because statements can name any number.
         searches[table] = _Search(starts, stop)
     return starts
 
 
 def _starts_in_run(rows: Columns) -> _Starts:
+    """Return the starts in one batch of rows."""
     starts: dict[str, str] = {}
     known: set[str] = set()  # HOT PATH: a set tests a row's fields faster than the keys of a dict do.
     for address, packed in zip(rows.keys, rows.values, strict=True):
@@ -140,15 +155,16 @@ def _starts_in_run(rows: Columns) -> _Starts:
 
 
 def _merged(one: _Starts | None, other: _Starts | None) -> _Starts | None:
-    """The lower start of each field, or None if the fields allow no skipping.
+    """Return the lower start of each field, or None if the fields allow no skipping.
 
-    That is so if they are too many to remember, or if two have the same fold: any row could have both, and
+    That is so if they are too many to remember, or if two differ only in case: any row could have both, and
     make them two columns."""
     if one is None or other is None:
         return None
     lower = {field: start for field, start in other.items() if field not in one or start < one[field]}
     if not lower:
         return one
+
     starts = {**one, **lower}
     if len(starts) > COLUMNS_MAX or len({*map(fold_of, starts)}) < len(starts):
         return None

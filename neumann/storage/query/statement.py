@@ -1,20 +1,14 @@
-"""Runs one SQL statement over a view. It only reads, and it is bounded in time, rows and bytes.
+"""Runs one read-only SQL statement over a view, with limits on time, rows and bytes.
 
-Only a scan of a whole table finds all of its columns. To avoid that scan, a statement is prepared twice:
+SQLite, through the apsw package, reads the rows as virtual tables. It needs the columns and their types in
+advance, but stored tables have no schema. So `run` starts with assumptions, an `_Attempt`, and runs the
+statement again whenever one turns out to be wrong.
 
-1. Every word of the statement becomes a column of every table, and SQLite reports which columns it would
-   read. A `*` in the statement reads the column of that name.
-2. If some row, mostly the first, has each of these columns, the names can mean nothing else: the statement
-   runs with these columns. If a column is not found, or the first preparation fails, the table is scanned for
-   all of its fields, and SQLite validates the statement by them. A NATURAL JOIN always needs that scan.
+The caller's *models*, the fields of its typed tables, give an empty table its columns. A table with rows gets
+them only if SQLite reports a missing column, because a further column could change the meaning of a statement
+that works without it.
 
-SQLite gets only the tables that the statement spells, because each one costs time. If it misses one, the
-table may have its name in another case.
-
-The caller's *models* give an empty table its columns. A table with rows gets them only if SQLite misses a
-column, because a further column could change the meaning of a statement that works without it.
-
-A result is complete, or there is none: a result above a limit is an error.
+A result is never truncated: exceeding a limit is an error.
 """
 
 from __future__ import annotations
@@ -57,8 +51,9 @@ RESULT_BYTES_MAX = RPC_MESSAGE_BYTES_MAX // 2
 
 _CELL_BYTES_MAX = 64 * 1024 * 1024
 _HEAP_BYTES_MAX = 160 * 1024 * 1024
-"""For all running statements together. Sorting and grouping spill to temporary files."""
+"""The heap limit for all running statements together. Sorting and grouping spill to temporary files."""
 _CHECK_STEPS = 2_000
+"""How many instructions SQLite runs between two calls of `check`."""
 _OUT_OF_MEMORY = "the running queries need more memory than SQL may use"
 _NAMES_SHOWN = 20
 _STAR = "*"
@@ -81,7 +76,7 @@ class QueryResult(NamedTuple):
 
 
 class _WarnedResult(QueryResult):
-    """Programs unpack a QueryResult, so it cannot get a fourth item."""
+    """A result with warnings. They are attributes, because programs unpack a QueryResult as three items."""
 
     warnings: list[str]
     field_warnings: Sequence[str] = ()
@@ -91,12 +86,12 @@ class _WarnedResult(QueryResult):
 
 
 def warnings_of(result: QueryResult) -> list[str]:
-    """What to tell the author of the statement, for a result of `run` in this process."""
+    """Return all warnings for a result that `run` has produced in this process."""
     return result.warnings if isinstance(result, _WarnedResult) else []
 
 
 def field_warnings_of(result: QueryResult) -> Sequence[str]:
-    """The warnings about types and defaults. Python logs these, because they appear only as data ages."""
+    """Return the warnings about types and defaults. Python logs these, as they appear only as data ages."""
     return result.field_warnings if isinstance(result, _WarnedResult) else ()
 
 
@@ -131,8 +126,9 @@ def run(
 
 @dataclasses.dataclass
 class _Attempt:
-    """What the next run of a statement assumes. A run that refutes an assumption corrects it, and the
-    statement starts again. These are all reasons for that:
+    """The assumptions for the next run of a statement.
+
+    A run that refutes an assumption corrects it, and the statement starts again, for one of these reasons:
 
     reason                                    correction
     a table has its name in another case      it joins `tables`
@@ -179,9 +175,11 @@ def _run(
     defaults: Models,
     indexes: Sequence[IndexCopy],
 ) -> QueryResult:
+    """Run the statement until no assumption is refuted. Each handler corrects the attempt, or gives up."""
     empty = {table: fields for table, fields in models.items() if not first_row(view, table)}
     attempt = _Attempt(_tables_spelled(view, sql, check, models), empty, indexes, COMPARISONS)
     shielded = syntax.shield(sql)
+
     while True:
         check()
         text = spelling.mark(
@@ -235,8 +233,11 @@ def _run(
 
 
 def limit_memory() -> None:
-    """Bound SQLite's heap. The limit applies to every user of apsw in this process, so only a program that is
-    nothing but a node calls this. SQLite has no limit per statement."""
+    """Limit SQLite's heap for all later statements.
+
+    SQLite has no limit per statement. This one applies to every user of apsw in the process, so only a
+    program that is nothing but a node calls this.
+    """
     _process.is_limited = True
 
 
@@ -244,6 +245,7 @@ _process = SimpleNamespace(is_limited=False)
 
 
 def _engine() -> Any:
+    """Import and return apsw, which is optional, and apply the heap limit if it was requested."""
     try:
         import apsw
     except ModuleNotFoundError as error:
@@ -257,19 +259,20 @@ def _engine() -> Any:
 
 
 class _Named(dict[str, object]):
-    """Parameters by name. BadInput for a name in the statement that has no value."""
+    """Parameters by name. Raises BadInput if the statement uses a name that has no value."""
 
     def __missing__(self, name: str) -> object:
         raise BadInput(f"the statement has a parameter {name!r:.40}, and none of that name was given")
 
 
 def _bindings(sql: str, params: Params) -> _Named | tuple[object, ...]:
-    """The parameters for SQLite; BadInput if it can't take them, or if the statement is not valid text."""
+    """Validate the statement's text and parameters, and return the parameters as apsw takes them."""
     if len(sql) > SQL_CHARS_MAX:
         raise TooLarge(f"a statement of {len(sql)} characters; the limit is {SQL_CHARS_MAX}")
     if "\0" in sql:
         raise BadInput("the statement has a NUL in it", remedy="give such a text as a parameter")
     _check_value("the statement", sql)
+
     if isinstance(params, Mapping):
         for name, value in params.items():
             _check_value(f"parameter {name!r:.40}", value)
@@ -293,7 +296,7 @@ def _check_value(what: str, value: object) -> None:
 
 
 def _words(sql: str) -> list[str]:
-    """Every word of this statement that could be the name of a column, once each."""
+    """Return each word of the statement that could name a field, once."""
     by_fold: dict[str, str] = {}
     for word in spelling.names_in(sql):
         if fold(word) not in (*FIXED, _STAR):
@@ -302,6 +305,7 @@ def _words(sql: str) -> list[str]:
 
 
 def _tables_spelled(view: View, sql: str, check: Interrupt, models: Models) -> list[str]:
+    """Return the tables that the statement spells exactly, and that have rows or a model."""
     tables: list[str] = []
     possible = syntax.possible_tables(sql)  # To look up a word costs a seek in every table file.
     for word in dict.fromkeys(spelling.names_in(sql)):
@@ -312,15 +316,18 @@ def _tables_spelled(view: View, sql: str, check: Interrupt, models: Models) -> l
 
 
 def _in_another_case(view: View, error: str, models: Models) -> str:
-    """The table that SQLite misses, if one has this name in another case; "" if not."""
+    """Return the table that a "no such table" error names in another case, or "" if there is none."""
     if not error.startswith("no such table: "):
         return ""
+
+    # Extend the name letter by letter in both cases, and keep the prefixes with which some row begins.
     tables = [""]
     name = fold(error.partition(": ")[2].removeprefix("main."))
     for letter in name:
         letters = {letter, letter.upper() if letter.isascii() else letter}
         longer = [start + one for start in tables for one in sorted(letters)]
         tables = [start for start in longer if view.scan(start, prefix_end(start), limit=1)]
+
     tables = [table for table in tables if first_row(view, table)]
     tables = tables or [table for table in models if fold(table) == name]
     if len(tables) > 1:
@@ -331,12 +338,12 @@ def _in_another_case(view: View, error: str, models: Models) -> str:
 def _fields_named(
     engine: Any, view: View, tables: Sequence[str], sql: str, bindings: Any, check: Interrupt, models: Models
 ) -> dict[str, list[str]]:
-    """Table -> the fields that the statement reads of it. A table is missing if its fields have to be
-    collected."""
+    """Return the fields that the statement reads, by table. A table that needs all its fields is left out."""
     words = [*_words(sql), _STAR]
     joined = syntax.join_columns(sql)
     if len(words) > COLUMNS_MAX or joined is None:
         return {}
+
     database = _Database.for_discovery(view, tables, sql, check, words)
     try:
         with database.connect(engine) as connection:
@@ -345,8 +352,10 @@ def _fields_named(
         return {}
     except engine.Error as error:
         raise _refusal(engine, error, database) from error
+
     # A header shows the stored spelling, so that must not be guessed. SQLite numbers a repeated one, as a:1.
     shown = {fold(name) for header in headers for name in (header, header.rpartition(":")[0])}
+
     known: dict[str, list[str]] = {}
     for table in database.declared:
         read = database.reads.get(table, set())
@@ -364,11 +373,14 @@ def _fields_named(
 
 
 class _Database:
-    """The tables of a view as one SQLite database; SQLite calls this a module.
+    """Presents the tables of a view to SQLite for one run. In SQLite's terms, it is a virtual table module.
 
-    `fields` has the known fields of each table. If a statement names another table, all rows of that table
-    are read for its fields. `declared` has the columns of the tables that the statement names, `reads` the
-    columns that it would read.
+    Attributes:
+        tables: The stored name of each table, by its name in SQLite (see spelling.py).
+        fields: The known fields of each table. For any other table, `Connect` collects all fields.
+        declared: The columns of each table that the statement names.
+        reads: The columns that the statement would read, by table.
+        scratch: The temporary database for the indexes of joins, once one has needed it.
     """
 
     def __init__(
@@ -392,21 +404,24 @@ class _Database:
     def for_discovery(
         cls, view: View, tables: Sequence[str], sql: str, check: Interrupt, words: list[str]
     ) -> _Database:
-        """A database in which every table has these words as columns. It serves only to find `reads`."""
+        """Create a database in which every table has `words` as its columns, only to find `reads`."""
         fields = dict.fromkeys(tables, words)
         attempt = _Attempt(list(tables), models={}, indexes=(), operators={}, fields=fields)
         return cls(view, sql, check, attempt, has_types=False)
 
     @contextmanager
     def connect(self, engine: Any) -> Iterator[apsw.Connection]:
+        """Open an in-memory connection that can read these tables and do nothing else."""
         connection: apsw.Connection = engine.Connection(":memory:")
         connection.limit(engine.SQLITE_LIMIT_LENGTH, _CELL_BYTES_MAX)
         connection.config(engine.SQLITE_DBCONFIG_DQS_DML, 0)  # "x" is a name and never a text
+
         module: Any = self  # it has the part of apsw's VTModule that reading needs
         for table in self.tables:
             connection.create_module(
                 table, module, use_bestindex_object=True, eponymous_only=True, read_only=True
             )
+
         reading = {engine.SQLITE_SELECT, engine.SQLITE_READ, engine.SQLITE_FUNCTION, engine.SQLITE_RECURSIVE}
 
         def authorize(action: int, table: str | None, column: str | None, *_: object) -> int:
@@ -429,9 +444,12 @@ class _Database:
                     self._virtual.pop().drop_indexes()
 
     def watch_columns(self, defaults: Models, numeric: NumericUse) -> None:
-        """Begin to look for fields that the prepared statement may have meant by key, revision or time: in
-        the first row of each table, and in the rows that it reads. Also look for lacking `defaults`, and
-        for keys that do not sort like their numbers."""
+        """Tell the tables what to look for on behalf of warnings.py, once the statement is prepared.
+
+        They look for fields that the statement may have meant by key, revision or time, in their first row
+        and in the rows that are read. They also look for rows that lack one of the `defaults`, and for keys
+        that do not sort like their numbers.
+        """
         spelled = {*map(fold, self._spelled)}
         joined = syntax.join_columns(self.sql) or set()
         for table in self._virtual:
@@ -444,7 +462,7 @@ class _Database:
             table.key_lengths = numeric.key_lengths(self.view, table.name)
 
     def confirm_guesses(self) -> None:
-        """After a run, raise Restart or NotUnique if a guess may have changed its result."""
+        """Raise Restart or NotUnique if a guess may have changed the result of the finished run."""
         # A field without a value keeps its guessed type, which matters if other values get its affinity.
         guessed = [
             affinity
@@ -456,6 +474,7 @@ class _Database:
             affinity.integer_guess = False
         if guessed:
             raise Restart
+
         # The type of a mixed field depends on the cells that were read, and so on the order of the join.
         for table in self._virtual:
             if table.was_unique and any(one.compares_mixed_types() for one in self._virtual):
@@ -476,12 +495,12 @@ class _Database:
         return warned
 
     def tables_here(self) -> str:
-        """The remedy after a wrong table name."""
+        """List the existing tables, as the remedy for a wrong table name."""
         tables = self.view.tables()
         return f"tables here: {_listed(tables)}" if tables else "no table has a row here"
 
     def Connect(self, _: object, module: str, *__: object) -> tuple[str, VirtualTable]:
-        """SQLite calls this when a statement first names the table."""
+        """Return a table's declaration and the table. SQLite calls this when a statement first names it."""
         name, attempt = self.tables[module], self._attempt
         fields = self.fields.get(name)
         if fields is None:
@@ -489,6 +508,8 @@ class _Database:
         if modeled := attempt.models.get(name):
             stored = {*map(fold_of, fields)}
             fields = [*fields, *(one for one in modeled if fold_of(one) not in stored)]
+
+        # A column that needs a mark, and that the statement spells, must have its mark there too.
         columns = spelling.columns_of(fields)
         twins = {
             one for one in columns if one != spelling.plain(one) and spelling.plain(one) in self._spelled
@@ -496,6 +517,7 @@ class _Database:
         if not twins <= attempt.marked:
             raise spelling.SameName(twins)
         self.declared[name] = [*FIXED, *columns]
+
         scratch = self._scratch_database if attempt.may_index else None
         version = _engine().SQLITE_VERSION_NUMBER
         affinities = self._affinities(name, fields)
@@ -519,7 +541,10 @@ class _Database:
         return table.declare(), table
 
     def _affinities(self, table: str, fields: Sequence[str]) -> list[Affinity]:
-        """A field that only a `*` reads is not compared, so its types are not worth another run."""
+        """Return what is known about the type of each field.
+
+        A field that only a `*` reads is not compared. It stays untyped, as its type is not worth another run.
+        """
         if not self._has_types:
             return [Affinity(may_be_integer=False) for _ in fields]
         words = {*map(fold, map(spelling.plain, self._spelled))}
@@ -547,6 +572,7 @@ def _prepare(engine: Any, connection: apsw.Connection, sql: str, bindings: Any) 
     """Plan the statement without running it, and return the headers of its result."""
     headers: list[str] = []
 
+    # apsw calls this before each statement, and aborts on False. A mere comment has no bytecode (VDBE).
     def begin(cursor: apsw.Cursor, *_: object) -> bool:
         if cursor.has_vdbe:
             headers.extend(column[0] for column in cursor.get_description())
@@ -560,13 +586,14 @@ def _prepare(engine: Any, connection: apsw.Connection, sql: str, bindings: Any) 
 
 
 def _as_written(text: str) -> str:
-    """A part of the statement without what was inserted into it."""
+    """Remove the marks (spelling.py) and shields (syntax.py) from a part of the statement."""
     return spelling.plain(text).replace(syntax.SHIELD, "")
 
 
 def _execute(
     connection: apsw.Connection, sql: str, bindings: Any, rows_max: int
 ) -> tuple[list[str], list[tuple[SqlValue, ...]]]:
+    """Run exactly one statement, and return its headers and rows. Raises TooLarge above a limit."""
     columns: list[str] = []
     statements = 0
 
@@ -596,14 +623,17 @@ def _execute(
         if size > RESULT_BYTES_MAX:
             what = f"the result has more than {RESULT_BYTES_MAX} bytes in {row_count(len(rows))}"
             raise TooLarge(what, remedy="LIMIT, or fewer columns")
+
     if not statements:
         raise BadInput("there is no statement", remedy="one looks like SELECT COUNT(*) FROM cities")
     return columns, rows
 
 
 def _check_repeated(columns: int, sql: str, bindings: Any) -> None:
-    """SQLite keeps one copy of a literal or parameter, however many columns show it, so the heap limit would
-    not notice. Python makes a copy for each."""
+    """Raise TooLarge if a long literal or parameter, repeated in each column, would exceed the heap limit.
+
+    SQLite keeps one copy, however many columns show it, so it would not notice. Python makes a copy for each.
+    """
     given = bindings.values() if isinstance(bindings, dict) else bindings
     longest = max(
         (len(one) for one in (*given, *spelling.names_in(sql)) if isinstance(one, str | bytes)), default=0
@@ -616,14 +646,14 @@ def _check_repeated(columns: int, sql: str, bindings: Any) -> None:
 
 
 def _packed_bytes(cell: SqlValue) -> int:
-    """The most bytes that a cell takes in a message."""
+    """Return the most bytes that a cell takes in a message."""
     if isinstance(cell, str):
         return 9 + len(cell if cell.isascii() else cell.encode())
     return 9 + (len(cell) if isinstance(cell, bytes) else 0)
 
 
 def _message(error: Exception) -> str:
-    """SQLite's own message. Older versions of apsw put the name of the class before it."""
+    """Return SQLite's own message, without the class name that older versions of apsw put before it."""
     return str(error).removeprefix(f"{type(error).__name__}: ")
 
 
@@ -632,7 +662,7 @@ def _is_of_temporary_file(engine: Any, error: Exception) -> bool:
 
 
 def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError:
-    """An error of SQLite as an error of ours, with a remedy."""
+    """Translate an error of SQLite into a NeumannError, with a remedy where one is known."""
     text = _as_written(_message(error))
     if "..." in database.sql and "syntax error" in text:
         remedy = f"write a table's name in place of ...; {database.tables_here()}"
@@ -645,6 +675,7 @@ def _refusal(engine: Any, error: Exception, database: _Database) -> NeumannError
     if "no such column" in text:
         columns = [f"{table} has {_listed(names)}" for table, names in database.declared.items()]
         return BadInput(f"SQL: {text}", remedy="; ".join(columns))
+
     if isinstance(error, engine.NoMemError):
         return TooLarge(_OUT_OF_MEMORY)
     if isinstance(error, engine.TooBigError):

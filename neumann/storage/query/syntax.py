@@ -1,4 +1,8 @@
-"""What SQLite does not report about a statement, and therefore has to be read from its text."""
+"""Reads from the text of a statement what is needed to run it, but is not reported by SQLite.
+
+The functions look at words, and do not parse the statement. Names are returned *folded*, that is, in lower
+case. `shield` also rewrites the statement, to keep some uses of IN away from the virtual tables.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,17 @@ from neumann.storage.query.columns import fold
 from neumann.storage.query.spelling import names_in, words_of
 
 SHIELD = "/*\ue001*/=1/**/"
-"""Changes no result of IN. The comments set it apart from the user's text, also in a column's name."""
+"""Turns `x IN (...)` into `x IN (...) = 1`, which has the same result.
+
+The SQL comments set it apart from the user's text, so that it can be removed from a column's name.
+"""
 _BEFORE_A_TABLE = frozenset({"from", "in", "join", ",", "(", "."})
 _OF_A_WRITE = frozenset({"alter", "create", "drop", "into", "update"})
 _TIGHTER_THAN_EQUALS = frozenset("+-*/%|&<>")
 
 
 def join_columns(sql: str) -> set[str] | None:
-    """The folds of the columns in USING, which the authorizer does not see; None if a join is NATURAL."""
+    """Return the folded columns in USING, which SQLite's authorizer misses, or None for a NATURAL join."""
     columns: set[str] = set()
     words = (word for word, _ in words_of(sql))
     for word in words:
@@ -29,7 +36,7 @@ def join_columns(sql: str) -> set[str] | None:
 
 
 def possible_tables(sql: str) -> set[str]:
-    """The folds of the names at positions where a query can name a table.
+    """Return the folded names at the positions where a query can name a table.
 
     In a write, every name counts. If SQLite did not know its table, DROP TABLE IF EXISTS would succeed.
     """
@@ -41,12 +48,18 @@ def possible_tables(sql: str) -> set[str]:
 
 
 def mixes_affinities(words: Collection[str]) -> bool:
-    """Whether a value may get the affinity of another column: in a compound SELECT, or an outer USING."""
+    """Return whether a value may get the type affinity of another column.
+
+    That can happen in a compound SELECT, and in an outer join with USING.
+    """
     return any(word in words for word in ("union", "intersect", "except", "values", "full", "right"))
 
 
 def joins_two_tables(words: Sequence[str]) -> bool:
-    """Whether the statement is certainly just two nested loops. With OR, SQLite may run one for each side."""
+    """Return whether the statement is certainly just two nested loops.
+
+    OR rules that out, because SQLite may run a loop for each of its sides.
+    """
     if words.count("select") != 1 or "or" in words or mixes_affinities(words):
         return False
     tables = takewhile(lambda word: word not in ("where", "group", "order"), dropwhile("from".__ne__, words))
@@ -54,7 +67,7 @@ def joins_two_tables(words: Sequence[str]) -> bool:
 
 
 def shield(sql: str) -> str:
-    """The statement with SHIELD after each IN that must not become a constraint of a virtual table.
+    """Insert SHIELD after each IN that must not become a constraint of a virtual table.
 
     SQLite presents `(key, a) IN (...)` as `key = ?`, without its affinity, and reports no collation for
     `key IN (SELECT a COLLATE NOCASE ...)`. A lookup would then miss or repeat rows. Through an alias, the

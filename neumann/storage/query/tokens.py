@@ -1,4 +1,11 @@
-"""A statement as words and parentheses, for the checks that decide on warnings. It is not a full parser."""
+"""A rough parser of SQL, for the checks that decide on warnings.
+
+`tokens_of` turns a statement into a flat list of tokens. `groups_of` then nests them: a *group* is the
+content of one pair of parentheses, or the whole statement. `SELECT max(a) FROM t` has two groups. The first
+is `a`. The second is `select`, `(`, `from`, `t`, where the token `(` stands for the whole call.
+
+Names are *folded* to lower case, as SQL ignores their case.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +35,14 @@ _TEXT_FUNCTIONS = frozenset(
 
 
 class Token(NamedTuple):
-    """A word, or a whole parenthesis. `yields` are the folded columns that it stands for, or ANY_TEXT."""
+    """A word, or a pair of parentheses with its content.
+
+    Attributes:
+        word: The word itself, or `(` for parentheses, `'` for a text literal, and `?` for a parameter.
+        yields: What the token may evaluate to: folded column names, ANY_TEXT or ANY_NUMBER.
+        function: The function's name, if the parentheses are a call.
+        inner: The tokens inside the parentheses.
+    """
 
     word: str
     yields: frozenset[str] = frozenset()
@@ -40,19 +54,23 @@ NOTHING = Token("")
 
 
 def tokens_of(sql: str, params: Sequence[object] | Mapping[str, object], table: str) -> list[Token]:
-    """The words of a statement, without table qualifiers and the words that only modify an operator.
+    """Split a statement into tokens, without table qualifiers and words that only modify an operator.
 
-    A column that certainly does not belong to `table` yields its name with FOREIGN."""
+    A column that certainly does not belong to `table` yields its name with FOREIGN.
+    """
     other_tables = _other_tables(sql, table)
     prefix = ""
     tokens: list[Token] = []
     numbers: dict[str, int] = {}
     highest = 0
+
     for word, end in words_of(sql):
         previous = tokens[-1] if tokens else NOTHING
         if word == "." and previous.yields:
+            # The previous token was a qualifier, as in `users.name`.
             prefix = FOREIGN if tokens.pop().yields <= other_tables else ""
         elif word[0] in "?:@$":
+            # Number the parameter as SQLite does, to find its value.
             if word == "?":
                 number = int("".join(takewhile(str.isdecimal, sql[end : end + 9])) or highest + 1)
             else:
@@ -77,14 +95,16 @@ def _kind_of(parameter: object) -> frozenset[str]:
 
 
 def _other_tables(sql: str, table: str) -> set[str]:
-    """The names and aliases after FROM, JOIN or a comma that cannot stand for this table or a subquery."""
+    """Return the names and aliases after FROM, JOIN or a comma that cannot mean `table` or a subquery."""
     if "." not in sql:
         return set()
     words = [fold(next(names_in(word), word)) for word, _ in words_of(sql)]
     if "with" in words:  # Any name may be that of a subquery.
         return set()
+
     own, others = set[str](), set[str]()
     for at, (before, word) in enumerate(pairwise(words), 1):
+        # The name, and the word that may be its alias.
         names = [name for name in words[at : at + 3] if name != "as"][:2]
         if word == fold(table):
             own.update(names)
@@ -94,7 +114,7 @@ def _other_tables(sql: str, table: str) -> set[str]:
 
 
 def _continues(previous: str, word: str) -> bool:
-    """Whether the word is the rest of a token, as in `<=`, `?12` and IS DISTINCT FROM."""
+    """Return whether the word is the rest of a token, as in `<=`, `?12` and IS DISTINCT FROM."""
     return (
         {previous, word} <= _SIGNS
         or (previous == "?" and word.isdecimal())
@@ -103,7 +123,7 @@ def _continues(previous: str, word: str) -> bool:
 
 
 def groups_of(tokens: Sequence[Token]) -> Iterator[list[Token]]:
-    """Yield the contents of each parenthesis, and then the statement. An inner one has become one token."""
+    """Yield each group before the one that encloses it, in which it has become a single token."""
     stack: list[list[Token]] = [[]]
     for token in tokens:
         if token.word == "(":
@@ -119,6 +139,7 @@ def groups_of(tokens: Sequence[Token]) -> Iterator[list[Token]]:
 
 
 def _result_of(function: str, inner: list[Token]) -> frozenset[str]:
+    """Return what a call, a subquery or a list in parentheses yields."""
     if function:
         is_text = function in _TEXT_FUNCTIONS or [token.word for token in inner[-2:]] == ["as", "text"]
         return frozenset({ANY_TEXT} if is_text else ())
@@ -129,11 +150,11 @@ def _result_of(function: str, inner: list[Token]) -> frozenset[str]:
 
 
 def operand(group: Sequence[Token], at: int) -> frozenset[str]:
-    """What the token at this position yields, unless it is only a part of an expression."""
+    """Return what the token at this position yields, unless it is only a part of an expression."""
     return group[at].yields if is_whole(group, at) else frozenset()
 
 
 def is_whole(group: Sequence[Token], at: int) -> bool:
-    """Whether this position has a token, and no arithmetic operator is next to it."""
+    """Return whether this position has a token, and no arithmetic operator is next to it."""
     is_part = any(token.word in ARITHMETIC for token in group[max(at - 1, 0) : at + 2])
     return 0 <= at < len(group) and not is_part

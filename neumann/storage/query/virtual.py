@@ -1,9 +1,18 @@
-"""One table for SQLite: a virtual table without rowids, with the key as its primary key.
+"""Presents one stored table to SQLite, as a virtual table whose primary key is the row's key.
+
+SQLite calls the capitalized methods, through apsw:
+
+1. While planning, it offers *constraints*, such as `key > ?`, to `VirtualTable.BestIndexObject`. That records
+   a *plan*, the constraints that the table will use, and estimates its cost.
+2. It opens a `Cursor`, and passes the chosen plan with the values of its constraints to `Filter`.
+3. It reads the rows with `Eof`, `Column` and `Next`. A value is decoded when one of its cells is read.
 
 A comparison of the key by = < <= > >= IN becomes a lookup or a range, and ORDER BY key needs no sort. Any
-other equality uses an index of `find` if one is selective. Otherwise it uses a JoinIndex if it is repeated,
-and a Prefilter in a scan. A value is decoded when SQLite reads one of its cells. The capitalized methods are
-those of SQLite's virtual table interface, in the order in which apsw calls them.
+other equality uses an index of `find` if one is selective (lookup.py). Otherwise it uses a JoinIndex if it is
+repeated, and a Prefilter in a scan. SQLite checks every row again, so extra rows do no harm.
+
+An *address* is a row's table and key in one string. A *fold* is a name in lower case. The exceptions Restart,
+NotUnique, KeyNotText and SameName make statement.py run the statement again with corrected assumptions.
 """
 
 from __future__ import annotations
@@ -93,10 +102,12 @@ class InMode(Enum):
 
 
 class KeyNotText(Exception):
-    """See `InMode.ONE_BY_ONE`."""
+    """IN has passed a value that is not text, which `InMode.ONE_BY_ONE` cannot compare correctly."""
 
 
 class _Constraint(NamedTuple):
+    """A comparison of a column with a value that SQLite supplies when the plan runs."""
+
     column: int
     operator: str
     collation: str
@@ -113,16 +124,14 @@ class _Constraint(NamedTuple):
 
 
 class VirtualTable:
-    """A table for one statement, with the fields that the statement may name.
+    """A table for one run of a statement, with the fields that the statement may name.
 
-    It takes constraints with these `operators`. `scratch` returns the database for indexes, if any.
-    `watched` are the fixed columns that the statement uses. One moves to `hidden` when a row has a field of
-    its name. `affinities` has one item for each field, and `used` those that the statement reads.
-    `defaulted` are the used fields with a default in a model. One moves to `lacking` when a row lacks it.
+    `affinities` has the type of each of the `fields` (affinity.py). The table takes constraints with the
+    given `operators`. `scratch` returns the database for join indexes, and is None if none may be built.
 
     Indexes must not change the order of a result, so plans ignore them, with one exception. If a table has
-    one matching row, a join with one other table has the same order whichever comes first. So an equality
-    with an index `may_be_unique`, and is planned like a key. If it is not, the run ends with NotUnique.
+    one matching row, a join with one other table has the same order whichever comes first. So with
+    `may_be_unique`, an indexed equality is planned like a key. If it is not unique, NotUnique ends the run.
     """
 
     def __init__(
@@ -203,6 +212,7 @@ class VirtualTable:
         if any(affinity.needs_guess for affinity in self.affinities):
             self._guess_types(first_row(self.view, self.name, reverse=True))
         self._declared_integers = [affinity.declares_integer for affinity in self.affinities]
+
         columns = ["key TEXT PRIMARY KEY NOT NULL", "revision INTEGER NOT NULL", "time TEXT NOT NULL"]
         for column, affinity in zip(columns_of(self.fields), self.affinities, strict=True):
             quoted = '"' + column.replace('"', '""') + '"'
@@ -210,7 +220,7 @@ class VirtualTable:
         return f"CREATE TABLE rows({', '.join(columns)}) WITHOUT ROWID"
 
     def learn_types(self, row: Mapping[str, Any]) -> None:
-        """Take note of the fields of a row that have had no value yet."""
+        """Learn from this row the types of the fields that have had no value yet."""
         for field, affinity in zip(self.fields, self.affinities, strict=True):
             if not affinity.is_known:
                 affinity.learn(row.get(field))
@@ -238,12 +248,13 @@ class VirtualTable:
                 break
 
     def _constrained_fields(self) -> set[int]:
-        """The numbers of the fields that SQLite has offered in an equality."""
+        """Return the numbers of the fields that SQLite has offered in an equality."""
         return {
             one.column - _FIRST_FIELD for plan in self.plans for one in plan if one.column >= _FIRST_FIELD
         }
 
     def compares_mixed_types(self) -> bool:
+        """Return whether a field in an equality is known to hold several types."""
         types = (
             self.affinities[number].stored_types - {ABSENT, NULL} for number in self._constrained_fields()
         )
@@ -258,13 +269,7 @@ class VirtualTable:
         self.defaulted = frozenset(field for field in defaults if fold_of(field) in used)
 
     def BestIndexObject(self, info: apsw.IndexInfo) -> bool:
-        """Take constraints on the key, and equalities. SQLite checks every row again, so extra rows do no
-        harm.
-
-        A constraint that is usable in every join order compares with a constant, and says little about the
-        number of rows. That is known only after one preparation of the statement. It saves no reading unless
-        it is on the key: if it seemed to, SQLite would scan the table once for each side of an OR.
-        """
+        """Record a plan that takes the usable equalities and constraints on the key, and report its cost."""
         offered: dict[int, _Constraint] = {}
         lists: dict[int, _Constraint] = {}
         for number in range(min(info.nConstraint, _CONSTRAINTS_MAX)):
@@ -313,7 +318,7 @@ class VirtualTable:
         return self._lookups.has_index(self.fields[constraint.column - _FIRST_FIELD])
 
     def look_up(self, plan: int, arguments: Sequence[SqlValue | set[SqlValue]]) -> set[str] | None:
-        """The addresses of the candidates from an index of `find`, or None if the plan has to scan."""
+        """Return the addresses of the candidates from an index of `find`, or None if the plan has to scan."""
         if self._lookups is None:
             return None
         operands = {
@@ -322,6 +327,7 @@ class VirtualTable:
             if one.column >= _FIRST_FIELD and one.collation == "BINARY" and argument is not None
         }
         addresses = self._lookups.find(operands)
+
         if plan in self.unique_plans:
             if addresses is None or len(addresses) > 1:
                 raise NotUnique(self.name)
@@ -331,7 +337,10 @@ class VirtualTable:
         return addresses
 
     def _watch_skipped_rows(self) -> None:
-        """An index knows whether a row lacks its own fields. For other fields, try the first row."""
+        """Look for lacking fields in the rows that an index has skipped.
+
+        The index knows whether a row lacks its own fields. For other fields, try the table's first row.
+        """
         absent = {field for field, affinity in self.used.items() if ABSENT in affinity.indexed_types}
         self.lacking |= absent & self.defaulted
         if not self._has_used_index:
@@ -339,7 +348,10 @@ class VirtualTable:
             self.watch(first_row(self.view, self.name))
 
     def index(self, constraints: tuple[_Constraint, ...]) -> JoinIndex | None:
-        """The index for these equalities. It outlives cursors, because each run of a subquery opens one."""
+        """Return the JoinIndex for these equalities, or None if there can be none.
+
+        The table keeps it, because each run of a subquery opens a new cursor.
+        """
         if constraints and self._scratch and constraints not in self._indexes:
             columns = [one.column for one in constraints]
 
@@ -355,7 +367,7 @@ class VirtualTable:
         return self._indexes.get(constraints)
 
     def drop_indexes(self) -> None:
-        """Call when the statement has ended. The indexes refer back to this table."""
+        """Drop the join indexes when the statement has ended, because they refer back to this table."""
         self._indexes.clear()
 
     def watch(self, values: Sequence[bytes | None]) -> None:
@@ -374,13 +386,13 @@ class VirtualTable:
         return Cursor(self)
 
     def Disconnect(self) -> None:
-        """Nothing to release."""
+        """Do nothing, as there is nothing to release."""
 
     Destroy = Disconnect
 
 
 class Cursor:
-    """A position among the rows of a range."""
+    """Iterates over the rows that a plan selects, which the store delivers in batches."""
 
     def __init__(self, table: VirtualTable) -> None:
         self._table = table
@@ -394,8 +406,10 @@ class Cursor:
         self._by_fold: dict[str, Any] | None = None
 
     def Filter(self, reverse: int, plan: str, arguments: Sequence[SqlValue | set[SqlValue]]) -> None:
-        """Begin to read the rows that match the constraints of BestIndexObject. The argument of "in" is a
-        set or a single key, as `InMode` describes."""
+        """Start reading the rows of a plan, with one argument for each of its constraints.
+
+        The argument of "in" is a set or a single key, as `InMode` describes.
+        """
         name, view = self._table.name, self._table.view
         self._reverse, self._runs, self._positions, self._prefilters = bool(reverse), iter(()), iter(()), []
         low, high = row_key(name, ""), table_end(name)
@@ -406,19 +420,26 @@ class Cursor:
             operator = constraint.operator
             if operator == "in" and not isinstance(argument, set | str | None):
                 raise KeyNotText
+
+            # `= NULL` matches no row. Other equalities can use a join index.
             if argument is None and operator == "eq":
                 points = set()
             elif constraint.is_equality and (constraint.column != _KEY or argument not in _INFINITIES):
                 equal[constraint] = argument
+
+            # A prefilter can search for the values that a field must have.
             values = argument if isinstance(argument, set) else {argument}
             if constraint.column >= _FIRST_FIELD and self._table.may_skip:
                 searched.append((values, constraint.collation))
+
+            # A constraint on the key selects single rows, or narrows the range [low, high).
             if not constraint.is_on_key:
                 continue
             texts = {value for value in values if isinstance(value, str)}
             if len(texts) < len(values - {None}):
                 continue  # only SQLite knows how text compares with another type
             addresses = {row_key(name, text) for text in texts}  # none for NULL, which equals nothing
+            # An address with "\0" appended is the next possible one.
             match operator:
                 case "eq" | "is" | "in":
                     points = addresses if points is None else points & addresses
@@ -432,6 +453,7 @@ class Cursor:
                     high = min(high, *addresses)
                 case "le":
                     high = min(high, *(address + "\0" for address in addresses))
+
         if points is not None:
             self._runs = _lookups(view, sorted(points, reverse=self._reverse))
         elif low < high:
@@ -452,17 +474,20 @@ class Cursor:
         if index and index.grow():
             self._runs = index.find(view, list(equal.values()), low, high, self._reverse)
             return
+
         # Candidates pass the prefilters too, so that the statement meets no type that a scan would skip.
         self._prefilters = [one for search in searched if (one := Prefilter.of(*search))]
         if candidates is not None:
             addresses = [address for address in candidates if low <= address < high]
             self._runs = _lookups(view, sorted(addresses, reverse=self._reverse))
             return
+
         blocks_per_read = 4 if (low, high) == (row_key(name, ""), table_end(name)) else 1
         runs = view.runs(low, high, reverse=self._reverse, blocks_per_read=blocks_per_read)
         self._runs = index.counted(runs) if index else runs
 
     def Next(self) -> None:
+        """Advance to the next row that passes the prefilters, and load further batches as needed."""
         self._fields = self._by_fold = None
         self._position = next(self._positions, -1)
         while self._position < 0 and (rows := next(self._runs, None)) is not None:
@@ -470,6 +495,7 @@ class Cursor:
             self._table.watch(rows.values)
             if self._table.key_lengths is not None:
                 self._table.key_lengths.add(rows.keys)
+
             positions: Sequence[int] = range(len(rows.keys))
             for prefilter in self._prefilters:
                 self._table.check()  # SQLite does not see skipped rows, so its progress handler does not run
@@ -502,24 +528,30 @@ class Cursor:
             self._table.learn_types(self._fields or {})
         if was_untyped or self._table.is_as_declared():
             return
+
+        # Guess the other unknown types now, so that each does not cost a restart of its own.
         if not was_known:
             self._table.look_ahead(self._rows.keys[self._position], self._reverse)
         raise Restart
 
     def cells(self, rows: Columns, columns: Sequence[int]) -> Iterator[list[SqlValue]]:
-        """These cells of each of the rows."""
+        """Yield the cells in these columns for each row of a batch."""
         self._rows = rows
         for position in range(len(rows.keys)):
             self._position, self._fields, self._by_fold = position, None, None
             yield [self.Column(column) for column in columns]
 
     def _field(self, number: int) -> Any:
-        """The field as the statement spells it, else as it is known, else one that differs in case."""
+        """Return the value of a field in the current row, or None if the row lacks it.
+
+        The statement's spelling is tried first, then the declared one, and then any other case.
+        """
         if self._fields is None:
             self._fields = fields_of(self._rows.values[self._position])
         words = self._table.spellings[number]
         if len(words) == 1 and words[0] in self._fields:  # HOT PATH: the usual case
             return self._fields[words[0]]
+
         spelling = self._table.fields[number]
         if len(words) > 1:
             present = [word for word in words if word in self._fields]
@@ -528,6 +560,7 @@ class Cursor:
             spelling = present[0] if present else spelling
         if spelling in self._fields:
             return self._fields[spelling]
+
         if not self._table.is_alone[number]:
             return None
         if self._by_fold is None:
@@ -539,8 +572,11 @@ class Cursor:
 
 
 def _selectivity(info: apsw.IndexInfo, taken: Container[int]) -> float:
-    """The share of rows that pass the filters which are left to SQLite. It makes no such estimate for a
-    virtual table, and would have no reason to start a join with the filtered one."""
+    """Estimate the share of rows that pass the filters which are left to SQLite.
+
+    SQLite makes no such estimate for a virtual table, and would have no reason to start a join with the
+    filtered one.
+    """
     return math.prod(
         _SELECTIVITY.get(info.get_aConstraint_op(number), 1.0)
         for number in range(info.nConstraint)

@@ -1,6 +1,9 @@
-"""Warnings about fields that probably give a statement another result than its author expects.
+"""Builds the warnings for a statement whose result is probably not what its author expects.
 
-They name no value of a row. Each has one text for a field, so that a client can log it once.
+Most functions run after the statement. They combine what its virtual tables saw in the rows with what the
+text of the statement does with those fields.
+
+A warning never contains a value of a row. Its text is constant for a field, so that a client can log it once.
 """
 
 from __future__ import annotations
@@ -65,6 +68,7 @@ def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check:
         if not affinity.is_mixed and affinity.stored_types & {REAL, TEXT} != {REAL}:
             continue
         check()
+
         column = fold_of(field)
         if TEXT in affinity.stored_types:
             is_affected = not (
@@ -72,6 +76,7 @@ def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check:
             )
         else:
             is_affected = column in compared(table)
+
         if is_affected and affinity.is_mixed:
             yield (
                 f"the field {field} of {table} holds both integers and texts or floats, so SQL does not "
@@ -95,12 +100,14 @@ def of_texts(tables: Sequence[VirtualTable], numeric: NumericUse) -> Iterator[st
                 f"the keys of {table.name} are text, which SQL compares and sorts as text, so that 9 is "
                 "greater than 10; use CAST(key AS NUMERIC)"
             )
+
         texts = [field for field, one in table.used.items() if TEXT in one.stored_types and not one.is_mixed]
         compared = numeric.compared_with_number(table.name) if texts else ()
         yield from (of_text_field(table.name, field) for field in texts if fold_of(field) in compared)
 
 
 def of_text_field(table: str, field: str) -> str:
+    """Return the warning for a text field that is compared with a number."""
     return (
         f"the field {field} of {table} holds text and is compared with a number, which SQL takes to be less "
         f"than any text; compare it with text, or use CAST({_quoted(field)} AS NUMERIC)"
@@ -108,10 +115,13 @@ def of_text_field(table: str, field: str) -> str:
 
 
 def of_decimals(sql: str, table: str, fields: Sequence[str]) -> Iterator[str]:
-    """The client calls this, because only its models tell a Decimal from other text.
+    """Warn about the Decimal `fields` that the statement compares or sorts.
+
+    The client calls this, because only its models tell a Decimal from other text.
 
     It follows aliases, COALESCE and positions in ORDER BY. It misses a Decimal in a nested value, in USING,
-    or at a position of `SELECT *`."""
+    or at a position of `SELECT *`.
+    """
     named = {*map(fold_of, fields)}.intersection(map(fold, names_in(sql)))
     affected = ordered_or_compared(sql, table, named) if named else set()
     for field in fields:
@@ -123,5 +133,5 @@ def of_decimals(sql: str, table: str, fields: Sequence[str]) -> Iterator[str]:
 
 
 def _quoted(field: str) -> str:
-    """The column of a field as a statement names it. Any name may be a keyword."""
+    """Return the column of a field in quotes, because any name may be a keyword."""
     return '"' + column_of(field).replace('"', '""') + '"'
