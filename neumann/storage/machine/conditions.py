@@ -52,15 +52,24 @@ def explained(
     """
     failed = list(conditions)
     if len(failed) > 1:
-        failed = [one for one, row in zip(failed, rows, strict=False) if not holds(one.condition, row)]
+        failed = [
+            candidate
+            for candidate, row in zip(failed, rows, strict=False)
+            if not holds(candidate.condition, row)
+        ]
     if not failed:
         return error
 
-    table, key, (kind, wanted), _ = failed[0]
-    what = "if_absent" if kind == ABSENT else f"if_revision {wanted}" if kind == REVISION else "if_value"
-    several = {"failed": [one.op for one in failed]} if len(failed) > 1 else {}
+    table, key, (kind, expected), _ = failed[0]
+    if kind == ABSENT:
+        option = "if_absent"
+    elif kind == REVISION:
+        option = f"if_revision {expected}"
+    else:
+        option = "if_value"
+    several = {"failed": [candidate.op for candidate in failed]} if len(failed) > 1 else {}
     return ConditionFailed(
-        f"{table}/{key}, {what}: {error.message}",
+        f"{table}/{key}, {option}: {error.message}",
         remedy=error.remedy,
         detail={**error.detail, "table": table, "key": key, **several},
     )

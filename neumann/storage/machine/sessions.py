@@ -115,8 +115,10 @@ class Sessions:
             responses.pop(serial - SESSION_SERIALS_MAX, None)
             session.highest = serial
         elif serial > session.highest:
-            for old in [one for one in responses if one <= serial - SESSION_SERIALS_MAX]:
-                del responses[old]
+            for forgotten in [
+                remembered for remembered in responses if remembered <= serial - SESSION_SERIALS_MAX
+            ]:
+                del responses[forgotten]
             session.highest = serial
         responses[serial] = (serial, index, outcome)
 
@@ -134,7 +136,10 @@ class Sessions:
     def copy(self) -> Sessions:
         """Return a copy that later changes to this table do not reach."""
         other = Sessions()
-        other._table = {i: _Session(one.highest, one.responses.copy()) for i, one in self._table.items()}
+        other._table = {
+            session_id: _Session(session.highest, session.responses.copy())
+            for session_id, session in self._table.items()
+        }
         return other
 
     def __len__(self) -> int:

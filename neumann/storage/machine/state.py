@@ -47,16 +47,16 @@ class MachineState:
     @classmethod
     def from_manifest(cls, manifest: Manifest) -> MachineState:
         return cls(
-            manifest.configuration,
-            manifest.point.index,
-            manifest.pause,
-            manifest.archiving,
-            manifest.feature_level,
-            manifest.point,
-            manifest.time_ns,
-            Sessions(manifest.sessions),
-            manifest.term_gaps,
-            manifest.ended,
+            configuration=manifest.configuration,
+            configuration_index=manifest.point.index,
+            pause=manifest.pause,
+            archiving=manifest.archiving,
+            feature_level=manifest.feature_level,
+            applied=manifest.point,
+            time_ns=manifest.time_ns,
+            sessions=Sessions(manifest.sessions),
+            term_gaps=manifest.term_gaps,
+            ended=manifest.ended,
         )
 
     def manifest(
@@ -93,10 +93,10 @@ def apply_special(state: MachineState, header: FrameHeader, special: Special | N
         case Resume():
             state.pause = None
         case Archived(through):
-            state.archiving = Archiving(True, max(through, state.archiving.through))
-        case Break(first=0):
+            state.archiving = Archiving(on=True, through=max(through, state.archiving.through))
+        case Break(first=0):  # archiving is turned off
             state.archiving = state.archiving._replace(on=False)
-        case Break(_, last):
+        case Break(_, last):  # the archive has a gap that ends at `last`
             state.archiving = state.archiving._replace(through=max(last, state.archiving.through))
         case Marker():
             state.feature_level = max(state.feature_level, special.feature_level)
