@@ -60,7 +60,7 @@ class Affinity:
 
     @property
     def stored_types(self) -> set[int]:
-        return {OF_CLASS.get(one, OTHER) for one in self.classes} | self.indexed_types
+        return {OF_CLASS.get(value_class, OTHER) for value_class in self.classes} | self.indexed_types
 
     @property
     def is_mixed(self) -> bool:

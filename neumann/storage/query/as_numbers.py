@@ -32,13 +32,13 @@ _RANGES = ("<", ">", "between")
 _EXTREMES = ("min", "max")
 _COMPOUNDS = ("union", "intersect", "except")
 _PAGING = re.compile(r'order\s+by\s+(?:[\w"]+\.)?"?key"?\s+(?:(?:asc|desc)\s+)?limit\b')
-_OF_JSON_EACH = ("key", "value", "atom", "id", "parent")
+_JSON_EACH_COLUMNS = ("key", "value", "atom", "id", "parent")
 """The columns of json_each and json_tree that can hold numbers."""
 _NUMBER = Token("0", frozenset({ANY_NUMBER}))
 _NUMERIC_KEY = re.compile(r"-?[0-9]+(?:\.[0-9]+)?")
 _DIGIT = re.compile(r"\b[0-9]")
 _KEYS_AT_EACH_END = 12
-"""Enough to get from 999 down to 99."""
+"""Enough to meet two lengths: in descending text order, 99 follows the ten keys from 999 to 990."""
 
 
 class NumericUse:
@@ -56,15 +56,15 @@ class NumericUse:
         self._tables = {*map(fold, tables)}
         self._check = check
         values = params.values() if isinstance(params, Mapping) else params
-        self._has_number = any(isinstance(one, int | float) for one in values) or bool(_DIGIT.search(sql))
+        self._has_number = any(isinstance(value, int | float) for value in values) or bool(_DIGIT.search(sql))
 
     def compared_with_number(self, table: str) -> set[str]:
         """Return the folded names of the table's columns that are compared with a number."""
         if not self._has_number:
             return set()
-        groups, reused = self._parse(table)
-        sides = (names for group in groups for _, names in _beside(group, ANY_NUMBER))
-        return {name for names in sides for name in names} - reused
+        groups, ambiguous = self._parse(table)
+        sides = (names for group in groups for _, names in _compared_with(group, ANY_NUMBER))
+        return {name for names in sides for name in names} - ambiguous
 
     def key_lengths(self, view: View, table: str) -> KeyLengths | None:
         """Return a collector for the table's keys if the key is in MIN, MAX or a range, and otherwise None.
@@ -74,8 +74,8 @@ class NumericUse:
         sql = self._sql.lower()
         if "key" not in sql or not any(sign in sql for sign in _EXTREMES + _RANGES):
             return None  # Most statements need no parsing.
-        groups, reused = self._parse(table)
-        if "key" in reused:
+        groups, ambiguous = self._parse(table)
+        if "key" in ambiguous:
             return None
 
         lengths = KeyLengths(table)
@@ -93,18 +93,21 @@ class NumericUse:
         A name is ambiguous if the statement also defines it, for example as an alias.
         """
         groups: list[Sequence[Token]] = []
-        reused: set[str] = set()
-        for select in _selects(_with_numbers(tokens_of(self._sql, self._params, table))):
+        ambiguous: set[str] = set()
+        for select in _selects(_merge_numbers(tokens_of(self._sql, self._params, table))):
             self._check()
-            reused.update(_names_defined(select))
+            ambiguous.update(_names_defined(select))
 
             # Skip a SELECT that names only other tables. Subqueries get their own turn in this loop.
-            named = self._tables & {name for token in select for name in token.yields}
-            pending: list[Sequence[Token]] = [select] if not named or fold(table) in named else []
+            named_tables = self._tables & {name for token in select for name in token.yields}
+            pending: list[Sequence[Token]] = (
+                [select] if not named_tables or fold(table) in named_tables else []
+            )
             while pending:
-                groups.append(pending.pop())
-                pending += (one.inner for one in groups[-1] if one.inner and not is_select(one.inner))
-        return groups, reused
+                group = pending.pop()
+                groups.append(group)
+                pending += (token.inner for token in group if token.inner and not is_select(token.inner))
+        return groups, ambiguous
 
 
 def _selects(tokens: Sequence[Token]) -> Iterator[list[Token]]:
@@ -115,14 +118,14 @@ def _selects(tokens: Sequence[Token]) -> Iterator[list[Token]]:
                 yield list(select)
 
 
-def _with_numbers(tokens: Sequence[Token]) -> list[Token]:
+def _merge_numbers(tokens: Sequence[Token]) -> list[Token]:
     """Merge the sign, digits and decimal point of each number into one token."""
     joined: list[Token] = []
     for token in tokens:
         if not token.word.isdecimal() and token.word != ".":
             joined.append(token)
         elif len(joined) > 1 and joined[-1].word in "+-" and joined[-2].word in {"(", *BEFORE_OPERAND}:
-            joined[-1] = _NUMBER
+            joined[-1] = _NUMBER  # The + or - was the number's sign.
         elif joined[-1:] != [_NUMBER]:
             joined.append(_NUMBER)
     return joined
@@ -135,14 +138,14 @@ def _names_defined(select: Sequence[Token]) -> Iterator[str]:
         if token.word == "as" and not following.inner:
             yield from following.yields
         if following.function in ("json_each", "json_tree"):
-            yield from _OF_JSON_EACH
+            yield from _JSON_EACH_COLUMNS
 
     for head, keyword, body in zip(select, select[1:], select[2:], strict=False):
         if keyword.word == "as" and body.inner:  # WITH name(columns) AS (...)
             yield from (name for column in head.inner for name in column.yields)
 
 
-def _beside(group: Sequence[Token], kind: str) -> Iterator[tuple[str, frozenset[str]]]:
+def _compared_with(group: Sequence[Token], kind: str) -> Iterator[tuple[str, frozenset[str]]]:
     """Yield the operator and the other side of each comparison with a value of this kind."""
     for operator, left, right in comparisons_in(group):
         for side, other in ((left, right), (right, left)):
@@ -153,12 +156,12 @@ def _beside(group: Sequence[Token], kind: str) -> Iterator[tuple[str, frozenset[
 
 def _bounds_key(group: Sequence[Token], kind: str) -> bool:
     """Return whether the group limits the key to a range, with a bound of this kind."""
-    return any(operator in _RANGES and "key" in names for operator, names in _beside(group, kind))
+    return any(operator in _RANGES and "key" in names for operator, names in _compared_with(group, kind))
 
 
 def _has_extreme_key(group: Sequence[Token]) -> bool:
     """Return whether the group contains MIN(key) or MAX(key)."""
-    arguments = (one.inner for one in group if one.function in _EXTREMES)
+    arguments = (token.inner for token in group if token.function in _EXTREMES)
     return any(len(inner) == 1 and "key" in operand(inner, 0) for inner in arguments)
 
 

@@ -43,6 +43,7 @@ _FIRST_ROWS = 200
 """After this many rows, the search for a field also tries the last row."""
 _CACHED_BLOCKS = 4
 """How many blocks of each table file to cache. Every search for a field begins in the same blocks."""
+_MSGPACK_ARRAY_32 = b"\xdd"
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _ONLY_TEXT = frozenset({str})
 _SQL_TYPES = frozenset({str, float, bytes, type(None)})
@@ -93,7 +94,8 @@ def cell(value: Any) -> SqlValue:
 
 def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> set[str]:
     """Return the fixed `columns` that hide a field of the same name in one of the values."""
-    present, hidden = list(filter(None, values)), set()
+    present = list(filter(None, values))
+    hidden = set()
     for column in columns:
         # Hot path: decode only the values that contain the name, and find them without a Python loop.
         counts = map(bytes.count, map(bytes.lower, present), repeat(pack_value(column)))
@@ -109,7 +111,8 @@ def lacking_fields(values: Sequence[Any], fields: frozenset[str]) -> set[str]:
     # Hot path: msgspec confirms that no field is absent without decoding any. A search for the names would be
     # misled by nested values.
     with suppress(msgspec.MsgspecError, ValueError, RecursionError):  # The loop below decides.
-        _decoder_requiring(fields).decode(b"".join([b"\xdd", len(values).to_bytes(4, "big"), *values]))
+        packed_list = b"".join([_MSGPACK_ARRAY_32, len(values).to_bytes(4, "big"), *values])
+        _decoder_requiring(fields).decode(packed_list)
         return set()
 
     lacking: set[str] = set()
@@ -134,14 +137,14 @@ def first_row(view: View, table: str, reverse: bool = False) -> list[bytes | Non
 
     The value comes in a list, which is empty if the table has no rows.
     """
-    known = _first_rows.setdefault(view, {})
-    if (table, reverse) not in known:
+    cached = _first_rows.setdefault(view, {})
+    if (table, reverse) not in cached:
         rows = view.scan(row_key(table, ""), table_end(table), 1, reverse)
         if not rows:
             return []  # Not remembered, because statements can name any number of absent tables.
         [(_, version)] = rows
-        known[table, reverse] = version[0]
-    return [known[table, reverse]]
+        cached[table, reverse] = version[0]
+    return [cached[table, reverse]]
 
 
 def find_fields(
@@ -154,7 +157,8 @@ def find_fields(
     A field that the first rows lack was probably added later. So if the last row has one of the names in
     `guesses`, the search for it ends early.
     """
-    missing, matches = set(folds), []
+    missing = set(folds)
+    matches = []
     if not missing:
         return []
 
@@ -173,19 +177,19 @@ def _field_names(
     """Yield the fields of the rows that may have a `missing` column. The caller removes those it finds."""
     yield from chain.from_iterable(map(fields_of, first_row(view, table)))  # This is usually enough.
 
-    passed = 0
+    rows_seen = 0
     start, stop = row_key(table, ""), table_end(table)
     for rows in view.runs(start, stop, blocks_per_read=1, cached_blocks=_CACHED_BLOCKS):
         check()
-        if not passed or _may_have_any(rows.values, missing):
+        if not rows_seen or _may_have_any(rows.values, missing):
             yield from chain.from_iterable(map(fields_of, rows.values))
-        if passed < _FIRST_ROWS <= passed + len(rows.values):
+        if rows_seen < _FIRST_ROWS <= rows_seen + len(rows.values):
             (last,) = first_row(view, table, reverse=True)
             yield from (field for field in fields_of(last) if field in guesses)
-        passed += len(rows.values)
+        rows_seen += len(rows.values)
 
 
 def _may_have_any(values: Sequence[Any], folds: Collection[str]) -> bool:
     """Return whether a value may have one of these columns. Searching is faster than decoding."""
     packed = b"".join(values).lower()
-    return any(one == WHOLE_VALUE or one.removeprefix("_").encode() in packed for one in folds)
+    return any(column == WHOLE_VALUE or column.removeprefix("_").encode() in packed for column in folds)

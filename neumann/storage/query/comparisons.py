@@ -55,7 +55,7 @@ def comparisons_in(group: Sequence[Token]) -> Iterator[_Comparison]:
     for at, token in enumerate(group):
         if token.word in COMPARING:
             yield token.word, operand(group, at - 1), operand(group, at + 1)
-        elif token.word == "case" and [one.word for one in group[at + 2 : at + 3]] == ["when"]:
+        elif token.word == "case" and [later.word for later in group[at + 2 : at + 3]] == ["when"]:
             # CASE x WHEN y compares x with y.
             yield token.word, operand(group, at + 1), operand(group, at + 3)
         elif token.word == "using":

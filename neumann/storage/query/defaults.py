@@ -29,25 +29,36 @@ def treats_null_as(sql: str, column: str, default: object) -> bool:
     text = _normalized(sql, column, default)
     if "COLUMN" not in text:
         return False
+
+    for pattern in _safe_uses(text, default):
+        text = re.sub(pattern, _cross_out_column, text)
+    return "COLUMN" not in text
+
+
+def _safe_uses(text: str, default: int | str) -> list[str]:
+    """Return patterns for the uses of the column that need no warning in this normalized statement."""
+    # x as the first argument of COALESCE or IFNULL
     patterns = [rf" (?:coalesce|ifnull) \( {_COLUMN}"]
+
+    # x IS NULL OR x = <default>, in either order
     for test in _tests_passed_by(default):
         first, again = f"({_COLUMN})", r"\1"
         patterns.append(f"{_START} {first} is null or {test.format(again)}(?= {_END})")
         patterns.append(f"{_START} {test.format(first)} or {again} is null(?= {_END})")
+
     if isinstance(default, bool):
+        # x IS [NOT] <opposite> has the same result for NULL as for the default.
         opposite = "(?:0|false)" if default else "(?:1|true)"
         patterns.append(f"(?:{_START}| and) {_COLUMN} is (?:not )?{opposite}(?= and | {_END})")
         if not re.search(" (?:or|case|between) ", text):
-            # A filter that rejects the default also rejects NULL.
+            # A filter that rejects the default also rejects NULL, as in WHERE ... AND x = <opposite>.
             earlier_terms = r"(?:(?: (?!where |select |by )[^ ()]+)+ and)?"
             rejecting = f"(?:{'not ' if default else ''}{_COLUMN}|{_COLUMN} = {opposite})"
             patterns.append(f" where{earlier_terms} {rejecting}(?= and | {_END})")
-    for pattern in patterns:
-        text = re.sub(pattern, _without_column, text)
-    return "COLUMN" not in text
+    return patterns
 
 
-def _without_column(match: re.Match[str]) -> str:
+def _cross_out_column(match: re.Match[str]) -> str:
     """Mark the column as handled in the matched condition, but not in the terms before it."""
     earlier, separator, condition = match[0].rpartition(" and ")
     return earlier + separator + condition.replace("COLUMN", "HANDLED")
@@ -57,7 +68,9 @@ def _tests_passed_by(default: int | str) -> list[str]:
     """Return patterns of conditions that are true for the default, with {} for the column."""
     if isinstance(default, bool):
         return ["{}", "{} (?:=|is) (?:1|true)"] if default else ["not {}", "{} (?:=|is) (?:0|false)"]
-    return ["{} = DEFAULT" if isinstance(default, str) else "{} = " + " ".join(f"{default:d}")]
+    if isinstance(default, str):
+        return ["{} = DEFAULT"]
+    return ["{} = " + " ".join(f"{default:d}")]
 
 
 def _normalized(sql: str, column: str, default: int | str) -> str:

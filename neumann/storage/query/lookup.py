@@ -41,7 +41,7 @@ _SCANNED_PER_READ = 50
 _CANDIDATES_MIN = 32
 """This many reads are cheap even compared with the scan of a small table."""
 _SCANS_PER_JOIN = 5
-"""The cost of a JoinIndex (join_index.py), in scans. A join switches to one once its lookups have cost as much."""
+"""The cost of a JoinIndex, in scans. A join switches to one once its lookups have cost as much."""
 _NOT_INTEGERS = frozenset({REAL, TEXT, BLOB, OTHER})
 _PLAIN_INTEGER = re.compile(r"-?[0-9]{1,18}")
 
@@ -116,7 +116,7 @@ class Lookups:
         self._indexes = indexes
         self._affinities = affinities
         self._mixes_affinities = mixes_affinities
-        self._asked: set[IndexCopy] = set()
+        self._consulted: set[IndexCopy] = set()
 
     def has_index(self, name: str) -> bool:
         return name in self._affinities and any(index.names[0] == name for index in self._indexes)
@@ -155,14 +155,16 @@ class Lookups:
         if not self._keeps_types(index, names):
             return
 
-        entries, prefixes = index.entries, {b""}
+        entries = index.entries
+        prefixes = {b""}
         included_types: list[set[int]] = []
         for depth, (name, field) in enumerate(zip(names, entries.fields, strict=False), 1):
             if len(prefixes) * len(operands[name]) > index.candidates_max:
                 return
 
             # Select the rows with an equal value, by the prefixes of their index entries.
-            keys = {sort_key(field.kind, value) for one in operands[name] for value in _equal_values(one)}
+            equal_values = chain.from_iterable(map(_equal_values, operands[name]))
+            keys = {sort_key(field.kind, value) for value in equal_values}
             prefixes = {prefix + key for prefix in prefixes for key in keys}
 
             # Add the rows that are candidates because of their type, whatever their value.
@@ -171,7 +173,7 @@ class Lookups:
             groups = [
                 group
                 for types, group in entries.by_stored_types()
-                if any(one in included for one, included in zip(types, included_types, strict=False))
+                if any(stored in included for stored, included in zip(types, included_types, strict=False))
             ]
 
             rows = sum(map(entries.count_prefix, prefixes)) + sum(map(len, groups))
@@ -185,8 +187,8 @@ class Lookups:
         A repeated scan builds a JoinIndex, which also reads the cells of rows that SQLite rejects earlier. So
         a join on a field with mixed types raises Restart, and then scans until it has met both types.
         """
-        is_repeated = index in self._asked
-        self._asked.add(index)
+        is_repeated = index in self._consulted
+        self._consulted.add(index)
         if not any(self._contradicting_types(index, name) for name in names):
             return True
 

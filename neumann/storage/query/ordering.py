@@ -15,7 +15,7 @@ from neumann.storage.query.spelling import words_of
 from neumann.storage.query.tokens import ARITHMETIC, COMPARING, NOTHING, Token, groups_of, is_whole, tokens_of
 
 _EXTREMES = ("min", "max")
-_PASSING = ("", "coalesce", "ifnull", *_EXTREMES)
+_PASS_THROUGH = ("", "coalesce", "ifnull", *_EXTREMES)
 """The functions that return one of their arguments. A plain parenthesis has no name."""
 _COMPARING_ROWS = frozenset({"distinct", "natural", "with", "union", "intersect", "except"})
 """These keywords can compare a column without naming it."""
@@ -34,11 +34,17 @@ def is_only_shown(sql: str, table: str, column: str) -> bool:
     # Apart from conversions and tests, each mention must be a bare result column of the outermost SELECT.
     *_, statement = groups_of(tokens)
     shown = sum(
-        len(item) == 1 and column in item[0].yields and not item[0].inner for item in _items(statement)
+        len(item) == 1 and column in item[0].yields and not item[0].inner
+        for item in _result_columns(statement)
     )
+    return shown == _count_raw_uses(tokens, column)
+
+
+def _count_raw_uses(tokens: Sequence[Token], column: str) -> int:
+    """Count the mentions of a column, except in IS NULL, CAST, TYPEOF and COUNT."""
     padded = [NOTHING, NOTHING, *tokens]
     words = [token.word for token in padded]
-    return shown == sum(
+    return sum(
         column in token.yields
         and words[at + 1 : at + 3] != ["is", "null"]
         and not (words[at - 2] in ("cast", "typeof", "count") and words[at - 1] == "(")
@@ -61,17 +67,19 @@ def ordered_or_compared(sql: str, table: str, columns: Collection[str]) -> set[s
         # Find the stored columns behind each result column, by its alias and by its position.
         aliases: dict[str, set[str]] = {}
         positions: dict[str, set[str]] = {}
-        for number, item in enumerate(_items(select), 1):
+        for number, item in enumerate(_result_columns(select), 1):
             expression, names = _without_alias(item)
-            positions[str(number)] = _columns_of(expression[0], inputs) if len(expression) == 1 else set()
-            aliases.update(dict.fromkeys(names, positions[str(number)]))
+            sources = _columns_of(expression[0], inputs) if len(expression) == 1 else set()
+            positions[str(number)] = sources
+            aliases.update(dict.fromkeys(names, sources))
 
         # An alias hides a column in the ORDER BY of its SELECT. Everywhere else, the column hides the alias.
-        in_order, elsewhere = inputs | aliases, aliases | inputs
+        order_by_scope = inputs | aliases
+        other_scope = aliases | inputs
         for term in _order_terms(select):
-            affected |= positions.get(term.word) or _columns_of(term, in_order)
+            affected |= positions.get(term.word) or _columns_of(term, order_by_scope)
         for operand in _operands(select):
-            affected |= _columns_of(operand, elsewhere)
+            affected |= _columns_of(operand, other_scope)
         derived |= aliases
     return affected
 
@@ -82,10 +90,10 @@ def is_select(group: Sequence[Token]) -> bool:
 
 def aliases_of(select: Sequence[Token]) -> set[str]:
     """Return the names that a SELECT gives to its result columns, with or without AS."""
-    return {name for item in _items(select) for name in _without_alias(item)[1]}
+    return {name for item in _result_columns(select) for name in _without_alias(item)[1]}
 
 
-def _items(select: Sequence[Token]) -> list[list[Token]]:
+def _result_columns(select: Sequence[Token]) -> list[list[Token]]:
     """Return the result columns of a SELECT."""
     rest = list(dropwhile(lambda token: token.word != "select", select))[1:]
     listed = takewhile(lambda token: token.word != "from", rest)
@@ -96,15 +104,17 @@ def _without_alias(item: list[Token]) -> tuple[list[Token], Collection[str]]:
     """Split a result column into its expression and its alias, if it has one."""
     if len(item) < 2 or item[-1].inner or item[-2].word in ARITHMETIC | COMPARING:
         return item, ()
-    return item[: -2 if item[-2].word == "as" else -1], item[-1].yields
+    expression = item[:-2] if item[-2].word == "as" else item[:-1]
+    return expression, item[-1].yields
 
 
 def _order_terms(group: Sequence[Token]) -> Iterator[Token]:
     """Yield the terms of ORDER BY that are one name, position or call."""
-    is_inside = False
+    in_order_by = False
     for at, (before, token) in enumerate(pairwise(group), 1):
-        is_inside = before.word == "order" or (is_inside and before.word != "limit")
-        if is_inside and before.word in ("by", ",") and is_whole(group, at) and _word(group, at + 1) != "is":
+        in_order_by = before.word == "order" or (in_order_by and before.word != "limit")
+        starts_term = in_order_by and before.word in ("by", ",")
+        if starts_term and is_whole(group, at) and _word_at(group, at + 1) != "is":
             yield token
 
 
@@ -116,10 +126,12 @@ def _operands(select: Sequence[Token]) -> Iterator[Token]:
         awaits_upper_bound = False
         for at, token in enumerate(group):
             sides: tuple[int, ...] = ()
-            if token.word in COMPARING and _word(group, at + 1) != "null":
-                sides, awaits_upper_bound = (at - 1, at + 1), token.word == "between"
+            if token.word in COMPARING and _word_at(group, at + 1) != "null":
+                sides = (at - 1, at + 1)
+                awaits_upper_bound = token.word == "between"
             elif token.word == "and" and awaits_upper_bound:
-                sides, awaits_upper_bound = (at + 1,), False
+                sides = (at + 1,)
+                awaits_upper_bound = False
             yield from (group[side] for side in sides if is_whole(group, side))
 
             if token.function in _EXTREMES:
@@ -141,14 +153,14 @@ def _columns_of(operand: Token, meanings: Mapping[str, set[str]]) -> set[str]:
         inner = token.inner
         if not inner or is_select(inner):
             columns.update(*(meanings.get(name, ()) for name in token.yields))
-        elif token.function in _PASSING:
+        elif token.function in _PASS_THROUGH:
             pending += (
                 argument
                 for at, argument in enumerate(inner)
-                if _word(inner, at - 1) in ("", ",", "then", "else") and is_whole(inner, at)
+                if _word_at(inner, at - 1) in ("", ",", "then", "else") and is_whole(inner, at)
             )
     return columns
 
 
-def _word(group: Sequence[Token], at: int) -> str:
+def _word_at(group: Sequence[Token], at: int) -> str:
     return group[at].word if 0 <= at < len(group) else ""

@@ -17,7 +17,7 @@ from neumann.storage.query.columns import SqlValue
 
 _TEXTS_MAX = 8
 """To search a value for more texts costs about as much as to decode it."""
-_CONVERTED = re.compile(r"[\[{]|\s*+[-+]?(?:Inf|\d*+\.?\d*+(?:[eE][-+]?\d*+)?)\s*+\Z")
+_JSON_OR_NUMBER = re.compile(r"[\[{]|\s*+[-+]?(?:Inf|\d*+\.?\d*+(?:[eE][-+]?\d*+)?)\s*+\Z")
 
 
 def may_be_converted(text: str) -> bool:
@@ -25,7 +25,7 @@ def may_be_converted(text: str) -> bool:
 
     That is so if it looks like the JSON of a nested value, or like a number, which SQLite may convert.
     """
-    return bool(_CONVERTED.match(text.partition("\0")[0]))
+    return bool(_JSON_OR_NUMBER.match(text.partition("\0")[0]))
 
 
 class Prefilter(NamedTuple):
@@ -43,7 +43,8 @@ class Prefilter(NamedTuple):
         if not 0 < len(constants) <= _TEXTS_MAX:
             return None
 
-        needles, is_folded = set[bytes](), collation == "NOCASE"
+        needles: set[bytes] = set()
+        is_folded = collation == "NOCASE"
         for constant in constants:
             if not isinstance(constant, str):
                 return None
@@ -62,4 +63,5 @@ class Prefilter(NamedTuple):
 
         # Hot path: on bytes, `count` is faster than `in`.
         counts: list[Iterable[int]] = [map(bytes.count, values, repeat(needle)) for needle in self.needles]
-        return list(compress(positions, map(any, zip(*counts, strict=True)) if counts[1:] else counts[0]))
+        matches = map(any, zip(*counts, strict=True)) if counts[1:] else counts[0]
+        return list(compress(positions, matches))

@@ -18,13 +18,13 @@ from neumann.storage.query.columns import column_of, fold
 _T = TypeVar("_T")
 _CACHED_CHARS_MAX = 1000
 """A longer statement is not cached, because its tokens can take 100 times its size."""
-_OF_SQLITE = ("sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema")
+_SQLITE_TABLES = ("sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema")
 _MARK = "\ue000"
 """A Unicode private-use character, which SQLite accepts as a letter."""
 
 
 @cache
-def _tokens() -> re.Pattern[str]:
+def _token_pattern() -> re.Pattern[str]:
     """Return the pattern that matches a text literal, a comment, a named parameter or a name.
 
     It is compiled at the first query, because that takes longer than loading any module.
@@ -62,7 +62,7 @@ def _cached_if_short(parse: Callable[[str], Iterator[_T]]) -> Callable[[str], It
 def names_in(sql: str) -> Iterator[str]:
     """Yield each word that may be a name, as it is spelled but without quotes. Text literals come last."""
     texts: list[str] = []
-    for token in _tokens().finditer(sql):
+    for token in _token_pattern().finditer(sql):
         if (text := token["text"]) is not None:
             texts.append(text.replace("''", "'"))
         elif name := _name(token):
@@ -78,7 +78,8 @@ def words_of(sql: str) -> Iterator[tuple[str, int]]:
     is a word of its own: `A <= 10` gives `a`, `<`, `=`, `1` and `0`.
     """
     end = 0
-    for token in chain(_tokens().finditer(sql), [None]):
+    for token in chain(_token_pattern().finditer(sql), [None]):
+        # First yield the characters between two matches. The final None stands for the end of the text.
         start = token.start() if token else len(sql)
         yield from ((sign, at) for at, sign in enumerate(sql[end:start], end + 1) if not sign.isspace())
         if token and token["bare"]:
@@ -95,17 +96,17 @@ def unique(names: Sequence[str], others: Collection[str] = ()) -> list[str]:
     taken = set(others)
     distinct: list[str] = []
     for name in names:
-        one = name
-        while fold(one) in taken:
-            one += _MARK
-        taken.add(fold(one))
-        distinct.append(one)
+        candidate = name
+        while fold(candidate) in taken:
+            candidate += _MARK
+        taken.add(fold(candidate))
+        distinct.append(candidate)
     return distinct
 
 
 def tables_of(names: Sequence[str]) -> list[str]:
     """Return the names of these tables in SQLite, which has tables of its own."""
-    return unique(names, _OF_SQLITE)
+    return unique(names, _SQLITE_TABLES)
 
 
 def columns_of(fields: Sequence[str]) -> list[str]:
@@ -129,7 +130,7 @@ def mark(sql: str, names: Collection[str], keywords: Collection[str]) -> str:
         marks = marked[name].removeprefix(name)
         return text + marks if token["bare"] else text[:-1] + marks + text[-1]
 
-    return _tokens().sub(replace, sql)
+    return _token_pattern().sub(replace, sql)
 
 
 def plain(text: str) -> str:

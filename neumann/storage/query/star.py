@@ -42,7 +42,11 @@ _searches: WeakKeyDictionary[SortedRows, dict[str, _Search]] = WeakKeyDictionary
 def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
     """Return the field of every column, in the order of first occurrence. Raises BadInput for too many."""
     starts = _starts_in_view(view, table, check)
-    rows = _all_rows(view, table, check) if starts is None else _first_rows(view, table, starts, check)
+    if starts is None:
+        rows = _all_rows(view, table, check)
+    else:
+        rows = _rows_with_new_fields(view, table, starts, check)
+
     columns = _columns_of(rows)
     if len(columns) > COLUMNS_MAX:
         raise BadInput(
@@ -58,23 +62,29 @@ def _columns_of(rows: Iterator[dict[str, Any]]) -> list[str]:
     Fields that differ only in case share the column of the first spelling, unless one row has several of
     them. Then each spelling gets a column.
     """
-    known: set[str] = set()
-    seen: dict[str, dict[str, None]] = {}
-    together: set[str] = set()
+    seen_fields: set[str] = set()
+    spellings: dict[str, dict[str, None]] = {}  # by lower-case name; the inner dict is an ordered set
+    clashing: set[str] = set()  # the lower-case names that one row has in several spellings
     for fields in rows:
-        if known.issuperset(fields) and len(known) == len(seen):
+        # While each name has one spelling, a row without a new field changes nothing.
+        if seen_fields.issuperset(fields) and len(seen_fields) == len(spellings):
             continue
-        known.update(fields)
-        folds: set[str] = set()
+        seen_fields.update(fields)
+
+        in_this_row: set[str] = set()
         for field in fields:
-            if "\0" not in field:  # no statement can name it
-                seen.setdefault(fold_of(field), {})[field] = None
-                if fold_of(field) in folds:
-                    together.add(fold_of(field))
-                folds.add(fold_of(field))
-    return [
-        field for one, fields in seen.items() for field in (fields if one in together else islice(fields, 1))
-    ]
+            if "\0" in field:  # No statement can name it.
+                continue
+            folded = fold_of(field)
+            spellings.setdefault(folded, {})[field] = None
+            if folded in in_this_row:
+                clashing.add(folded)
+            in_this_row.add(folded)
+
+    columns: list[str] = []
+    for folded, variants in spellings.items():
+        columns.extend(variants if folded in clashing else islice(variants, 1))
+    return columns
 
 
 def _all_rows(view: View, table: str, check: Interrupt) -> Iterator[dict[str, Any]]:
@@ -83,9 +93,12 @@ def _all_rows(view: View, table: str, check: Interrupt) -> Iterator[dict[str, An
         yield from map(fields_of, rows.values)
 
 
-def _first_rows(view: View, table: str, starts: _Starts, check: Interrupt) -> Iterator[dict[str, Any]]:
+def _rows_with_new_fields(
+    view: View, table: str, starts: _Starts, check: Interrupt
+) -> Iterator[dict[str, Any]]:
     """Yield, in order, each live row that is the first to have one of the fields."""
-    missing, stop = dict(starts), table_end(table)
+    missing = dict(starts)
+    stop = table_end(table)
     start = min(missing.values(), default=stop)
     while missing:
         for rows in view.runs(start, stop, blocks_per_read=1, cached_blocks=1):
@@ -109,12 +122,12 @@ def _starts_in_view(view: View, table: str, check: Interrupt) -> _Starts | None:
     """Return, for each field, an address before which no live row has it, or None to read every row."""
     starts: _Starts | None = {}
     for file in view.files:
-        if (starts := _merged(starts, _starts_in_file(file, table, check))) is None:
+        if (starts := _merge_starts(starts, _starts_in_file(file, table, check))) is None:
             return None
 
     for rows in view.unflushed(row_key(table, ""), table_end(table)):
         check()
-        if (starts := _merged(starts, _starts_in_run(rows))) is None:
+        if (starts := _merge_starts(starts, _starts_in_run(rows))) is None:
             return None
     return starts
 
@@ -125,13 +138,15 @@ def _starts_in_file(file: SortedRows, table: str, check: Interrupt) -> _Starts |
     A statement that runs out of time leaves its progress to the next one. Otherwise, deleted rows could make
     every statement on a small table time out.
     """
-    searches, stop = _searches.setdefault(file, {}), table_end(table)
+    searches = _searches.setdefault(file, {})
+    stop = table_end(table)
     starts, resume_at = searches.get(table, _Search({}, row_key(table, "")))
     if resume_at == stop:
         return starts
 
-    for rows in file.chunks(resume_at, stop, False, *Reading(BLOCKS_PER_READ, cached_blocks=1)):
-        if (starts := _merged(starts, _starts_in_run(rows))) is None:
+    reverse = False
+    for rows in file.chunks(resume_at, stop, reverse, *Reading(BLOCKS_PER_READ, cached_blocks=1)):
+        if (starts := _merge_starts(starts, _starts_in_run(rows))) is None:
             searches[table] = _Search(None, stop)
             return None
         searches[table] = _Search(starts, rows.keys[-1] + "\0")
@@ -154,18 +169,18 @@ def _starts_in_run(rows: Columns) -> _Starts:
     return starts
 
 
-def _merged(one: _Starts | None, other: _Starts | None) -> _Starts | None:
+def _merge_starts(first: _Starts | None, second: _Starts | None) -> _Starts | None:
     """Return the lower start of each field, or None if the fields allow no skipping.
 
     That is so if they are too many to remember, or if two differ only in case: any row could have both, and
     make them two columns."""
-    if one is None or other is None:
+    if first is None or second is None:
         return None
-    lower = {field: start for field, start in other.items() if field not in one or start < one[field]}
+    lower = {field: start for field, start in second.items() if field not in first or start < first[field]}
     if not lower:
-        return one
+        return first
 
-    starts = {**one, **lower}
+    starts = {**first, **lower}
     if len(starts) > COLUMNS_MAX or len({*map(fold_of, starts)}) < len(starts):
         return None
     return starts

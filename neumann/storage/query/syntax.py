@@ -19,7 +19,7 @@ SHIELD = "/*\ue001*/=1/**/"
 The SQL comments set it apart from the user's text, so that it can be removed from a column's name.
 """
 _BEFORE_A_TABLE = frozenset({"from", "in", "join", ",", "(", "."})
-_OF_A_WRITE = frozenset({"alter", "create", "drop", "into", "update"})
+_WRITE_KEYWORDS = frozenset({"alter", "create", "drop", "into", "update"})
 _TIGHTER_THAN_EQUALS = frozenset("+-*/%|&<>")
 
 
@@ -40,7 +40,7 @@ def possible_tables(sql: str) -> set[str]:
 
     In a write, every name counts. If SQLite did not know its table, DROP TABLE IF EXISTS would succeed.
     """
-    if not _OF_A_WRITE.isdisjoint(word for word, _ in words_of(sql)):
+    if not _WRITE_KEYWORDS.isdisjoint(word for word, _ in words_of(sql)):
         return {*map(fold, names_in(sql))}
     words = dropwhile(lambda word: word not in ("from", "in"), (word for word, _ in words_of(sql)))
     candidates = dict.fromkeys(word for before, word in pairwise(words) if before in _BEFORE_A_TABLE)
@@ -78,30 +78,48 @@ def shield(sql: str) -> str:
     for word, end in words_of(sql):
         words.append(word)
         word_ends.append(end)
-    words += [""] * 4
+    words += [""] * 4  # so that looking ahead needs no bounds checks
+    closing, with_comma = _match_parentheses(words)
+    first_collate = [*words, "collate"].index("collate")
+
+    offsets = set[int]()
+    for at, word in enumerate(words):
+        if word != "in":
+            continue
+        last = _end_of_in(words, at, closing)
+        has_row_value = at - 1 in with_comma
+        is_collated = first_collate < last and words[at + 2] in ("select", "values", "with", "(")
+        is_operand = words[last + 1] in _TIGHTER_THAN_EQUALS  # and thus not a constraint
+        if (has_row_value or is_collated) and words[last] and not is_operand:
+            offsets.add(word_ends[last])
+    return SHIELD.join(sql[start:end] for start, end in pairwise([0, *sorted(offsets), len(sql)]))
+
+
+def _match_parentheses(words: Sequence[str]) -> tuple[dict[int, int], set[int]]:
+    """Return the position of the `)` for each `(`, and the positions of each `)` that encloses a comma."""
     closing: dict[int, int] = {}
-    with_comma = set[int]()  # the positions of closing parentheses
+    with_comma = set[int]()
     opened = array("L")
-    comma = -1
+    last_comma = -1
     for at, word in enumerate(words):
         if word == ",":
-            comma = at
+            last_comma = at
         elif word == "(":
             opened.append(at)
         elif word == ")" and opened:
-            closing[start := opened.pop()] = at
-            if comma > start:
+            start = opened.pop()
+            closing[start] = at
+            if last_comma > start:
                 with_comma.add(at)
-    collate = [*words, "collate"].index("collate")
-    ends = set[int]()
-    for at in (at for at, word in enumerate(words) if word == "in"):
-        last = at + 1
-        if words[last] != "(":  # a table, perhaps with a schema or with arguments
-            last += 2 if words[last + 1] == "." else 0
-            last += 1 if words[last + 1] == "(" else 0
-        last = closing.get(last, last)
-        is_operand = words[last + 1] in _TIGHTER_THAN_EQUALS  # and thus no constraint
-        is_collated = collate < last and words[at + 2] in ("select", "values", "with", "(")
-        if (at - 1 in with_comma or is_collated) and words[last] and not is_operand:
-            ends.add(word_ends[last])
-    return SHIELD.join(sql[start:end] for start, end in pairwise([0, *sorted(ends), len(sql)]))
+    return closing, with_comma
+
+
+def _end_of_in(words: Sequence[str], at: int, closing: dict[int, int]) -> int:
+    """Return the position of the last word of the list, subquery or table that follows the IN at `at`."""
+    last = at + 1
+    if words[last] != "(":
+        if words[last + 1] == ".":  # schema.table
+            last += 2
+        if words[last + 1] == "(":  # table(arguments)
+            last += 1
+    return closing.get(last, last)

@@ -61,8 +61,8 @@ def tokens_of(sql: str, params: Sequence[object] | Mapping[str, object], table: 
     other_tables = _other_tables(sql, table)
     prefix = ""
     tokens: list[Token] = []
-    numbers: dict[str, int] = {}
-    highest = 0
+    parameter_numbers: dict[str, int] = {}
+    highest_number = 0
 
     for word, end in words_of(sql):
         previous = tokens[-1] if tokens else NOTHING
@@ -72,10 +72,11 @@ def tokens_of(sql: str, params: Sequence[object] | Mapping[str, object], table: 
         elif word[0] in "?:@$":
             # Number the parameter as SQLite does, to find its value.
             if word == "?":
-                number = int("".join(takewhile(str.isdecimal, sql[end : end + 9])) or highest + 1)
+                digits = "".join(takewhile(str.isdecimal, sql[end : end + 9]))  # as in ?12
+                number = int(digits or highest_number + 1)
             else:
-                number = numbers.setdefault(word, highest + 1)
-            highest = max(highest, number)
+                number = parameter_numbers.setdefault(word, highest_number + 1)
+            highest_number = max(highest_number, number)
             values = [params.get(word[1:])] if isinstance(params, Mapping) else params[number - 1 : number]
             tokens.append(Token("?", _kind_of(values[0] if values else None)))
         elif (previous.word, word) == ("<", ">"):
@@ -102,15 +103,15 @@ def _other_tables(sql: str, table: str) -> set[str]:
     if "with" in words:  # Any name may be that of a subquery.
         return set()
 
-    own, others = set[str](), set[str]()
+    own_names, other_names = set[str](), set[str]()
     for at, (before, word) in enumerate(pairwise(words), 1):
         # The name, and the word that may be its alias.
         names = [name for name in words[at : at + 3] if name != "as"][:2]
         if word == fold(table):
-            own.update(names)
+            own_names.update(names)
         elif word != "(" and (before in ("from", "join") or (before == "," and "." not in names)):
-            others.update(names)
-    return others - own
+            other_names.update(names)
+    return other_names - own_names
 
 
 def _continues(previous: str, word: str) -> bool:
@@ -131,7 +132,8 @@ def groups_of(tokens: Sequence[Token]) -> Iterator[list[Token]]:
         elif token.word == ")" and len(stack) > 1:
             inner, outer = stack.pop(), stack[-1]
             yield inner
-            function = outer.pop().word if outer and outer[-1].word not in BEFORE_OPERAND else ""
+            is_call = outer and outer[-1].word not in BEFORE_OPERAND
+            function = outer.pop().word if is_call else ""
             outer.append(Token("(", _result_of(function, inner), function, inner))
         else:
             stack[-1].append(token)

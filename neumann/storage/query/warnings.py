@@ -54,18 +54,20 @@ def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check:
     Also warn if a field of floats is compared with text, as in `price = '5'`. The text may be a literal, a
     parameter, a column or the result of a common text function. Other expressions are not recognized."""
     fields = [(table.name, field, affinity) for table in tables for field, affinity in table.used.items()]
-    texts = [(table, fold_of(field)) for table, field, affinity in fields if TEXT in affinity.stored_types]
-    texts += [(table.name, column) for table in tables for column in ("key", "time")]
+    text_columns = [
+        (table, fold_of(field)) for table, field, affinity in fields if TEXT in affinity.stored_types
+    ]
+    text_columns += [(table.name, column) for table in tables for column in ("key", "time")]
 
     @cache
-    def compared(table: str) -> set[str]:
-        names = [column for _, column in texts] + [
-            FOREIGN + column for owner, column in texts if owner != table
-        ]
-        return compared_with_text(tokens_of(sql, params, table), names, check)
+    def columns_compared_with_text(table: str) -> set[str]:
+        own_names = [column for _, column in text_columns]
+        foreign_names = [FOREIGN + column for owner, column in text_columns if owner != table]
+        return compared_with_text(tokens_of(sql, params, table), own_names + foreign_names, check)
 
     for table, field, affinity in fields:
-        if not affinity.is_mixed and affinity.stored_types & {REAL, TEXT} != {REAL}:
+        has_floats_but_no_text = affinity.stored_types & {REAL, TEXT} == {REAL}
+        if not (affinity.is_mixed or has_floats_but_no_text):
             continue
         check()
 
@@ -75,7 +77,7 @@ def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check:
                 is_only_inside(sql, table, column, ("cast",)) or is_only_shown(sql, table, column)
             )
         else:
-            is_affected = column in compared(table)
+            is_affected = column in columns_compared_with_text(table)
 
         if is_affected and affinity.is_mixed:
             yield (
@@ -101,7 +103,11 @@ def of_texts(tables: Sequence[VirtualTable], numeric: NumericUse) -> Iterator[st
                 "greater than 10; use CAST(key AS NUMERIC)"
             )
 
-        texts = [field for field, one in table.used.items() if TEXT in one.stored_types and not one.is_mixed]
+        texts = [
+            field
+            for field, affinity in table.used.items()
+            if TEXT in affinity.stored_types and not affinity.is_mixed
+        ]
         compared = numeric.compared_with_number(table.name) if texts else ()
         yield from (of_text_field(table.name, field) for field in texts if fold_of(field) in compared)
 
