@@ -1,0 +1,60 @@
+"""The state that statement.py carries from one run of a SQL statement to the next.
+
+SQLite needs tables, columns and types in advance, but stored tables have no schema. So a statement runs on
+assumptions, and is repeated until they hold.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from neumann.storage.query.affinity import Affinity
+from neumann.storage.query.lookup import IndexCopy
+from neumann.storage.query.virtual import InMode
+
+if TYPE_CHECKING:
+    pass
+
+Models = Mapping[str, Sequence[str]]
+"""The fields that the caller declares, by table. Such a table exists even without a row."""
+
+
+@dataclasses.dataclass
+class Attempt:
+    """The assumptions for the next run of a statement.
+
+    A run that refutes an assumption corrects it, and the statement starts again, for one of these reasons:
+
+    reason                                    correction
+    a table has its name in another case      it joins `tables`
+    SQLite misses a column                    `models` covers the tables with rows too
+    two fields differ only in case            `collects_fields`; their columns are `marked` in the statement
+    a cell contradicts its column's type      `affinities`, by table and field, has learned the type
+    an index selects more than one row        the table joins `not_unique`
+    apsw fails on an empty IN                 `in_mode` is ONE_BY_ONE
+    IN then has a key that is not text        `in_mode` is NEVER
+    a constraint has text that is not UTF-8   the tables take fewer `operators`
+    the temporary file of a join fails        `may_index` is False
+
+    `fields` are those of each table, or None if they have to be found first. That may take a scan, so a
+    correction of only types or plans keeps them.
+    """
+
+    tables: list[str]
+    models: Models
+    indexes: Sequence[IndexCopy]
+    operators: Mapping[int, str]
+    fields: dict[str, list[str]] | None = None
+    collects_fields: bool = False
+    marked: set[str] = dataclasses.field(default_factory=set)
+    affinities: dict[tuple[str, str], Affinity] = dataclasses.field(default_factory=dict)
+    not_unique: set[str] = dataclasses.field(default_factory=set)
+    in_mode: InMode = InMode.AS_SET
+    may_index: bool = True
+
+    def replan(self, fields: dict[str, list[str]]) -> None:
+        """Keep the fields, and forget their types, because another plan reads other cells."""
+        self.fields = fields
+        self.affinities.clear()

@@ -1,0 +1,50 @@
+"""Turns the errors of SQLite into errors for the author of a statement. `engine` is the apsw module."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from neumann.errors import BadInput, NeumannError, TooLarge
+from neumann.storage.query.database import Database, list_names
+from neumann.storage.query.execution import (
+    as_written,
+)
+
+if TYPE_CHECKING:
+    pass
+
+OUT_OF_MEMORY = "the running queries need more memory than SQL may use"
+
+
+def refusal(engine: Any, error: Exception, database: Database) -> NeumannError:
+    """Translate an error of SQLite into a NeumannError, with a remedy where one is known."""
+    text = as_written(message_of(error))
+    if "..." in database.sql and "syntax error" in text:
+        remedy = f"write a table's name in place of ...; {database.tables_here()}"
+        return BadInput(f"SQL: {text}", remedy=remedy)
+    if text.startswith("no such table: "):
+        name = text.partition(": ")[2]
+        if name in database.view.tables():  # to SQL, a.b is the table b of the database a
+            return BadInput(f"the table {name} needs quotes", remedy=f'write "{name}"')
+        return BadInput(f"there is no table {name}", remedy=database.tables_here())
+    if "no such column" in text:
+        columns = [f"{table} has {list_names(names)}" for table, names in database.declared.items()]
+        return BadInput(f"SQL: {text}", remedy="; ".join(columns))
+
+    if isinstance(error, engine.NoMemError):
+        return TooLarge(OUT_OF_MEMORY)
+    if isinstance(error, engine.TooBigError):
+        return TooLarge(f"SQL: {text}")
+    if is_temporary_file_error(engine, error):
+        what = f"SQLite can't use its temporary file for this query: {text}"
+        return NeumannError(what, remedy="free disk space in /tmp, or sort and group less")
+    return BadInput(f"SQL: {text}")
+
+
+def message_of(error: Exception) -> str:
+    """Return SQLite's own message, without the class name that older versions of apsw put before it."""
+    return str(error).removeprefix(f"{type(error).__name__}: ")
+
+
+def is_temporary_file_error(engine: Any, error: Exception) -> bool:
+    return isinstance(error, engine.FullError | engine.IOError | engine.CantOpenError)

@@ -1,0 +1,121 @@
+"""Resolves the names in a statement to stored tables and fields, while reading as few rows as possible.
+
+SQLite gets only the tables that the statement spells, because each one costs time. If it then reports a
+missing table, that table may be stored under its name in another case.
+
+Only a scan of a whole table finds all of its columns. To avoid that scan, a statement is prepared twice:
+
+1. Every word of the statement becomes a column of every table, and SQLite reports which columns it would
+   read. A `*` in the statement reads the column of that name.
+2. If some row, mostly the first, has each of these columns, the names can mean nothing else: the statement
+   runs with these columns. If a column is not found, or the first preparation fails, the table is scanned for
+   all of its fields, and SQLite validates the statement by them. A NATURAL JOIN always needs that scan.
+
+`engine` is the apsw module, and `models` has the fields that the caller declares for its typed tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from neumann.errors import BadInput
+from neumann.format.command import prefix_end
+from neumann.storage.query import spelling, syntax
+from neumann.storage.query.attempt import Models
+from neumann.storage.query.columns import (
+    COLUMNS_MAX,
+    FIXED,
+    Interrupt,
+    find_fields,
+    first_row,
+    fold,
+    fold_of,
+)
+from neumann.storage.query.database import Database, list_names
+from neumann.storage.query.execution import (
+    prepare,
+)
+from neumann.storage.query.refusals import refusal
+from neumann.storage.store.view import View
+
+if TYPE_CHECKING:
+    pass
+
+_STAR = "*"
+
+
+def tables_spelled(view: View, sql: str, check: Interrupt, models: Models) -> list[str]:
+    """Return the tables that the statement spells exactly, and that have rows or a model."""
+    tables: list[str] = []
+    possible = syntax.possible_tables(sql)  # To look up a word costs a seek in every table file.
+    for word in dict.fromkeys(spelling.names_in(sql)):
+        check()
+        if word in models or (fold(word) in possible and first_row(view, word)):
+            tables.append(word)
+    return tables
+
+
+def table_in_another_case(view: View, error: str, models: Models) -> str:
+    """Return the table that a "no such table" error names in another case, or "" if there is none."""
+    if not error.startswith("no such table: "):
+        return ""
+
+    # Extend the name letter by letter in both cases, and keep the prefixes with which some row begins.
+    prefixes = [""]
+    name = fold(error.partition(": ")[2].removeprefix("main."))
+    for letter in name:
+        variants = {letter, letter.upper() if letter.isascii() else letter}
+        longer = [prefix + variant for prefix in prefixes for variant in sorted(variants)]
+        prefixes = [prefix for prefix in longer if view.scan(prefix, prefix_end(prefix), limit=1)]
+
+    tables = [table for table in prefixes if first_row(view, table)]
+    tables = tables or [table for table in models if fold(table) == name]
+    if len(tables) > 1:
+        raise BadInput(
+            f"the tables {list_names(tables)} differ only in case", remedy="write it as it is there"
+        )
+    return tables[0] if tables else ""
+
+
+def fields_read(
+    engine: Any, view: View, tables: Sequence[str], sql: str, bindings: Any, check: Interrupt, models: Models
+) -> dict[str, list[str]]:
+    """Return the fields that the statement reads, by table. A table that needs all its fields is left out."""
+    words = [*_possible_fields(sql), _STAR]
+    joined = syntax.join_columns(sql)
+    if len(words) > COLUMNS_MAX or joined is None:
+        return {}
+
+    database = Database.for_discovery(view, tables, sql, check, words)
+    try:
+        with database.connect(engine) as connection:
+            headers = prepare(engine, connection, sql, bindings)
+    except engine.SQLError:
+        return {}
+    except engine.Error as error:
+        raise refusal(engine, error, database) from error
+
+    # A header shows the stored spelling, so that must not be guessed. SQLite numbers a repeated one, as a:1.
+    shown = {fold(name) for header in headers for name in (header, header.rpartition(":")[0])}
+
+    fields_by_table: dict[str, list[str]] = {}
+    for table in database.declared:
+        read = database.reads.get(table, set())
+        if _STAR not in read:
+            folds = {*map(fold, read), *joined} - {*FIXED, "", *map(fold_of, models.get(table, ()))}
+            guesses = [column for column in read if fold(column) not in shown]
+            fields = find_fields(view, table, folds, guesses, check)
+            if fields is None:
+                return {}
+            fields_by_table[table] = fields
+    return fields_by_table
+
+
+def _possible_fields(sql: str) -> list[str]:
+    """Return each word of the statement that could name a field, once."""
+    by_fold: dict[str, str] = {}
+    for word in spelling.names_in(sql):
+        if fold(word) not in (*FIXED, _STAR):
+            by_fold.setdefault(fold(word), word)
+    return list(by_fold.values())
