@@ -1,21 +1,36 @@
-"""SQL over all rows at one index: SQLite reads them as virtual tables (decisions: SQL).
+"""Read-only SQL over the rows at one log index, which SQLite reads as virtual tables.
 
-statement.py  runs one statement: limits, errors, and the columns that it needs
-columns.py    the columns of a table, and their cells
-star.py       all columns of a table, for SELECT *
-affinity.py   which columns are declared INTEGER
-spelling.py   names that differ only in case
-syntax.py     what SQLite does not report about a statement
-virtual.py    a table for SQLite: lookups, ranges and order by the key
-prefilter.py  rules out rows before they are decoded
-lookup.py     equalities from the indexes of `find`
-join_index.py a temporary index for an equality join
-warnings.py   fields that probably give an unexpected result
-comparisons.py which columns a statement compares with text
-ordering.py   which columns it sorts or compares at all
-as_numbers.py which columns it treats as numbers
-defaults.py   conditions that treat NULL like a field's default
-tokens.py     a statement as words and parentheses
+It works on any store.View, in the caller's thread. node/reads/queries.py and the command line call it. Start
+with statement.py, and see "SQL" in docs/internals/decisions.md for the reasons.
 
-It works on any store.View, in the caller's thread; reads/queries.py and the command line call it.
+Running a statement:
+    statement.py     the entry point, which repeats a statement until its assumptions hold
+    attempt.py       those assumptions
+    resolution.py    the tables and fields that a statement names
+    database.py      the SQLite connection for one run
+    execution.py     preparing and executing, within limits
+    refusals.py      SQLite's errors, with remedies
+    syntax.py        what SQLite does not report about a statement
+
+Columns:
+    columns.py       the columns of a table, and their cells
+    star.py          all columns of a table, for SELECT *
+    affinity.py      which columns are declared INTEGER
+    spelling.py      names that differ only in case
+
+Reading rows:
+    virtual.py       a table for SQLite: lookups, ranges and order by the key
+    planner.py       which constraints a table takes, and their cost
+    prefilter.py     rules out rows before they are decoded
+    lookup.py        equalities from the indexes of `find`
+    join_index.py    a temporary index for an equality join
+
+Warnings:
+    warnings.py      fields that probably give an unexpected result
+    observations.py  what a run has seen in the rows
+    comparisons.py   which columns a statement compares with text
+    ordering.py      which columns it sorts or compares at all
+    as_numbers.py    which columns it treats as numbers
+    defaults.py      conditions that treat NULL like a field's default
+    tokens.py        a statement as words and parentheses
 """

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from neumann.storage.query.affinity import Affinity
 from neumann.storage.query.lookup import IndexCopy
-from neumann.storage.query.virtual import InMode
+from neumann.storage.query.planner import InMode
 
 if TYPE_CHECKING:
     pass

@@ -125,11 +125,11 @@ class Database:
         for table in self.virtual_tables:
             read = {*self.reads.get(table.name, ()), *joined}
             used = spelled & {*FIXED} & read
-            table.watched = {column for column in used if f"_{column}" not in spelled}
-            if table.watched:
-                table.watch(first_row(self.view, table.name))
+            table.observed.watched = {column for column in used if f"_{column}" not in spelled}
+            if table.observed.watched:
+                table.observed.inspect(first_row(self.view, table.name))
             table.watch_fields(read, defaults.get(table.name, ()))
-            table.key_lengths = numeric.key_lengths(self.view, table.name)
+            table.observed.key_lengths = numeric.key_lengths(self.view, table.name)
 
     def confirm_guesses(self) -> None:
         """Raise Restart or NotUnique if a guess may have changed the result of the finished run."""

@@ -34,9 +34,10 @@ from neumann.storage.query.execution import (
     prepare,
 )
 from neumann.storage.query.lookup import IndexCopy
+from neumann.storage.query.planner import COMPARISONS, EQUALITIES, InMode
 from neumann.storage.query.refusals import OUT_OF_MEMORY, is_temporary_file_error, message_of, refusal
 from neumann.storage.query.resolution import fields_read, table_in_another_case, tables_spelled
-from neumann.storage.query.virtual import COMPARISONS, EQUALITIES, InMode, KeyNotText, NotUnique, VirtualTable
+from neumann.storage.query.virtual import KeyNotText, NotUnique, VirtualTable
 from neumann.storage.store.view import View
 
 if TYPE_CHECKING:

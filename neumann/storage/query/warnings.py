@@ -25,7 +25,7 @@ from neumann.storage.store.stored_types import REAL, TEXT
 def of_hidden_fields(tables: Sequence[VirtualTable]) -> Iterator[str]:
     """Warn if `key`, `revision` or `time` hides a field in a table's first row, or in a row that was read."""
     for table in tables:
-        for column in sorted(table.hidden):
+        for column in sorted(table.observed.hidden):
             field = f"the field {column} of {table.name}"
             yield f"{column} is the built-in column; {field} is the column _{column}"
 
@@ -38,7 +38,7 @@ def of_defaults(tables: Sequence[VirtualTable], sql: str, check: Interrupt) -> I
     default. There is no warning for a field that is named only inside COALESCE, or in a simple condition that
     treats NULL like the default (defaults.py)."""
     for table in tables:
-        for field in sorted(table.lacking):
+        for field in sorted(table.observed.lacking):
             check()
             if not is_only_inside(sql, table.name, fold_of(field), ("coalesce", "ifnull")):
                 yield (
@@ -53,7 +53,9 @@ def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check:
 
     Also warn if a field of floats is compared with text, as in `price = '5'`. The text may be a literal, a
     parameter, a column or the result of a common text function. Other expressions are not recognized."""
-    fields = [(table.name, field, affinity) for table in tables for field, affinity in table.used.items()]
+    fields = [
+        (table.name, field, affinity) for table in tables for field, affinity in table.observed.used.items()
+    ]
     text_columns = [
         (table, fold_of(field)) for table, field, affinity in fields if TEXT in affinity.stored_types
     ]
@@ -97,7 +99,7 @@ def of_texts(tables: Sequence[VirtualTable], numeric: NumericUse) -> Iterator[st
 
     Only the keys that are read count. `key BETWEEN '5' AND '20'` reads none, and gets no warning."""
     for table in tables:
-        if table.key_lengths is not None and table.key_lengths.are_uneven_numbers:
+        if table.observed.key_lengths is not None and table.observed.key_lengths.are_uneven_numbers:
             yield (
                 f"the keys of {table.name} are text, which SQL compares and sorts as text, so that 9 is "
                 "greater than 10; use CAST(key AS NUMERIC)"
@@ -105,7 +107,7 @@ def of_texts(tables: Sequence[VirtualTable], numeric: NumericUse) -> Iterator[st
 
         texts = [
             field
-            for field, affinity in table.used.items()
+            for field, affinity in table.observed.used.items()
             if TEXT in affinity.stored_types and not affinity.is_mixed
         ]
         compared = numeric.compared_with_number(table.name) if texts else ()
