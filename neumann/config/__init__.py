@@ -19,21 +19,13 @@ from neumann.config.keys import (
     SnapshotConfig,
     StoreConfig,
     WalConfig,
-    check,
     hide,
     is_loopback,
     split_address,
 )
-from neumann.config.reader import (
-    decode,
-    empty_variable_warnings,
-    from_dict,
-    from_names,
-    load,
-    parse_duration,
-    parse_size,
-    unknown_names,
-)
+from neumann.config.reader import decode, empty_variable_warnings, from_dict, from_names, load, unknown_names
+from neumann.config.validation import check
+from neumann.config.values import parse_duration, parse_size
 
 __all__ = [
     "NODE_ID",

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from dataclasses import Field, fields, replace
 from typing import Any, NamedTuple
 
-from neumann.config.keys import SECTIONS, Config, check, hide
+from neumann.config.keys import SECTIONS, Config, hide
+from neumann.config.validation import check
 
 
 class SettingChange(NamedTuple):

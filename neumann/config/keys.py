@@ -9,12 +9,12 @@ reader.py builds a validated `Config`. Code that builds one directly calls `conf
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import MISSING, InitVar, dataclass, field, fields
 from ipaddress import IPv6Address
 from typing import Any
 
-from neumann.errors import BadInput, ConfigError
+from neumann.errors import BadInput
 from neumann.pickling import accepts_older_pickles
 from neumann.remedy import NO_FLAGS, NodeFlags
 
@@ -32,9 +32,6 @@ ROLES: Mapping[str, frozenset[str]] = {
 """The permissions that each role of a token grants."""
 PLAIN_PATH = re.compile(r"[\w@%+=:,./-]+")
 """A path that a shell takes for one word."""
-_MOVES_FILE = re.compile(r"""(^|[\s;&|({])mv\s+(-\S+\s+)*["']?%p""")
-_FILE_BEHIND_CD = re.compile(r"(^|[\s;&|({])cd\s.*(?<!OLDPWD/)%p", re.DOTALL)
-_WILDCARD = frozenset({"0.0.0.0", "::"})
 
 
 def setting(
@@ -117,7 +114,7 @@ class RaftConfig:
         "maximum requests in flight on a node: writes, reads and forwarded ones; more get 429",
         size=True,
     )
-    auto_promote: bool = setting(True, "promote a learner to voter once it has caught up")
+    auto_promote: bool = setting(default=True, text="promote a learner to voter once it has caught up")
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,7 +284,7 @@ class SecurityConfig:
         "", "file with named tokens from neumann-admin token-create; HTTP then requires one", reload=True
     )
     insecure: bool = setting(
-        False, "true: allow addresses other than loopback without any protection", reload=True
+        default=False, text="true: allow addresses other than loopback without any protection", reload=True
     )
 
 
@@ -339,7 +336,8 @@ class BackupConfig:
     keep_weekly_days: int = setting(365, "days for which `expire` keeps one backup a week", reload=True)
     keep_min: int = setting(1, "verified backups to keep, regardless of age", reload=True)
     restore_if_missing: bool = setting(
-        False, "restore the latest state from `protect` when every node in `peers` reports that it has none"
+        default=False,
+        text="restore the latest state from `protect` when every node in `peers` reports that it has none",
     )
     copy_every: float = setting(
         0.0,
@@ -349,8 +347,9 @@ class BackupConfig:
         least=0,
     )
     require_backups: bool = setting(
-        False,
-        "refuse to start a new, empty store, as when `protect` is not mounted; set it after the first backup",
+        default=False,
+        text="refuse to start a new, empty store, as when `protect` is not mounted; "
+        "set it after the first backup",
         reload=True,
     )
 
@@ -403,7 +402,8 @@ class Config:
 
     def is_set(self, section: str, key: str) -> bool:
         """Return whether the user has chosen this key's value, and has not just left it at its default."""
-        value, default = (getattr(keys, key) for keys in (getattr(self, section), SECTIONS[section]()))
+        value = getattr(getattr(self, section), key)
+        default = getattr(SECTIONS[section](), key)
         return (section, key) in vars(self)["explicit_keys"] or value != default
 
     @property
@@ -413,24 +413,11 @@ class Config:
 
 
 SECTIONS: Mapping[str, type[Any]] = {
-    one.name: type(one.default_factory()) for one in fields(Config) if one.default_factory is not MISSING
+    section.name: type(section.default_factory())
+    for section in fields(Config)
+    if section.default_factory is not MISSING
 }
 """The name of each section -> its class."""
-_TLS_FILES = ("tls_cert_file", "tls_key_file", "tls_ca_file")
-_SECURITY_FILES = (*_TLS_FILES, "token_file", "tokens_file")
-
-
-def check(
-    config: Config, origins: Mapping[tuple[str, str], str] | None = None, *, needs_ports: bool = True
-) -> None:
-    """Raise ConfigError for the first relation between keys that does not hold.
-
-    `origins` says where each (section, key) was set, for the message. Without `needs_ports`, addresses may be
-    empty, as in an embedded store.
-    """
-    for section, key, message, remedy in _broken_relations(config, needs_ports):
-        origin = (origins or {}).get((section, key), "configuration")
-        raise refusal(origin, section, key, message, remedy)
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -454,91 +441,3 @@ def _is_ipv6(host: str) -> bool:
         return bool(IPv6Address(host))
     except ValueError:
         return False
-
-
-def _broken_relations(config: Config, needs_ports: bool) -> Iterator[tuple[str, str, str, str]]:
-    """Yield the problems of a configuration, the worst first."""
-    node, raft, security = config.node, config.raft, config.security
-    if not NODE_ID.fullmatch(node.id):
-        rule = '1 to 64 letters, digits, ".", "_", "-"'
-        if node.id:
-            yield "node", "id", f"invalid node id {node.id!r}", f'a name such as id = "n1": {rule}'
-        else:
-            yield "node", "id", "is needed", f'set id = "n1", or start neumann with --node-id n1; use {rule}'
-    if not node.data_dir:
-        yield "node", "data_dir", "is empty", "name a directory"
-    for section, key, path in (
-        ("node", "data_dir", node.data_dir),
-        *(("security", key, getattr(security, key)) for key in _SECURITY_FILES),
-    ):
-        # `~` would be another directory for root, who runs neumann-admin. Docker's --env-file keeps quotes.
-        if path.startswith(("~", '"', "'", "$")):
-            yield (
-                section,
-                key,
-                f"{path} starts with {path[0]}, which only a shell expands",
-                "use an absolute path",
-            )
-    for key in ("listen", "advertise", "admin_listen"):
-        if not (needs_ports or getattr(node, key)):
-            continue
-        try:
-            host, _ = split_address(getattr(node, key))
-        except BadInput as error:
-            yield "node", key, error.message, error.remedy
-            continue
-        if key == "advertise" and host in _WILDCARD:
-            yield (
-                "node",
-                key,
-                f"{node.advertise} is not an address that a peer can dial",
-                "set node.advertise",
-            )
-        is_protected = security.insecure or security.tls == "require"
-        is_open = key != "advertise" and not is_loopback(host) and not is_protected
-        what = f"{getattr(node, key)} is reachable from outside and nothing protects it"
-        if is_open and key == "listen":
-            remedy = 'set security.tls = "require", or security.insecure = true in a private network'
-            yield "node", key, what, remedy
-        elif is_open and not (security.token_file or security.tokens_file):
-            remedy = "set security.token_file, or security.insecure = true in a private network"
-            yield "node", key, what, remedy
-    for key in _TLS_FILES:
-        if security.tls != "off" and not getattr(security, key):
-            what = f'is needed with tls = "{security.tls}"'
-            yield "security", key, what, "neumann-admin cert-create creates the files and prints the lines"
-    if node.listen and node.listen == node.admin_listen:
-        yield "node", "admin_listen", f"is the same as listen: {node.listen}", "choose another port"
-    if node.peers.get(node.id, node.advertise) != node.advertise:
-        what = f"names {node.id} at {node.peers[node.id]}, but advertise is {node.advertise}"
-        yield "node", "peers", what, "make them the same"
-    if config.backup.restore_if_missing and not config.backup.protect:
-        yield "backup", "restore_if_missing", "needs protect", "name the repository to restore from"
-    if config.backup.require_backups and not config.backup.protect:
-        yield "backup", "require_backups", "needs protect", "name the repository that must have backups"
-    if config.backup.copy_every and not config.backup.protect:
-        yield "backup", "copy_every", "needs protect", "name the repository whose copies the leader watches"
-    if raft.election_timeout_ms < 3 * raft.heartbeat_ms:
-        what = f"{raft.election_timeout_ms} is less than three heartbeats of {raft.heartbeat_ms} ms"
-        yield "raft", "election_timeout_ms", what, "an election must not start because one heartbeat is late"
-    placeholders = re.findall("%.?", config.wal.archive_command)
-    for unknown in sorted(set(placeholders) - {"%p", "%f", "%%"}):
-        what = f"has the unknown placeholder {unknown!r}"
-        yield "wal", "archive_command", what, "%p is the file's path, %f its name, %% a percent sign"
-    lag_s, timeout_s = config.wal.archive_lag_max_s, config.wal.archive_timeout
-    if lag_s and not 0 < timeout_s < lag_s:
-        what = f"{lag_s:g} can't be kept with an archive_timeout of {timeout_s:g}"
-        yield "wal", "archive_lag_max_s", what, "set archive_timeout to less, and above 0"
-    if config.wal.archive_command and not {"%p", "%f"} & set(placeholders):
-        yield "wal", "archive_command", "names no file", "%p is the file's path, %f its name"
-    if _MOVES_FILE.search(config.wal.archive_command):
-        yield "wal", "archive_command", "takes the log away from the node by mv", "copy it: cp %p ..."
-    if _FILE_BEHIND_CD.search(config.wal.archive_command) and not PLAIN_PATH.fullmatch(node.data_dir):
-        what = f"leaves data_dir by cd. %p is a path from there, as {node.data_dir} is more than one word"
-        yield "wal", "archive_command", what, 'write "$OLDPWD/%p" instead of %p'
-
-
-def refusal(origin: str, section: str, key: str, message: str, remedy: str) -> ConfigError:
-    """Build the error for a key. `origin` says where its value came from, such as a file and line."""
-    name = f"[{section}] {key}".strip()
-    return ConfigError(f"{origin}: {name} {message}", remedy=remedy, detail={"place": origin, "key": name})

@@ -11,29 +11,25 @@ docs/internals/architecture.md). This module reads no file: the caller passes th
 from __future__ import annotations
 
 import json
-import math
 import re
 import unicodedata
-from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import MISSING, Field, fields
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import Field, fields
+from typing import Any
 
-from neumann.config.keys import NODE_ID, SECTIONS, Config, check, hide, refusal, split_address
-from neumann.errors import BadInput, ConfigError
+from neumann.config.keys import SECTIONS, Config
+from neumann.config.validation import check, refusal
+from neumann.config.values import RawValue, convert_value
+from neumann.errors import ConfigError
 from neumann.hints import hint
 from neumann.remedy import admin_command
-
-_UNITS = {"": 1, "b": 1, "kib": 1024, "mib": 1024**2, "gib": 1024**3}
-_SIZE = re.compile(r"([0-9]+)\s*([A-Za-z]*)")
-_DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
-_UNIT_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 _KEYS: dict[str, dict[str, Field[Any]]] = {
     name: {f.name: f for f in fields(section)} for name, section in SECTIONS.items()
 }
 
-_OTHER_NAMES = frozenset({"NEUMANN_CONFIG", "NEUMANN_ADMIN", "NEUMANN_SSH"})
-_MEANT = {
+_NON_KEY_VARIABLES = frozenset({"NEUMANN_CONFIG", "NEUMANN_ADMIN", "NEUMANN_SSH"})
+_INTENDED_NAMES = {
     words.replace("_", ""): f"NEUMANN_{section}__{key}".upper()
     for section, keys in _KEYS.items()
     for key in keys
@@ -48,21 +44,13 @@ _KUBERNETES = re.compile(
 )
 """What Kubernetes tells each container about a service named `neumann` or `neumann-...`."""
 
-_OF_A_STORE = tuple(name for name in SECTIONS if name != "log")
+_EMBEDDED_SECTIONS = tuple(name for name in SECTIONS if name != "log")
 """The sections whose keys `neumann.open` takes. No key is in two of them."""
 # These keys are not among the settings that `from_names` accepts.
 _ARGUMENTS = ("id", "data_dir")
 
 _Key = tuple[str, str]
 """(section, key)."""
-
-
-class _Given(NamedTuple):
-    """A value, and where it was given. `is_text`: it comes from the environment and must be converted."""
-
-    value: object
-    origin: str
-    is_text: bool = False
 
 
 def load(
@@ -81,18 +69,18 @@ def load(
         section, _, key = name.partition(".")
         assert key in _KEYS[section], name
         if value is not None:
-            given[section, key] = _Given(value, "command line")
+            given[section, key] = RawValue(value, "command line")
     return _build(given)
 
 
-def _from_text(text: str, where: str) -> dict[_Key, _Given]:
+def _from_text(text: str, where: str) -> dict[_Key, RawValue]:
     import tomllib  # only where there is a file
 
     lines = dict(_key_lines(text))
     try:
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise _not_toml(error, text, where, lines) from error
+        raise _syntax_error(error, text, where, lines) from error
     return _from_tree(tree, where, lines)
 
 
@@ -124,7 +112,9 @@ def from_names(
     It has no default ports: an address that is not given stays empty. `arguments` are the caller's other
     parameters, of which an unknown name may be a typo.
     """
-    sections = {key: section for section in _OF_A_STORE for key in _KEYS[section] if key not in _ARGUMENTS}
+    sections = {
+        key: section for section in _EMBEDDED_SECTIONS for key in _KEYS[section] if key not in _ARGUMENTS
+    }
     tree: dict[str, dict[str, object]] = {"node": {"id": node_id, "listen": "", "admin_listen": ""}}
     for name, value in settings.items():
         if name not in sections:
@@ -135,73 +125,25 @@ def from_names(
     return _build(_from_tree(tree, where, {}), needs_ports=False)
 
 
-def parse_size(value: object) -> int:
-    """Parse 1048576, "1048576" or "1 MiB" into bytes. Raises ValueError for anything else."""
-    if isinstance(value, int) and not isinstance(value, bool):
-        return value
-    match = _SIZE.fullmatch(value.strip()) if isinstance(value, str) else None
-    if match is None or match[2].lower() not in _UNITS:
-        raise ValueError('a size in bytes such as 65536 or "64 KiB" (B, KiB, MiB, GiB)')
-    return int(match[1]) * _UNITS[match[2].lower()]
-
-
-def parse_duration(text: str) -> float:
-    """Parse `90`, `90s`, `10m`, `1.5h` or `7d` into seconds. Raises BadInput for anything else."""
-    match = _DURATION.fullmatch(text.strip())
-    if match is not None:
-        return float(match[1]) * _UNIT_S[match[2]]
-    try:
-        seconds = float(text)
-    except ValueError:
-        seconds = -1.0
-    if not 0 <= seconds < 1e12:
-        raise BadInput(f"invalid duration {text!r}", remedy="write it like 30s, 10m or 2h")
-    return seconds
-
-
-def parse_peers(entries: list[str]) -> dict[str, str]:
-    """Parse ["n1=host:7878", ...] into addresses by node id. Raises ValueError for an invalid entry.
-
-    An entry may hold several nodes, with commas or spaces between them.
-    """
-    peers: dict[str, str] = {}
-    for entry in " ".join(entries).replace(",", " ").split():
-        node_id, equals, address = entry.partition("=")
-        if not equals or not NODE_ID.fullmatch(node_id):
-            raise ValueError(f'entries like "n1=host:7878"; {entry!r} is invalid')
-        try:
-            split_address(address)
-        except BadInput as error:
-            raise ValueError(f'entries like "n1=host:7878"; {error.message}') from error
-
-        if node_id in peers:
-            raise ValueError(f"each node once; {node_id} is there twice")
-        if address in peers.values():
-            raise ValueError(f"each address once; {address} is there twice")
-        peers[node_id] = address
-    return peers
-
-
-# --- where values come from -------------------------------------------------------------------------
-
-
-def _from_tree(tree: Mapping[str, Any], where: str, lines: Mapping[_Key, list[int]]) -> dict[_Key, _Given]:
-    given: dict[_Key, _Given] = {}
+def _from_tree(tree: Mapping[str, Any], where: str, lines: Mapping[_Key, list[int]]) -> dict[_Key, RawValue]:
+    given: dict[_Key, RawValue] = {}
     for section, body in tree.items():
         if section not in _KEYS or not isinstance(body, Mapping):
             origin = _origin(where, lines.get((section, ""), lines.get(("", section), [])))
-            raise _unknown_section(origin, section, isinstance(body, Mapping))
+            raise _unknown_section(origin, section, is_section=isinstance(body, Mapping))
         for key, value in body.items():
             origin = _origin(where, lines.get((section, key), []))
             if key not in _KEYS[section]:
                 raise _unknown_key(origin, section, key)
-            given[section, key] = _Given(value, origin)
+            given[section, key] = RawValue(value, origin)
     return given
 
 
 def unknown_names(environ: Mapping[str, str]) -> list[str]:
     """Return the NEUMANN_... variables that have no meaning here. They may belong to a user's script."""
-    return [name for name in _our_names(environ) if "__" not in name and name not in _OTHER_NAMES]
+    return [
+        name for name in _neumann_variables(environ) if "__" not in name and name not in _NON_KEY_VARIABLES
+    ]
 
 
 def empty_variable_warnings(
@@ -225,17 +167,17 @@ def empty_variable_warnings(
     return warnings
 
 
-def _our_names(environ: Mapping[str, str]) -> list[str]:
+def _neumann_variables(environ: Mapping[str, str]) -> list[str]:
     """Return the variables named NEUMANN_..., in any case, except those that Kubernetes sets."""
     ours = [name for name in environ if name.upper().startswith("NEUMANN_")]
     return [name for name in ours if not _KUBERNETES.fullmatch(f"{name}={environ[name]}")]
 
 
-def _from_environ(environ: Mapping[str, str]) -> dict[_Key, _Given]:
+def _from_environ(environ: Mapping[str, str]) -> dict[_Key, RawValue]:
     """Read the variables NEUMANN_SECTION__KEY, and refuse near misses such as NEUMANN_DATA_DIR."""
-    given: dict[_Key, _Given] = {}
-    for name in _our_names(environ):
-        meant = _MEANT.get(name[len("NEUMANN") :].replace("_", "").lower(), name)
+    given: dict[_Key, RawValue] = {}
+    for name in _neumann_variables(environ):
+        meant = _INTENDED_NAMES.get(name[len("NEUMANN") :].replace("_", "").lower(), name)
         if name != meant:
             raise ConfigError(f"environment: {name} has no effect", remedy=f"did you mean {meant}?")
         if "__" not in name:
@@ -244,10 +186,10 @@ def _from_environ(environ: Mapping[str, str]) -> dict[_Key, _Given]:
         section, _, key = name.removeprefix("NEUMANN_").lower().partition("__")
         origin = f"environment, {name}"
         if section not in _KEYS:
-            raise _unknown_section(origin, section, True)
+            raise _unknown_section(origin, section, is_section=True)
         if key not in _KEYS[section]:
             raise _unknown_key(origin, section, key)
-        given[section, key] = _Given(environ[name], origin, is_text=True)
+        given[section, key] = RawValue(environ[name], origin, is_text=True)
     return given
 
 
@@ -258,9 +200,10 @@ def _key_lines(text: str) -> Iterator[tuple[_Key, list[int]]]:
     name the line.
     """
     numbers: dict[_Key, list[int]] = {}
-    section, inside = "", ""
+    section = ""
+    open_quotes = ""  # the delimiter of the multi-line string that is being skipped
     for number, line in enumerate(text.splitlines(), 1):
-        if not inside:
+        if not open_quotes:
             header = re.match(r"\s*\[\s*([\w.-]+)\s*\]", line)
             key = re.match(r"\s*([\w.-]+)\s*=", line)
             if header:
@@ -272,19 +215,19 @@ def _key_lines(text: str) -> Iterator[tuple[_Key, list[int]]]:
                 numbers.setdefault((outer, inner), []).append(number)
 
         for quotes in re.findall(r'"""|\'\'\'', line):
-            inside = "" if inside == quotes else inside or quotes
+            if not open_quotes:
+                open_quotes = quotes
+            elif quotes == open_quotes:
+                open_quotes = ""
     yield from numbers.items()
 
 
-# --- from values to Config --------------------------------------------------------------------------
-
-
-def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
+def _build(given: Mapping[_Key, RawValue], *, needs_ports: bool = True) -> Config:
     """Convert the raw values into a `Config`, and validate it."""
     sections: dict[str, Any] = {}
     for name, section in SECTIONS.items():
         values = {
-            key: _convert(name, spec, given[name, key])
+            key: convert_value(name, spec, given[name, key])
             for key, spec in _KEYS[name].items()
             if (name, key) in given
         }
@@ -293,6 +236,12 @@ def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
 
     origins = {key: value.origin for key, value in given.items()}
     check(config, origins, needs_ports=needs_ports)
+    _check_archive_command(config, origins)
+    return config
+
+
+def _check_archive_command(config: Config, origins: Mapping[_Key, str]) -> None:
+    """Refuse an `archive_command` that duplicates `protect`, or that bypasses the encryption."""
     if config.backup.protect and config.wal.archive_command:
         raise refusal(
             origins["backup", "protect"],
@@ -312,93 +261,6 @@ def _build(given: Mapping[_Key, _Given], *, needs_ports: bool = True) -> Config:
             "use protect instead, or "
             + admin_command("wal-push", "--encryption-key-file", "FILE", "%p", "REPOSITORY/wal"),
         )
-    return config
-
-
-def _convert(section: str, spec: Field[Any], given: _Given) -> object:
-    """Convert a raw value to the type of its key, and check its bounds. Raises ConfigError."""
-    metadata = spec.metadata
-    default = spec.default if spec.default is not MISSING else {}
-    special = next((kind for kind in ("size", "duration", "ratio") if metadata[kind]), "")
-    convert = _CONVERTERS[special or type(default).__name__]
-    try:
-        value = convert(given.value, given.is_text)
-        if isinstance(value, int | float) and not isinstance(value, bool):
-            if value < metadata["least"]:
-                raise ValueError(f"{metadata['least']} or more")
-            if metadata["most"] is not None and value > metadata["most"]:
-                raise ValueError(f"{metadata['most']} or less")
-        if metadata["choices"] and value not in metadata["choices"]:
-            raise ValueError("one of " + ", ".join(metadata["choices"]))
-    except ValueError as error:
-        message = f"must be {error}, not {hide(True) if metadata['secret'] else repr(given.value)}"
-        raise refusal(given.origin, section, spec.name, message, "") from error
-    return value
-
-
-def _to_str(value: object, is_text: bool) -> str:
-    if not isinstance(value, str):
-        raise ValueError("text in quotes")
-    return value
-
-
-def _to_bool(value: object, is_text: bool) -> bool:
-    flag = {"true": True, "false": False}.get(str(value)) if is_text else value
-    if not isinstance(flag, bool):
-        raise ValueError("true or false")
-    return flag
-
-
-def _to_int(value: object, is_text: bool) -> int:
-    if is_text and re.fullmatch(r"-?[0-9]+", str(value)):
-        return int(str(value))
-    if not isinstance(value, int) or isinstance(value, bool):
-        raise ValueError("a whole number")
-    return value
-
-
-def _to_float(value: object, is_text: bool, expected: str = "a number") -> float:
-    if is_text and re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", str(value)):
-        return float(str(value))
-    if not isinstance(value, int | float) or isinstance(value, bool) or math.isnan(value):
-        raise ValueError(expected)
-    return float(value)
-
-
-def _to_seconds(value: object, is_text: bool) -> float:
-    if isinstance(value, str) and _DURATION.fullmatch(value.strip()):
-        return parse_duration(value)
-    return _to_float(value, is_text, 'a number of seconds, or a duration such as "60s" or "5m"')
-
-
-def _to_size(value: object, is_text: bool) -> int:
-    return parse_size(value)
-
-
-def _to_duration(value: object, is_text: bool) -> float:
-    try:
-        return parse_duration("" if isinstance(value, bool) else str(value))
-    except BadInput as error:
-        raise ValueError('a time such as "12h" or "1d"') from error
-
-
-def _to_peers(value: object, is_text: bool) -> dict[str, str]:
-    entries = [value] if isinstance(value, str) else value
-    if not isinstance(entries, list) or not all(isinstance(entry, str) for entry in entries):
-        raise ValueError('a list like ["n1=host:7878"]')
-    return parse_peers(entries)
-
-
-_CONVERTERS: dict[str, Callable[[object, bool], Any]] = {
-    "str": _to_str,
-    "bool": _to_bool,
-    "int": _to_int,
-    "float": _to_seconds,
-    "ratio": _to_float,
-    "size": _to_size,
-    "duration": _to_duration,
-    "dict": _to_peers,
-}
 
 
 def _origin(where: str, numbers: list[int]) -> str:
@@ -407,19 +269,21 @@ def _origin(where: str, numbers: list[int]) -> str:
 
 def _unknown_section(origin: str, section: str, is_section: bool) -> ConfigError:
     if is_section:
-        return refusal(origin, section, "", "is not a section", hint(section, [f"[{one}]" for one in _KEYS]))
-    home = [name for name, keys in _KEYS.items() if section in keys]
-    remedy = f"it belongs into [{home[0]}]" if home else "keys stand below a [section]"
+        return refusal(
+            origin, section, "", "is not a section", hint(section, [f"[{name}]" for name in _KEYS])
+        )
+    owners = [name for name, keys in _KEYS.items() if section in keys]
+    remedy = f"it belongs into [{owners[0]}]" if owners else "keys stand below a [section]"
     return ConfigError(f"{origin}: {section} stands outside of a section", remedy=remedy)
 
 
 def _unknown_key(origin: str, section: str, key: str) -> ConfigError:
-    home = [name for name, keys in _KEYS.items() if key in keys]
-    remedy = f"it belongs into [{home[0]}]" if home else hint(key, _KEYS[section])
+    owners = [name for name, keys in _KEYS.items() if key in keys]
+    remedy = f"it belongs into [{owners[0]}]" if owners else hint(key, _KEYS[section])
     return refusal(origin, section, key, "is an unknown key", remedy)
 
 
-def _not_toml(error: ValueError, text: str, where: str, lines: Mapping[_Key, list[int]]) -> ConfigError:
+def _syntax_error(error: ValueError, text: str, where: str, lines: Mapping[_Key, list[int]]) -> ConfigError:
     """Explain a TOML syntax error, naming a repeated key or a non-ASCII character if there is one."""
     for (section, key), numbers in lines.items():
         if len(numbers) > 1:

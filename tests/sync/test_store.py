@@ -74,7 +74,7 @@ def test_settings_of_an_embedded_store(tmp_path: Path) -> None:
 
 
 def test_no_setting_is_in_two_sections() -> None:
-    keys = [key for section in reader._OF_A_STORE for key in reader._KEYS[section]]
+    keys = [key for section in reader._EMBEDDED_SECTIONS for key in reader._KEYS[section]]
     assert len(keys) == len(set(keys))
 
 
