@@ -1,6 +1,7 @@
 """Validates a complete `Config`: its names, paths and addresses, and the relations between its keys.
 
-The type and bounds of each value are checked earlier, when it is read (values.py).
+The type and bounds of each value are checked earlier, when it is read (values.py). reader.py also refuses an
+`archive_command` that conflicts with the backup settings.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""Client sessions: a command that is sent twice is applied once, and gets the first response again.
+"""Client sessions: a command that is sent twice is applied once, and gets the first response again. No I/O.
 
 Raft thesis, section 6.3. A client opens a session with a command of its own (`OPEN`); the index of that entry
 is the session's id. The client then numbers its commands with serials. If it hears no response, it sends the
 command again with the same serial, through any node. The first copy in the log decides. Each later copy
 changes nothing, and gets the first one's index and outcome.
 
-The log alone determines the session table, so every replica holds the same one. Its rules are:
+The log alone determines the session table (R3 in docs/internals/architecture.md), so every replica holds the
+same one. Its rules are:
 
 * A client must open a session; a first use does not create it. Otherwise the late copy of a command whose
   session was evicted would look like the first command of a new session, and be applied twice.

@@ -83,7 +83,10 @@ class MachineState:
 
 
 def apply_special(state: MachineState, header: FrameHeader, special: Special | None) -> None:
-    """Apply a frame's special entry. None stands for an undecodable one, which is passed over."""
+    """Apply a frame's special entry.
+
+    None stands for an undecodable one, which is passed over (R3 in docs/internals/architecture.md).
+    """
     match special:
         case Configuration():
             state.configuration = special

@@ -1,7 +1,7 @@
 """Decides which fields are declared as INTEGER columns. All other fields get a column without a type.
 
-SQLite calls the declared type of a column its *affinity*. It matters in a comparison with text, such as a
-key: 7 in an INTEGER column equals '7', but 7 in an untyped column does not.
+From a column's declared type, SQLite derives its *affinity*. That matters in a comparison with text, such as
+a key: 7 in an INTEGER column equals '7', but 7 in an untyped column does not.
 
 Only a scan could prove that a field holds nothing else. So a field is INTEGER if the statement reads integers
 in it, and no other type. The table's first row counts as read. The statement runs again if it reads a cell

@@ -69,7 +69,8 @@ class NumericUse:
     def key_lengths(self, view: View, table: str) -> KeyLengths | None:
         """Return a collector for the table's keys if the key is in MIN, MAX or a range, and otherwise None.
 
-        `key = 7` needs none, because SQLite converts the number. Paging from a text is correct too.
+        `key = 7` needs none, because SQLite converts the number. Paging from a text is correct too. There is
+        also none if the name `key` is ambiguous.
         """
         sql = self._sql.lower()
         if "key" not in sql or not any(sign in sql for sign in _EXTREMES + _RANGES):

@@ -48,7 +48,7 @@ class Database:
     Attributes:
         tables: The stored name of each table, by its name in SQLite (see spelling.py).
         fields: The known fields of each table. For any other table, `Connect` collects all fields.
-        declared: The columns of each table that the statement names.
+        declared: All declared columns, for each table that the statement names.
         reads: The columns that the statement would read, by table.
         scratch: The temporary database for the indexes of joins, once one has needed it.
     """
@@ -165,7 +165,8 @@ class Database:
             stored = {*map(fold_of, fields)}
             fields = [*fields, *(field for field in modeled if fold_of(field) not in stored)]
 
-        # A column that needs a mark, and that the statement spells, must have its mark there too.
+        # Columns that differ only in case are told apart by a mark in their names (spelling.py). If the
+        # statement spells such a column without its mark, it has to be rewritten.
         columns = spelling.columns_of(fields)
         needing_marks = {
             column

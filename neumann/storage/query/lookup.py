@@ -52,7 +52,7 @@ def candidates_max(rows: int) -> int:
 
 
 class IndexCopy:
-    """One statement's copy of an index. Until `catch_up`, it may be outdated for the rows in `changed`.
+    """One statement's copy of an index. It matches the view, except for the `changed` rows until `catch_up`.
 
     Attributes:
         names: The leading fields of the index, for which it records the stored types.

@@ -59,8 +59,8 @@ def all_fields(view: View, table: str, check: Interrupt) -> list[str]:
 def _columns_of(rows: Iterator[dict[str, Any]]) -> list[str]:
     """Return the fields of these rows that become columns.
 
-    Fields that differ only in case share the column of the first spelling, unless one row has several of
-    them. Then each spelling gets a column.
+    Fields that SQL takes for one name, such as `id` and `ID`, share the column of the first spelling, unless
+    one row has several of them. Then each spelling gets a column.
     """
     seen_fields: set[str] = set()
     spellings: dict[str, dict[str, None]] = {}  # by lower-case name; the inner dict is an ordered set
@@ -172,8 +172,9 @@ def _starts_in_run(rows: Columns) -> _Starts:
 def _merge_starts(first: _Starts | None, second: _Starts | None) -> _Starts | None:
     """Return the lower start of each field, or None if the fields allow no skipping.
 
-    That is so if they are too many to remember, or if two differ only in case: any row could have both, and
-    make them two columns."""
+    That is so if they are too many to remember, or if SQL takes two for one name (`id` and `ID`, or `key`
+    and `_key`): any row could have both, and make them two columns.
+    """
     if first is None or second is None:
         return None
     lower = {field: start for field, start in second.items() if field not in first or start < first[field]}

@@ -228,7 +228,10 @@ class _NamedParams(dict[str, object]):
 
 
 def _checked_bindings(sql: str, params: Params) -> _NamedParams | tuple[object, ...]:
-    """Validate the statement's text and parameters, and return the parameters as apsw takes them."""
+    """Validate the statement's text and parameters, and return the parameters as apsw takes them.
+
+    Raises BadInput if SQLite can't take them, and TooLarge for a statement above SQL_CHARS_MAX.
+    """
     if len(sql) > SQL_CHARS_MAX:
         raise TooLarge(f"a statement of {len(sql)} characters; the limit is {SQL_CHARS_MAX}")
     if "\0" in sql:

@@ -1,4 +1,4 @@
-"""Presents one stored table to SQLite, as a virtual table whose primary key is the row's key.
+"""Presents one stored table to SQLite, as a virtual table without rowids whose primary key is the row's key.
 
 SQLite calls the capitalized methods, through apsw:
 
