@@ -8,14 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from neumann.storage.query.affinity import Affinity
 from neumann.storage.query.lookup import IndexCopy
 from neumann.storage.query.planner import InMode
-
-if TYPE_CHECKING:
-    pass
 
 Models = Mapping[str, Sequence[str]]
 """The fields that the caller declares, by table. Such a table exists even without a row."""

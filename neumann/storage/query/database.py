@@ -18,23 +18,14 @@ from neumann.storage.query import spelling, syntax
 from neumann.storage.query.affinity import Affinity, Restart
 from neumann.storage.query.as_numbers import NumericUse
 from neumann.storage.query.attempt import Attempt, Models
-from neumann.storage.query.columns import (
-    FIXED,
-    Interrupt,
-    first_row,
-    fold,
-    fold_of,
-)
-from neumann.storage.query.execution import (
-    load_engine,
-)
+from neumann.storage.query.columns import FIXED, Interrupt, first_row, fold, fold_of
+from neumann.storage.query.execution import load_engine
 from neumann.storage.query.star import all_fields
 from neumann.storage.query.virtual import NotUnique, VirtualTable
 from neumann.storage.store.view import View
 
 if TYPE_CHECKING:
     import apsw
-
 
 _CELL_BYTES_MAX = 64 * 1024 * 1024
 _CHECK_STEPS = 2_000

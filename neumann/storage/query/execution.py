@@ -15,9 +15,7 @@ from neumann.format.counts import row_count
 from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
 from neumann.remedy import install_extra
 from neumann.storage.query import spelling, syntax
-from neumann.storage.query.columns import (
-    SqlValue,
-)
+from neumann.storage.query.columns import SqlValue
 
 if TYPE_CHECKING:
     import apsw
@@ -28,7 +26,6 @@ _HEAP_BYTES_MAX = 160 * 1024 * 1024
 """The heap limit for all running statements together. Sorting and grouping spill to temporary files."""
 _CELL_OVERHEAD_BYTES = 9
 """MessagePack needs at most this much for a number, or for the header of a text or blob."""
-
 
 _process = SimpleNamespace(is_limited=False)
 

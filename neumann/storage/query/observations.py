@@ -3,21 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
 
 from neumann.storage.query.affinity import Affinity
 from neumann.storage.query.as_numbers import KeyLengths
-from neumann.storage.query.columns import (
-    first_row,
-    fold_of,
-    hidden_fields,
-    lacking_fields,
-)
+from neumann.storage.query.columns import first_row, fold_of, hidden_fields, lacking_fields
 from neumann.storage.store.stored_types import ABSENT
 from neumann.storage.store.view import View
-
-if TYPE_CHECKING:
-    pass
 
 
 class Observations:

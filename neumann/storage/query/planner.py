@@ -16,13 +16,10 @@ from collections.abc import Container, Mapping
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
-from neumann.storage.query.columns import (
-    FIXED,
-)
+from neumann.storage.query.columns import FIXED
 
 if TYPE_CHECKING:
     import apsw
-
 
 KEY_COLUMN, REVISION_COLUMN, FIRST_FIELD_COLUMN = 0, 1, len(FIXED)
 """Column numbers. The fields follow the fixed columns key, revision and time."""
@@ -30,7 +27,6 @@ KEY_COLUMN, REVISION_COLUMN, FIRST_FIELD_COLUMN = 0, 1, len(FIXED)
 EQUALITIES: Mapping[int, str] = {2: "eq", 72: "is"}
 COMPARISONS: Mapping[int, str] = {**EQUALITIES, 4: "gt", 8: "le", 16: "lt", 32: "ge"}
 """SQLITE_INDEX_CONSTRAINT_EQ, IS, GT, LE, LT and GE."""
-
 
 _MATCHING = frozenset({"eq", "is", "in"})
 """The operators that select given values, and not a range."""

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from neumann.errors import BadInput, NeumannError, TooLarge
 from neumann.storage.query.database import Database, list_names
-from neumann.storage.query.execution import (
-    as_written,
-)
-
-if TYPE_CHECKING:
-    pass
+from neumann.storage.query.execution import as_written
 
 OUT_OF_MEMORY = "the running queries need more memory than SQL may use"
 

@@ -17,30 +17,17 @@ Only a scan of a whole table finds all of its columns. To avoid that scan, a sta
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from neumann.errors import BadInput
 from neumann.format.command import prefix_end
 from neumann.storage.query import spelling, syntax
 from neumann.storage.query.attempt import Models
-from neumann.storage.query.columns import (
-    COLUMNS_MAX,
-    FIXED,
-    Interrupt,
-    find_fields,
-    first_row,
-    fold,
-    fold_of,
-)
+from neumann.storage.query.columns import COLUMNS_MAX, FIXED, Interrupt, find_fields, first_row, fold, fold_of
 from neumann.storage.query.database import Database, list_names
-from neumann.storage.query.execution import (
-    prepare,
-)
+from neumann.storage.query.execution import prepare
 from neumann.storage.query.refusals import refusal
 from neumann.storage.store.view import View
-
-if TYPE_CHECKING:
-    pass
 
 _STAR = "*"
 

@@ -14,35 +14,22 @@ A result is never truncated: exceeding a limit is an error. attempt.py lists the
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from neumann.errors import BadInput, TooLarge
 from neumann.storage.query import spelling, syntax, warnings
 from neumann.storage.query.affinity import Restart
 from neumann.storage.query.as_numbers import NumericUse
 from neumann.storage.query.attempt import Attempt, Models
-from neumann.storage.query.columns import (
-    Interrupt,
-    SqlValue,
-    first_row,
-)
+from neumann.storage.query.columns import Interrupt, SqlValue, first_row
 from neumann.storage.query.database import Database
-from neumann.storage.query.execution import (
-    as_written,
-    execute,
-    load_engine,
-    prepare,
-)
+from neumann.storage.query.execution import as_written, execute, load_engine, prepare
 from neumann.storage.query.lookup import IndexCopy
 from neumann.storage.query.planner import COMPARISONS, EQUALITIES, InMode
 from neumann.storage.query.refusals import OUT_OF_MEMORY, is_temporary_file_error, message_of, refusal
 from neumann.storage.query.resolution import fields_read, table_in_another_case, tables_spelled
 from neumann.storage.query.virtual import KeyNotText, NotUnique, VirtualTable
 from neumann.storage.store.view import View
-
-if TYPE_CHECKING:
-    pass
-
 
 SQL_CHARS_MAX = 1_000_000
 _MISSING_COLUMN = ("no such column", "cannot join using column")

@@ -57,7 +57,6 @@ from neumann.storage.store.view import View
 if TYPE_CHECKING:
     import apsw
 
-
 _INFINITIES = (math.inf, -math.inf)
 """The only numbers whose text, Inf, does not convert back: an index would miss that key."""
 
@@ -223,15 +222,13 @@ class VirtualTable:
         """Return the addresses of the candidates from an index of `find`, or None if the plan has to scan."""
         if self._lookups is None:
             return None
-        operands = {
-            self.fields[constraint.column - FIRST_FIELD_COLUMN]: argument
-            if isinstance(argument, set)
-            else {argument}
-            for constraint, argument in zip(self.planner.plans[plan], arguments, strict=True)
-            if constraint.column >= FIRST_FIELD_COLUMN
-            and constraint.collation == "BINARY"
-            and argument is not None
-        }
+
+        operands: dict[str, set[SqlValue]] = {}
+        for constraint, argument in zip(self.planner.plans[plan], arguments, strict=True):
+            is_on_field = constraint.column >= FIRST_FIELD_COLUMN
+            if is_on_field and constraint.collation == "BINARY" and argument is not None:
+                field = self.fields[constraint.column - FIRST_FIELD_COLUMN]
+                operands[field] = argument if isinstance(argument, set) else {argument}
         addresses = self._lookups.find(operands)
 
         if plan in self.planner.unique_plans:

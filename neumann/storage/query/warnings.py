@@ -63,9 +63,9 @@ def of_mixed_types(tables: Sequence[VirtualTable], sql: str, params: Any, check:
 
     @cache
     def columns_compared_with_text(table: str) -> set[str]:
-        own_names = [column for _, column in text_columns]
+        bare_names = [column for _, column in text_columns]
         foreign_names = [FOREIGN + column for owner, column in text_columns if owner != table]
-        return compared_with_text(tokens_of(sql, params, table), own_names + foreign_names, check)
+        return compared_with_text(tokens_of(sql, params, table), bare_names + foreign_names, check)
 
     for table, field, affinity in fields:
         has_floats_but_no_text = affinity.stored_types & {REAL, TEXT} == {REAL}
