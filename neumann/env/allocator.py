@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 
+# The parameters of mallopt(3), from <malloc.h>.
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _LARGE_BYTES = 2 * 1024 * 1024
 """Above the usual size of a frame, because each use of a larger buffer costs page faults."""
@@ -20,8 +21,10 @@ def share_one_heap() -> None:
 
 
 def release_large_buffers() -> None:
-    """Return large buffers to the kernel when they are freed. In the heap, long-lived objects such as cached
-    rows would settle between them, and keep it from shrinking."""
+    """Make the allocator return large buffers to the kernel when they are freed.
+
+    In the heap, long-lived objects such as cached rows would settle between them, and keep it from shrinking.
+    """
     _call("mallopt", _M_MMAP_THRESHOLD, _LARGE_BYTES)
     _call("mallopt", _M_TRIM_THRESHOLD, 2 * _LARGE_BYTES)
 

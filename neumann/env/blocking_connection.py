@@ -1,4 +1,8 @@
-"""An RPC connection that blocks the calling thread, and has one request in flight."""
+"""An RPC connection that blocks the calling thread, and has one request in flight.
+
+It runs in the application's own thread, so a signal handler may raise an exception in the middle of a call.
+That exception must reach the application unchanged, even if it looks like a network error.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +30,15 @@ _CALLED_PACKAGES = ("neumann", "socket", "ssl", "msgpack")
 
 
 def can_block() -> bool:
-    """False with gevent's or eventlet's sockets, which would run other greenlets in the middle of a call."""
+    """Return whether sockets really block. gevent's and eventlet's run other greenlets during a call."""
     return socket.socket.__module__ == "socket"
 
 
 def is_from_signal_handler(error: Exception) -> bool:
-    """Whether the application raised it during a wait, as a handler of SIGALRM raises TimeoutError."""
+    """Return whether the application raised `error` during a wait, as a SIGALRM handler raises TimeoutError.
+
+    Such an error comes from a frame outside the packages that a call uses, and is not from the OS or TLS.
+    """
     *_, (frame, _) = traceback.walk_tb(error.__traceback__)
     is_foreign = frame.f_globals.get("__name__", "").partition(".")[0] not in _CALLED_PACKAGES
     return is_foreign and getattr(error, "errno", None) is None and not isinstance(error, ssl.SSLError)
@@ -49,11 +56,17 @@ def _connect_tcp(address: str, ip: str, context: ssl.SSLContext | None, timeout_
 
 
 class BlockingConnection:
-    """It closes with its last reference. Only `interrupt` may be called while another thread is in `call`."""
+    """A connection to one server, over TCP or a Unix socket. It closes with its last reference.
+
+    Only `interrupt` may be called while another thread is in `call`.
+    """
 
     def __init__(self, address: str, ip: str, context: ssl.SSLContext | None, timeout_s: float) -> None:
-        """Connect, or raise OSError. `timeout_s` limits each wait for the server. It could not limit a
-        lookup, so an address with a name needs its `ip`."""
+        """Connect, or raise OSError.
+
+        `timeout_s` limits each wait for the server. It could not limit a name lookup, so the caller resolves
+        a host name, and passes its `ip`.
+        """
         self._flags = _NO_SIGPIPE
         if local.is_address(address):
             self._socket = local.connect(address.removeprefix(local.SCHEME))
@@ -62,18 +75,24 @@ class BlockingConnection:
             self._socket = _connect_tcp(address, ip, context, timeout_s)
             if context is not None:
                 self._flags = 0  # A TLS socket accepts no flags.
+
         weakref.finalize(self, self._socket.close)
         local.closed_in_children.add(self._socket)
+
         self._unpacker, self._pack = rpc.new_unpacker(), msgpack.Packer().pack
         self._last_id = 0
         self.is_usable = True
         """False after a call that ended without its response, for example by Ctrl-C."""
 
     def call(self, method: str, params: Sequence[object], deadline_s: float) -> Any:
-        """Return the result, or raise the server's error. OutcomeUnknown if there is no response, or if it is
-        still in flight at `deadline_s` on the monotonic clock."""
+        """Send a request and return its result, or raise the server's error.
+
+        Raises OutcomeUnknown if there is no response, or if it is still in flight at `deadline_s` on the
+        monotonic clock.
+        """
         self._last_id = call_id = self._last_id + 1
         request = self._pack((rpc.REQUEST, call_id, method, params))
+
         self.is_usable = False
         try:
             self._socket.sendall(request, self._flags)
@@ -82,13 +101,16 @@ class BlockingConnection:
                     if RealClock.monotonic_ns() > deadline_s * NS_PER_S:
                         raise TimeoutError("timed out")
                     data = self._socket.recv(_RECEIVE_BYTES)
-                except TimeoutError as timeout:  # a signal handler may have used up the time
+                except TimeoutError as timeout:
                     if is_from_signal_handler(timeout):
                         raise
+
+                    # A slow signal handler may have used up the time while the response arrived.
                     data = self._receive_now()
                 if not data:
                     raise ConnectionResetError("the server closed the connection")
                 self._unpacker.feed(data)
+
             _, response_id, error, result = response
             if response_id != call_id:
                 raise ValueError("it responded to another request")
@@ -97,12 +119,13 @@ class BlockingConnection:
                 raise
             raise OutcomeUnknown(f"no response to {method}: {cause}") from None
         self.is_usable = True
+
         if error is not None:
             raise rpc.error_from_wire(error)
         return result
 
     def _receive_now(self) -> bytes:
-        """What has arrived already; OSError if that is nothing."""
+        """Return the bytes that have already arrived. Raises OSError if there are none."""
         timeout_s = self._socket.gettimeout()
         self._socket.settimeout(0)
         data = self._socket.recv(_RECEIVE_BYTES)

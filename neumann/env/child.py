@@ -1,4 +1,4 @@
-"""Child processes that run this package, and waiting for a child in an event loop.
+"""Starts child processes that run this package, and waits for a child in an event loop.
 
 Children are started with subprocess.Popen and without `preexec_fn`. The event loop's own spawning is unsafe
 inside an application: uvloop raises RuntimeError if two loops spawn at the same time.
@@ -20,11 +20,12 @@ if TYPE_CHECKING:
 
 _PACKAGE_ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 STATUS_LOST = 255
+"""What `exit_status` returns if the real status is no longer available."""
 _POLL_S_MIN, _POLL_S_MAX = 0.001, 0.02
 
 
 def is_frozen() -> bool:
-    """In a program built with PyInstaller or the like, sys.executable runs that program and nothing else."""
+    """Return whether PyInstaller or the like built this program, so that sys.executable runs nothing else."""
     return bool(getattr(sys, "frozen", False))
 
 
@@ -40,13 +41,14 @@ def check_interpreter() -> None:
 
 
 def python_command(code: str) -> list[str]:
-    """The command that runs `code` with this process's interpreter and import path.
+    """Return the command that runs `code` with this process's interpreter and import path.
 
     An application may find neumann through its own sys.path, as with `pip install --target`. The working
     directory is searched only if this package came from there.
 
     The standard library comes first. The application's directory may have a types.py or an email.py that
-    does it no harm, because it has already loaded the standard module, or never needs it."""
+    does it no harm, because it has already loaded the standard module, or never needs it.
+    """
     path = [os.path.abspath(entry) for entry in sys.path if entry and isinstance(entry, str)]
     if _PACKAGE_ROOT not in path:
         path.insert(0, _PACKAGE_ROOT)
@@ -55,10 +57,12 @@ def python_command(code: str) -> list[str]:
 
 
 def start_helper(code: str) -> tuple[Popen[bytes], socket]:
-    """A child that runs `code`, and a blocking socket to it. Its first argument is the other end.
+    """Start a child that runs `code`, and return it with a blocking socket to it.
 
-    The standard streams can't be the channel: any module, such as a `sitecustomize`, may print. The child has
-    its own process group, because Ctrl-C is for the parent."""
+    The child finds the descriptor of its end in `sys.argv[1]`. The standard streams can't be the channel,
+    because any module, such as a `sitecustomize`, may print. The child has its own process group, because
+    Ctrl-C is for the parent.
+    """
     from socket import socketpair  # a short command does without these
     from subprocess import DEVNULL, Popen
 
@@ -67,6 +71,7 @@ def start_helper(code: str) -> tuple[Popen[bytes], socket]:
         for end in (ours, theirs):
             end.setblocking(True)  # whatever socket.setdefaulttimeout says
         os.set_blocking(fd := theirs.fileno(), True)  # gevent only emulates blocking
+
         try:
             command = [*python_command(code), str(fd)]
             return Popen(command, stdin=DEVNULL, stdout=DEVNULL, pass_fds=(fd,), process_group=0), ours
@@ -76,14 +81,14 @@ def start_helper(code: str) -> tuple[Popen[bytes], socket]:
 
 
 def _is_standard_library(entry: str) -> bool:
-    """Whether this entry of the import path has its modules, its extension modules or its zip archive."""
+    """Return whether an entry of sys.path has the standard modules, extension modules or zip archive."""
     archive = f"python{sys.version_info.major}{sys.version_info.minor}.zip"
     directory = os.path.dirname(os.path.abspath(getattr(os, "__file__", "/")))
     return entry == directory or os.path.basename(entry) in ("lib-dynload", archive)
 
 
 def _interpreter() -> str:
-    """Under a server that embeds Python, such as uWSGI, sys.executable is that server."""
+    """Return the path of Python. If a server such as uWSGI embeds it, sys.executable is that server."""
     if os.path.basename(sys.executable).lower().startswith("python"):
         return sys.executable
     installed = f"{sys.exec_prefix}/bin/python{sys.version_info.major}.{sys.version_info.minor}"
@@ -104,6 +109,7 @@ async def exit_status(process: Popen[Any]) -> int:
         except ChildProcessError:
             process.returncode = STATUS_LOST
             break
+
         if pid:
             process.returncode = os.waitstatus_to_exitcode(status)
         else:

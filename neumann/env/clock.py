@@ -1,4 +1,7 @@
-"""The real clock, and real randomness."""
+"""The real `Clock` and `Entropy` of interfaces.py, and ways to wait.
+
+An application's tests may stop time with the library freezegun. The clock and `pause` keep working then.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +43,11 @@ class RealClock:
 
 
 class RealEntropy:
-    """The operating system's source. Forked workers would inherit a generator, and draw the same delays.
+    """Randomness straight from the operating system.
 
-    It does not use the module `secrets`, because many projects have a secrets.py of their own."""
+    Forked workers would inherit the state of a generator, and draw the same delays. The module `secrets` is
+    avoided, because many projects have a secrets.py of their own.
+    """
 
     def token(self, length: int) -> bytes:
         return os.urandom(length)

@@ -1,7 +1,7 @@
-"""Sends what one turn of the event loop has for a connection in few pieces.
+"""Combines a burst of writes to a connection into few system calls.
 
-uvloop makes a system call of each write, and each may wake the other end. So only the first write is sent
-immediately, and those that come right after it follow together, at the end of the turn.
+uvloop makes a system call for each write, and each may wake the other end. So only the first write is sent
+immediately. Those that come right after it follow together, after this iteration of the event loop.
 """
 
 from __future__ import annotations
@@ -10,10 +10,13 @@ import asyncio
 from time import monotonic
 
 _BEHIND_S = 0.0002
-"""Less than a round trip. So a client that waits for each response has each message sent immediately."""
+"""A write this soon after an immediate one is deferred. This is less than a round trip, so a client that
+waits for each response has each message sent immediately."""
 
 
 class CoalescingWriter:
+    """Writes to a transport in order, and combines bursts. Create it on the transport's event loop."""
+
     __slots__ = ("_later", "_loop", "_transport", "_wrote_s")
 
     def __init__(self, transport: asyncio.Transport) -> None:
@@ -28,6 +31,7 @@ class CoalescingWriter:
             self._transport.write(data)
             self._wrote_s = monotonic()
             return
+
         if not self._later:
             self._loop.call_soon(self._send_rest)
         self._later.append(data)

@@ -20,6 +20,7 @@ _STDERR_TAIL_BYTES = 2000
 _READ_BYTES = 65536
 _STDERR_DRAIN_S = 0.2
 """How long to read standard error after the end. A process that left the group may keep it open."""
+
 _NOT_FOUND_STATUS = 127
 _NOT_EXECUTABLE_STATUS = 126
 
@@ -53,6 +54,7 @@ async def _run(command: str, directory: str, timeout_s: float) -> CommandEnd:
 
 
 async def _end_of(process: subprocess.Popen[bytes], stderr: _StderrTail, timeout_s: float) -> CommandEnd:
+    """Wait until the shell exits or times out, kill its process group, and return the outcome."""
     try:
         async with asyncio.timeout(timeout_s):
             await exit_status(process)
@@ -60,17 +62,20 @@ async def _end_of(process: subprocess.Popen[bytes], stderr: _StderrTail, timeout
         return CommandEnd("timeout", -1, f"killed after {timeout_s:g} s")
     finally:
         await _kill_group(process)
+
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_STDERR_DRAIN_S):
             await stderr.ended.wait()
+
     status = process.returncode
     assert status is not None
     return CommandEnd(_reason(status), status, stderr.tail.decode(errors="replace").strip())
 
 
 class _StderrTail:
-    """The last bytes of standard error, from a pipe of our own. With asyncio's pipe, `wait` would wait for
-    every process that can write to it.
+    """Collects the last bytes of a command's standard error, from a pipe of our own.
+
+    With asyncio's pipe, waiting for the command would wait for every process that can write to the pipe.
 
     The descriptor is closed here, and only once. uvloop's transport for pipes closes it twice, and the second
     time the number may belong to a file that another thread has just opened.
@@ -89,6 +94,7 @@ class _StderrTail:
             data = os.read(self._read_end, _READ_BYTES)
         except BlockingIOError:
             return
+
         self.tail += data
         del self.tail[:-_STDERR_TAIL_BYTES]
         if not data:
@@ -101,9 +107,10 @@ class _StderrTail:
 
 
 def _reason(status: int) -> str:
+    """Classify the shell's exit status for `CommandEnd.reason`."""
     if status == 0:
         return "ok"
-    if status < 0 or status > 128:
+    if status < 0 or status > 128:  # A signal has killed the shell, or the command that it ran.
         return "signal"
     if status == _NOT_FOUND_STATUS:
         return "not_found"

@@ -10,7 +10,7 @@ _BATCH_BYTES = 4 * 1024 * 1024
 
 
 class ConcurrentDigest:
-    """`update` and `digest` of this hash. At most one batch is hashed while the next one is collected."""
+    """Wraps a hash, and updates it in a thread. At most one batch is hashed while the next is collected."""
 
     def __init__(self, inner: hashlib.blake2b) -> None:
         self._inner = inner
@@ -23,6 +23,7 @@ class ConcurrentDigest:
         self._batch_bytes += len(data)
         if self._batch_bytes < _BATCH_BYTES:
             return
+
         batch = self._take_batch()
         thread = threading.Thread(target=self._inner.update, args=(batch,), name="digest")
         try:
@@ -36,7 +37,7 @@ class ConcurrentDigest:
         return self._inner.digest()
 
     def _take_batch(self) -> bytes:
-        """The bytes collected so far. It returns when all earlier ones are hashed."""
+        """Remove and return the collected bytes, after waiting until all earlier ones are hashed."""
         batch, self._batch, self._batch_bytes = b"".join(self._batch), [], 0
         if self._thread is not None:
             self._thread.join()

@@ -9,7 +9,7 @@ KILLED_REMEDY = "look for an OOM kill in `dmesg`, and raise the memory limit (se
 
 
 def describe_death(status: int | None) -> str:
-    """What happened to a process with this exit status, as the end of a sentence. None: it is unknown."""
+    """Describe an exit status as the end of a sentence, such as "died of signal 11". None means unknown."""
     if status == -signal.SIGKILL:
         return KILLED
     if status is None:

@@ -1,4 +1,9 @@
-"""Small durable file operations on a Disk, for files that are written in one piece."""
+"""Reads, writes and links whole files on any `Disk`, and recognizes the errors of a full disk.
+
+A file survives a power loss only after two syncs: that of the file for its content, and `sync_dir` of its
+directory for its name. `write_durable` does both, while `write_new` and the functions that link leave the
+second to the caller.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +24,19 @@ _NO_SPACE = FULL - {errno.EFBIG}
 FREE_SPACE = "free disk space, or inodes (df -i)"
 """The remedy for a full disk. The operating system reports both with the same error."""
 FREE_SPACE_AND_WAIT = f"{FREE_SPACE}; the node resumes automatically"
+
 _NO_LINKS = frozenset({errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EXDEV})
 _NO_DIRECTORY_SYNC = frozenset({errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP, errno.EROFS})
+
 _AGAIN_BYTES = 1024 * 1024
 _RECORD_BYTES_MAX = 32 * 1024 * 1024
-"""No manifest, history, vote or note comes near it."""
+"""The limit of `read_file` for files other than segments. No manifest, history, vote or note comes near it."""
 _SEGMENT_BYTES = 128 * 1024 * 1024
-"""A segment may be larger, if it is configured so, but then it must begin like one."""
+"""The limit for a WAL segment. One may be configured to be larger, but must then begin like a segment."""
 
 
 def is_full(error: BaseException | None) -> bool:
-    """Whether the disk or the quota is full, and a later try may help. Not for a file that is too big."""
+    """Return whether the disk or quota is full, so that a retry may help. A file too big does not count."""
     return isinstance(error, DiskFull) or (isinstance(error, OSError) and error.errno in _NO_SPACE)
 
 
@@ -50,14 +57,14 @@ def naming_full_disk(path: str, *, advice: str = "") -> Iterator[None]:
 
 
 def no_file(path: str, kind: str) -> Corrupt:
-    """The error for opening something that is not a regular file; `kind` as in interfaces.KINDS."""
+    """Build the error for opening something that is not a regular file. `kind` is from interfaces.KINDS."""
     what = f"{path}: is a {kind}, and no file"
     return Corrupt(what, remedy="move it away, and look who put it there", detail={"path": path})
 
 
 @contextmanager
 def naming(path: str) -> Iterator[None]:
-    """Put this path into the detail of a Corrupt that is raised inside."""
+    """Add `path` to the detail of a Corrupt error that the block raises."""
     try:
         yield
     except Corrupt as error:
@@ -66,8 +73,10 @@ def naming(path: str) -> Iterator[None]:
 
 
 def read_file(disk: Openable, path: str) -> bytes:
-    """All bytes of a file; FileNotFoundError if it is missing. Corrupt if it is larger than such a file can
-    be, because a sparse file may claim any size."""
+    """Return the content of a file, or raise FileNotFoundError.
+
+    Raises Corrupt if it is larger than a file of its kind can be, because a sparse file may claim any size.
+    """
     file = disk.open(path)
     try:
         size = file.size()
@@ -81,7 +90,7 @@ def read_file(disk: Openable, path: str) -> bytes:
 
 
 def size_of(disk: Openable, path: str) -> int:
-    """The size of a file. A remote backend needs no request if it has just listed the directory."""
+    """Return the size of a file. A remote backend needs no request if it has just listed the directory."""
     file = disk.open(path)
     try:
         return file.size()
@@ -106,8 +115,11 @@ def sync_file(disk: Disk, path: str) -> None:
 
 
 def try_sync_parent(disk: Disk, path: str) -> bool:
-    """Make a name durable in a directory that is not ours. False if this user may not read that directory,
-    or if its file system is read-only or does not sync directories."""
+    """Make the name of `path` durable in a parent directory that is not ours.
+
+    Returns False if this user may not read that directory, or if its file system is read-only or does not
+    sync directories.
+    """
     try:
         disk.sync_dir(posixpath.dirname(path))
     except OSError as error:
@@ -118,8 +130,11 @@ def try_sync_parent(disk: Disk, path: str) -> bool:
 
 
 def write_again(file: WritableFile, begin: int, end: int) -> None:
-    """Write the same bytes once more; the caller then syncs. After a failed fsync the system takes pages for
-    clean that never reached the disk, and another fsync alone would not write them (R9)."""
+    """Rewrite a range of a file with the same bytes, so that the caller's next sync writes them to disk.
+
+    After a failed fsync, the kernel treats pages as clean that never reached the disk. Another fsync alone
+    would not write them (architecture.md, R9).
+    """
     for offset in range(begin, end, _AGAIN_BYTES):
         file.pwrite(file.pread(min(_AGAIN_BYTES, end - offset), offset), offset)
 
@@ -136,10 +151,12 @@ def write_durable(disk: WritableFiles, path: str, data: bytes) -> None:
 
 @contextmanager
 def names_at_the_end(disk: Disk) -> Iterator[Disk]:
-    """The same disk, except that it syncs directories only at the end, each of them once.
+    """Yield a view of `disk` that defers directory syncs to the end of the block, and does each once.
 
-    For files that mean nothing before another one, which follows: after a crash, any of their names may be
-    missing. What each file holds is durable as usual. With a new directory this saves most of the syncs."""
+    Use it for files that mean nothing until another file is written after the block: after a crash in the
+    block, any of their names may be missing. Their content is durable as usual. With a new directory, this
+    saves most of the syncs.
+    """
     late = _LateNames(disk)
     yield cast(Disk, late)
     for path in late.unsynced:
@@ -147,9 +164,11 @@ def names_at_the_end(disk: Disk) -> Iterator[Disk]:
 
 
 class _LateNames:
+    """A proxy for a `Disk` that records the directories to sync, instead of syncing them."""
+
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self.unsynced: dict[str, None] = {}
+        self.unsynced: dict[str, None] = {}  # an ordered set
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._disk, name)
@@ -171,7 +190,7 @@ class _LateNames:
 
 
 def hard_link(disk: Disk, source: str, target: str) -> None:
-    """Link a file within a data directory. StorageFailed if the file system does not allow that."""
+    """Link a file within a data directory. Raises StorageFailed if the file system does not allow that."""
     try:
         disk.link(source, target)
     except OSError as error:
@@ -188,16 +207,19 @@ def hard_link(disk: Disk, source: str, target: str) -> None:
 
 
 def sync_and_link(disk: Disk, source: str, target: str) -> None:
-    """`hard_link` for a file that another program may have written."""
+    """Sync a file that another program may have written, and then create a hard link to it."""
     sync_file(disk, source)
     hard_link(disk, source, target)
 
 
 def link_over(disk: Disk, source: str, target: str) -> bool:
-    """Make `target` a hard link to `source`, atomically, and replace any file there. If it is that link
-    already, do nothing and return False. Durable only after sync_dir."""
+    """Make `target` a hard link to `source`, atomically replacing any file there.
+
+    Returns False, and does nothing, if it is that link already. The link is durable only after `sync_dir`.
+    """
     if disk.exists(target) and disk.stat(target).inode == disk.stat(source).inode:
         return False
+
     temporary = target + names.TEMPORARY
     if disk.exists(temporary):
         disk.unlink(temporary)

@@ -1,4 +1,4 @@
-"""The real helper processes: they do heavy work on files, so that the event loop stays free.
+"""Runs a node's heavy work on files in helper processes, so that the event loop stays free.
 
 Each kind of job has its own process, which runs one job at a time, so a long merge does not delay a flush.
 Only a backup, its check and the expiry share one, because their imports often cost far more than their work.
@@ -45,6 +45,7 @@ _BACKUP_STEPS = ("take_backup", "verify_backup", "expire_backups")
 """These run in this order, and never at the same time."""
 _NEXT_STEP_S = 5.0
 """How long their process waits for the next one."""
+
 _AGAIN_S = 1.0
 _EXIT_S = 5.0
 """How long a helper that has closed its channel may take to exit."""
@@ -52,7 +53,7 @@ log = logging.getLogger(__name__)
 
 
 class RealJobs:
-    """Runs jobs in helper processes."""
+    """Runs jobs in helper processes; see interfaces.Jobs."""
 
     def __init__(self) -> None:
         self._helpers: dict[str, _Helper] = {}
@@ -96,17 +97,17 @@ class ThreadJobs:
         return result
 
     async def close(self) -> None:
-        """A thread cannot be killed, and must not write once the directory is unlocked: wait for its job."""
+        """Wait for the jobs. A thread cannot be killed, and must not write once the directory is unlocked."""
         while self._threads:
             _, thread = self._threads.popitem()
             try:
-                await thread.run(lambda: None)
+                await thread.run(lambda: None)  # This runs after all earlier work.
             finally:
                 thread.close()
 
 
 class _Helper:
-    """One process. Hold `turn` while it works.
+    """One helper process, which is started on demand. Hold `turn` during a `call`.
 
     The process stays referenced until it has been reaped, so `stop` finds it even after a cancellation.
     """
@@ -116,15 +117,22 @@ class _Helper:
         self._program = program
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None  # only while the process waits for a job
-        self._is_stopped = False
+        self._is_stopped = False  # whether we have killed the process, so that its death is expected
         self._delayed_stop: asyncio.Task[None] | None = None
 
     async def call(self, request: bytes, job: str) -> bytes:
+        """Send an encoded request, and return the encoded response. `job` names it in errors.
+
+        Raises StorageFailed if the process dies during the job. A cancellation kills the process.
+        """
         self._cancel_delayed_stop()
+
+        # A process that died between two jobs is only logged, and then replaced.
         if self._channel is not None and self._process is not None and self._process.poll() is not None:
             await self._report_death(job)
         if self._channel is None:
             await self._restart()
+
         channel, self._channel = self._channel, None  # so that `stop` does not close it under this job
         assert channel is not None
         try:
@@ -137,6 +145,7 @@ class _Helper:
                 raise await self._report_death(job) from error
             await self.stop()
             raise
+
         self._channel = channel
         return response
 
@@ -145,6 +154,7 @@ class _Helper:
         assert self._process is not None
         if self._is_stopped:
             return StorageFailed(f"the helper process for {job} was stopped", detail={TRANSIENT: True})
+
         status = None
         try:
             with contextlib.suppress(TimeoutError):  # After `stop`, every death would look like a kill.
@@ -152,6 +162,7 @@ class _Helper:
                     status = await exit_status(self._process)
         finally:
             await self.stop()
+
         error = _died(job, None if status == STATUS_LOST else status)
         log.warning("%s", error)
         return error
@@ -187,6 +198,7 @@ class _Helper:
             await exit_status(self._process)
 
     async def _restart(self) -> None:
+        """Replace the process. Keep trying while descriptors, processes or memory are short."""
         await self.stop()
         while True:
             try:
@@ -204,15 +216,19 @@ class _Helper:
 
 
 def _died(job: str, status: int | None) -> StorageFailed:
-    """A helper can't start while pip has removed the files, and 0.5.0 and older do not know the jobs."""
+    """Build the transient error for a helper that has died with this exit status."""
     message = f"the helper process for {job} {describe_death(status)}"
     remedy = KILLED_REMEDY if status == -signal.SIGKILL else "see the standard error of the node"
+
+    # An upgrade may be the cause: a helper can't start while pip has removed the files, and 0.5.0 and older
+    # do not know the jobs.
     if are_files_replaced():  # a node that stops reports only the message, and not the remedy
         message += "; neumann was replaced or removed while this process was running, so restart it"
     return StorageFailed(message, remedy=remedy, detail={TRANSIENT: True})
 
 
 async def _receive(channel: socket.socket, size: int) -> bytes:
+    """Read exactly `size` bytes. Raises ConnectionResetError if the channel ends first."""
     data = bytearray()
     while len(data) < size:
         chunk = await asyncio.get_running_loop().sock_recv(channel, size - len(data))

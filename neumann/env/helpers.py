@@ -31,7 +31,10 @@ _REMEDY = "run it again; under `taskset -c 0` it uses no helper processes, and l
 
 
 def useful_count(disk: Files) -> int:
-    """The useful number of helpers: 0 on one core, in the background, if frozen, or for a simulated disk."""
+    """Return how many helpers are worth starting.
+
+    That is 0 on one core, at background priority, in a frozen program (PyInstaller), or for a simulated disk.
+    """
     if not hasattr(os, "sched_getaffinity"):  # only Linux tells which cores this process may use
         return 0
     cores = len(os.sched_getaffinity(0))

@@ -14,6 +14,7 @@ def program_name() -> str:
     spec = getattr(main, "__spec__", None)
     if spec is not None and spec.name != "__main__":
         return str(spec.name).removesuffix(".__main__")
+
     # When a script ends, Python deletes its __file__, although threads and exit handlers may still write.
     file = getattr(main, "__file__", None) or getattr(getattr(main, "__loader__", None), "path", None)
     path = PurePath(file or _name_from_command_line())
@@ -22,8 +23,13 @@ def program_name() -> str:
 
 
 def _name_from_command_line() -> str:
-    """For a package that -m is still importing, or a server that embeds Python, such as uWSGI."""
+    """Return the program's name according to the command line, or "".
+
+    This is for a package that -m is still importing, or a server that embeds Python, such as uWSGI.
+    """
     first = next(iter(sys.argv), "")
+
+    # The slice is the interpreter's part of the command line, up to the name of the script or module.
     match sys.orig_argv[: len(sys.orig_argv) - len(sys.argv) + 1]:
         case [*_, "-m", module] if first == "-m":
             return module

@@ -1,9 +1,15 @@
-"""The interfaces of env/: all the I/O that a node may do. There are a real and a simulated set.
+"""The interfaces through which a node does all its I/O, and `Env`, which bundles them.
 
-Rules: disk calls are synchronous and raise OSError; code that must not block runs them in an `IoThread`. That
-runs its functions in order, one at a time, off the event loop, and calls back on the loop. The
-network is best effort: a message may be lost, duplicated, late or out of order, and a call may end without a
-known outcome.
+Each has a real implementation, and a simulated one in tests/sim. Both follow these rules:
+- Disk calls are synchronous and raise OSError. Code that must not block runs them in an `IoThread`, which
+  runs its functions in order, one at a time, off the event loop, and calls back on the loop.
+- The network is best effort. A message may be lost, duplicated, late or out of order, and a call may end
+  without a known outcome.
+
+The file interfaces extend each other, so that a function can require just what it uses: `Openable`, `Files`,
+`WritableFiles` and `Disk`. Only the last has to be on this machine.
+
+R3 and R9 are rules in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -17,43 +23,46 @@ if TYPE_CHECKING:  # A running 0.4.0 or 0.5.0 may load this module, but no new o
     from neumann.format.helper_messages import HelperJob, RequestT, ResultT
 
 DoneCallback = Callable[[Any, BaseException | None], None]
-"""(result, None) or (None, error), called on the event loop."""
+"""Called on the event loop when work has ended, with `(result, None)` or `(None, error)`."""
 
 
 class Clock(Protocol):
-    """Wall time is for people; monotonic time measures. Neither decides how entries apply (R3)."""
+    """Wall time for timestamps that people read, and monotonic time for measuring durations.
+
+    Neither may affect how a log entry is applied (R3).
+    """
 
     def wall_ns(self) -> int:
-        """Nanoseconds since 1970, UTC. May jump."""
+        """Return the nanoseconds since 1970, in UTC. This clock may jump."""
         ...
 
     def monotonic_ns(self) -> int:
-        """Nanoseconds; never goes back."""
+        """Read a clock that never goes back."""
         ...
 
     def elapsed_ns(self) -> int:
-        """Nanoseconds; never goes back, and keeps running while the machine sleeps."""
+        """Read a clock that never goes back, and keeps running while the machine sleeps."""
         ...
 
 
 class Entropy(Protocol):
-    """Randomness: ids and jitter."""
+    """A source of randomness for ids and jitter."""
 
     def token(self, length: int) -> bytes:
-        """That many unpredictable bytes."""
+        """Return `length` unpredictable bytes."""
         ...
 
     def randrange(self, stop: int) -> int:
-        """A number in [0, stop)."""
+        """Return a random number in [0, stop)."""
         ...
 
 
 KINDS = {"-": "file", "d": "directory", "l": "link", "p": "FIFO", "s": "socket", "b": "device", "c": "device"}
-"""What a path may be, by the first letter of its line in `ls -l`."""
+"""The kinds of directory entry, each by the first letter of its line in `ls -l`."""
 
 
 class FileStat(NamedTuple):
-    """What is at a path. `links` is the number of its names; `kind` is one of KINDS."""
+    """The metadata of a path. `links` counts its hard links, and `kind` is a value of KINDS."""
 
     size_bytes: int
     links: int
@@ -71,11 +80,11 @@ class ReadableFile(Protocol):
     """An open file, read at offsets."""
 
     def pread(self, length: int, offset: int) -> bytes:
-        """Up to `length` bytes; fewer only at the end."""
+        """Read `length` bytes at `offset`. The result is shorter only at the end of the file."""
         ...
 
     def size(self) -> int:
-        """The size in bytes."""
+        """Return the size in bytes."""
         ...
 
     def close(self) -> None:
@@ -88,7 +97,7 @@ class CachedFile(Protocol):
     """An open file of which the operating system keeps parts in its page cache."""
 
     def pread_cached(self, length: int, offset: int) -> bytes | None:
-        """Exactly these bytes, or None if only `pread` can tell. It never waits for the disk."""
+        """Read exactly `length` bytes without waiting for the disk, or return None if `pread` is needed."""
         ...
 
 
@@ -100,7 +109,7 @@ class WritableFile(ReadableFile, Protocol):
         ...
 
     def sync(self) -> None:
-        """fdatasync: after it returns, what was written survives a power loss. A failure is final (R9)."""
+        """Make the written data survive a power loss (fdatasync). Never retry after a failure (R9)."""
         ...
 
 
@@ -108,11 +117,11 @@ class File(WritableFile, CachedFile, Protocol):
     """An open file on this machine's disk."""
 
     def truncate(self, size: int) -> None:
-        """Cut, or extend with zeros."""
+        """Shorten the file to `size`, or extend it with zeros."""
         ...
 
     def allocate(self, size: int) -> None:
-        """Reserve disk space up to `size`, as zeros; OSError ENOSPC if there is none."""
+        """Reserve zeroed disk space up to `size`. Raises OSError with ENOSPC if the disk is full."""
         ...
 
 
@@ -120,7 +129,7 @@ class Openable(Protocol):
     """Files that can be opened by path."""
 
     def open(self, path: str) -> ReadableFile:
-        """Open for reading; Corrupt if it is not a file."""
+        """Open a file for reading. Raises Corrupt if the path is not a regular file."""
         ...
 
 
@@ -133,19 +142,19 @@ class Files(Openable, Protocol):
     """
 
     def exists(self, path: str) -> bool:
-        """Whether anything has that name; a dangling link counts. A failed lookup raises its error."""
+        """Return whether the path exists, even as a dangling link. A failed lookup raises its error."""
         ...
 
     def stat(self, path: str) -> FileStat:
-        """What is at that path; FileNotFoundError if nothing is."""
+        """Return the metadata of a path, or raise FileNotFoundError."""
         ...
 
     def list(self, path: str) -> list[str]:
-        """The names in a directory, sorted; none if the directory is missing."""
+        """Return the sorted names in a directory, or an empty list if the directory is missing."""
         ...
 
     def read_link(self, path: str) -> str:
-        """The content of a symbolic link."""
+        """Return the path that a symbolic link contains."""
         ...
 
 
@@ -153,7 +162,10 @@ class WritableFiles(Files, Protocol):
     """Files that can be written too. A rename, link, unlink or create is durable after sync_dir."""
 
     def open(self, path: str, *, write: bool = False, create: bool = False) -> WritableFile:
-        """Open a file; `create` makes it, and fails if it exists. Corrupt if it is not a file."""
+        """Open a file. Raises Corrupt if the path is not a regular file.
+
+        With `create`, create the file, and fail if it exists.
+        """
         ...
 
     def rename(self, source: str, target: str) -> None:
@@ -161,7 +173,7 @@ class WritableFiles(Files, Protocol):
         ...
 
     def link(self, source: str, target: str) -> None:
-        """Give a file a second name; FileExistsError if that is taken."""
+        """Create a hard link to `source`. Raises FileExistsError if `target` exists."""
         ...
 
     def unlink(self, path: str) -> None:
@@ -169,7 +181,7 @@ class WritableFiles(Files, Protocol):
         ...
 
     def make_dirs(self, path: str) -> None:
-        """Make the directory and its parents, each new name durably."""
+        """Create a directory and its missing parents, and make each new name durable."""
         ...
 
     def remove_tree(self, path: str) -> None:
@@ -177,7 +189,7 @@ class WritableFiles(Files, Protocol):
         ...
 
     def sync_dir(self, path: str) -> None:
-        """fsync of a directory: the names in it survive a power loss."""
+        """Make the names in a directory survive a power loss (fsync)."""
         ...
 
 
@@ -189,15 +201,15 @@ class Disk(WritableFiles, Protocol):
         ...
 
     def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
-        """Open a file; `create` makes it, and fails if it exists. Corrupt if it is not a file."""
+        """Open a file as `WritableFiles.open` does, with the further methods of a local `File`."""
         ...
 
     def symlink(self, content: str, path: str) -> None:
-        """Make a symbolic link with this content."""
+        """Create a symbolic link at `path` that points to `content`."""
         ...
 
     def modified_ns(self, path: str) -> int:
-        """The modification time. Unlike `stat`, this does not follow a symbolic link."""
+        """Return the modification time. Unlike `stat`, this does not follow a symbolic link."""
         ...
 
     def touch(self, path: str) -> None:
@@ -205,16 +217,18 @@ class Disk(WritableFiles, Protocol):
         ...
 
     def sync_all(self, files: Sequence[str], directories: Sequence[str]) -> None:
-        """Sync files, which may be thousands, and directories, in any order. Skip those that are gone, or
-        that this user may not read."""
+        """Sync files, which may be thousands, and directories, in any order.
+
+        Paths that are gone, or that this user may not read, are skipped.
+        """
         ...
 
     def free_bytes(self, path: str) -> int:
-        """Free space on that file system for an ordinary user."""
+        """Return the space that an ordinary user has left on the file system of `path`."""
         ...
 
     def lock(self, path: str) -> Lock:
-        """Lock that file and its directory exclusively; InUse if either is locked already."""
+        """Lock the file at `path` and its directory exclusively. Raises InUse if either is locked."""
         ...
 
 
@@ -226,7 +240,10 @@ class Lock(Protocol):
         ...
 
     def renew(self) -> None:
-        """Create and lock the file again if it was deleted; InUse if an earlier release was faster."""
+        """Create and lock the file again if it was deleted.
+
+        Raises InUse if an earlier release, which locks only the file, has done so first.
+        """
         ...
 
 
@@ -243,15 +260,15 @@ class IoThread(Protocol):
         ...
 
     def run_inline(self, work: Callable[..., Any], *arguments: object) -> Any:
-        """Run short work in the caller's thread. Only while `can_run_inline`."""
+        """Run short work in the caller's thread. Call this only while `can_run_inline` is true."""
         ...
 
     def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:
-        """Like `submit`, for work that may cost less than two switches of threads. It may run inline."""
+        """Submit work that may cost less than two thread switches, and so may run inline."""
         ...
 
     def run(self, work: Callable[[], Any]) -> Awaitable[Any]:
-        """The same, for callers that can await."""
+        """Submit `work`, and return an awaitable for its result."""
         ...
 
     def close(self) -> None:
@@ -265,10 +282,14 @@ class Jobs(Protocol):
     async def run(
         self, job: HelperJob[RequestT, ResultT], params: RequestT, *, is_idle: bool = False
     ) -> ResultT:
-        """Run the job with this name in env/worker.py. MessagePack must be able to hold both mappings. With
-        `is_idle` its process ends with it, or with the last step of a backup, which frees the memory. If the
-        process dies, or runs out of memory or descriptors, this raises StorageFailed with a true
-        `detail["transient"]`."""
+        """Run a job that env/worker.py lists, and return its result.
+
+        MessagePack must be able to encode `params` and the result. With `is_idle`, the helper process ends
+        after the job, or after the last step of a backup, which frees its memory.
+
+        Raises StorageFailed with a true `detail["transient"]` if the process dies, or runs out of memory or
+        descriptors.
+        """
         ...
 
     async def close(self) -> None:
@@ -277,7 +298,14 @@ class Jobs(Protocol):
 
 
 class CommandEnd(NamedTuple):
-    """How a shell command ended. `reason`: "ok", "exit", "signal", "timeout", "not_found", "exec"."""
+    """The outcome of a shell command.
+
+    Attributes:
+        reason: "ok", "exit" (another status than 0), "signal", "timeout", "not_found", or "exec" (it could
+            not be executed).
+        status: The exit status, or -1 if the shell timed out or could not be started.
+        stderr_tail: The end of its standard error, or in those two cases a description of the failure.
+    """
 
     reason: str
     status: int
@@ -285,19 +313,24 @@ class CommandEnd(NamedTuple):
 
 
 class PeerHandler(Protocol):
-    """What the network calls on a node. `name` is in the certificate of the other end; "" without TLS."""
+    """The callbacks through which the network delivers messages to a node.
+
+    `name` is the common name in the peer's certificate, or "" without TLS.
+    """
 
     def on_message(self, payload: bytes, reply: Callable[[bytes], None], name: str = "") -> None:
-        """A peer's request; `reply` responds on the same connection."""
+        """Handle a peer's request; `reply` responds on the same connection."""
         ...
 
     def on_reply(self, address: str, payload: bytes, name: str = "") -> None:
-        """A response, on the connection that this node opened to `address`."""
+        """Handle a response that arrived on the connection that this node opened to `address`."""
         ...
 
 
 WRONG_PEER_PAUSE_S = 2.0
-"""Longer than the interval of the probes, which find out when the right node is back at an address."""
+"""How long messages are dropped after `Net.drop_wrong_peer`. This is longer than the interval of the probes,
+which find out when the right node is back at an address."""
+
 MUTE_PEER_S = 10.0
 """When a call times out, a connection of this age on which nothing has ever arrived is dropped as that of a
 wrong peer. A stale name may have led to a process that accepts connections and does not respond."""
@@ -314,24 +347,26 @@ class Locality(Enum):
 
 
 class Net(Protocol):
-    """Messages between peers."""
+    """A node's outgoing connections. Raft messages and calls to one address share a connection."""
 
     def send(self, address: str, payload: bytes) -> None:
         """Send to the node that listens at `host:port`. Best effort; never blocks."""
         ...
 
     async def call(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
-        """Send a request and await its response; Unavailable or OutcomeUnknown if none comes in time."""
+        """Return the result of a request. Raises Unavailable or OutcomeUnknown if none comes in time."""
         ...
 
     async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
-        """As `call`, but on a new connection that carries nothing else. `timeout_s` starts once it is open.
+        """Make a `call` on a new connection that carries nothing else. `timeout_s` starts once it is open.
 
-        A peer that refuses this node closes the shared connection at each Raft message."""
+        This also reaches a peer that refuses this node, and so closes the shared connection at each Raft
+        message.
+        """
         ...
 
     def connection(self, address: str) -> object | None:
-        """An object that identifies the open connection to this address, if there is one."""
+        """Return an object that identifies the open connection to this address, if there is one."""
         ...
 
     def drop_wrong_peer(self, address: str) -> None:
@@ -342,7 +377,7 @@ class Net(Protocol):
         ...
 
     async def locate(self, address: str) -> Locality:
-        """Where `host:port` leads. It resolves the name, but sends nothing to the address."""
+        """Return where `host:port` leads. It resolves the name, but sends nothing to the address."""
         ...
 
     def bind(self, handler: PeerHandler) -> None:

@@ -1,7 +1,8 @@
-"""The real I/O thread: a dedicated thread with a queue.
+"""The real `IoThread` of interfaces.py: a dedicated thread with a queue.
 
-A round trip to a dedicated thread costs 24 us, to an executor 70 us, and every acknowledgement waits for the
-log's fsync in an I/O thread. `done` is called through call_soon_threadsafe.
+Every acknowledgement waits for the log's fsync in an I/O thread, so latency matters. A round trip to a
+dedicated thread costs 24 us, and to an executor 70 us. While the disk is fast, short work avoids even that,
+and runs inline on the event loop.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ loop, and a stall moves the work back to the thread."""
 
 
 def interrupted(interrupt: BaseException) -> StorageFailed:
-    """The failure of a node in whose write a signal handler has raised an exception."""
+    """Build the error with which a node fails if a signal handler raises an exception during its write."""
     return StorageFailed(
         f"a write was interrupted by {type(interrupt).__name__}, and may or may not have taken effect",
         remedy="close the store and open it again: every acknowledged write is kept",
@@ -44,13 +45,15 @@ def _complete(future: asyncio.Future[Any], result: Any, error: BaseException | N
 
 
 class RealIoThread:
-    """Create it on the event loop that is to get the callbacks."""
+    """Runs blocking work in order. Create it on the event loop that is to get the callbacks."""
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
         self._queue: SimpleQueue[_Work | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
         self._is_started = False
+
+        # The thread is idle while these counts are equal.
         self._submitted = self._finished = 0
         self._average_s = _SMOOTHING * _FAST_S  # assume a slow disk at first
 
@@ -66,6 +69,7 @@ class RealIoThread:
         return self._average_s < _FAST_S and self._finished == self._submitted
 
     def run_inline(self, work: Callable[..., Any], *arguments: object) -> Any:
+        """Run `work` in the calling thread, and add its duration to the moving average."""
         started_s = time.perf_counter()
         try:
             return work(*arguments)
@@ -76,6 +80,7 @@ class RealIoThread:
         if not self.can_run_inline:
             self.submit(lambda: self.run_inline(work), done)  # timed there too, to notice a recovery
             return
+
         result, error = None, None
         try:
             result = self.run_inline(work)
@@ -100,6 +105,7 @@ class RealIoThread:
             self._thread.join()
 
     def _work(self) -> None:
+        """Run the queued work, and pass each outcome to the loop, until `close` queues None."""
         while (item := self._queue.get()) is not None:
             work, done = item
             result, error = None, None
@@ -108,6 +114,7 @@ class RealIoThread:
             except Exception as caught:
                 error = caught
             self._finished += 1
+
             if self._loop.is_closed():
                 return
             self._loop.call_soon_threadsafe(done, result, error)

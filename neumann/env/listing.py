@@ -15,12 +15,12 @@ from functools import lru_cache
 _LARGE_BYTES = 64 * 1024
 """The size of a directory with about a thousand segments."""
 _SETTLED_NS = 3_000_000_000
-"""Timestamps advance in ticks, so a change soon after another one may not get a new one."""
+"""How old the last change must be. Timestamps advance in ticks, so two close changes may get the same one."""
 _KEPT_MAX = 2
 
 
 def sorted_names(path: str) -> list[str]:
-    """The names in a directory. Raises what `os.listdir` raises."""
+    """Return the sorted names in a directory. Raises what `os.listdir` raises."""
     stat = os.stat(path)
     if stat.st_size >= _LARGE_BYTES and _shows_next_change(stat):
         return list(_names_at(path, (stat.st_dev, stat.st_ino, stat.st_ctime_ns, stat.st_mtime_ns)))
@@ -28,16 +28,19 @@ def sorted_names(path: str) -> list[str]:
 
 
 def _shows_next_change(stat: os.stat_result) -> bool:
-    """Only a file system on a block device is trusted. A network mount, which Linux gives the major number 0,
-    may cache the times of a directory, take them from another clock, or never update them."""
+    """Return whether the next change of this directory is certain to change its timestamps."""
+    # Only a file system on a block device is trusted. A network mount, which Linux gives the major number 0,
+    # may cache the times of a directory, take them from another clock, or never update them.
     if sys.platform != "linux" or not os.major(stat.st_dev):
         return False
     if not stat.st_ctime_ns % 1_000_000_000:  # With whole seconds, a clock that is behind could repeat one.
         return False
+
     now_ns = time.clock_gettime_ns(time.CLOCK_REALTIME)  # An application's tests may replace time.time_ns.
     return now_ns - max(stat.st_ctime_ns, stat.st_mtime_ns) > _SETTLED_NS
 
 
 @lru_cache(_KEPT_MAX)
 def _names_at(path: str, _version: tuple[int, ...]) -> tuple[str, ...]:
+    """List a directory through the cache. `_version` is only there to be part of the cache key."""
     return tuple(sorted(os.listdir(path)))

@@ -28,15 +28,19 @@ from neumann.errors import ConfigError
 SOCKETS = RPC, HTTP, CONTROL, PAGE = "rpc", "http", "control", "page"
 NODE_LOCK, START_LOCK, STDERR = "node.lock", "start.lock", "stderr"
 ATTACHED_LOCK, RESTART_LOCK = "attached.lock", "restart.lock"
+
 SCHEME = "unix:"
 """`unix:DATA_DIR` is the address of that directory's RPC socket."""
+
 _PATH_BYTES_MAX = 103  # 107 on Linux
 _TEMPORARY_BYTES_MAX = _PATH_BYTES_MAX - len("/neumann-12345678/run/control")
+"""The longest path of a temporary directory that leaves space for what `_through_link` appends."""
 _BACKLOG = 1024
 _DESCRIPTORS = "/proc/self/fd"
 
 closed_in_children: WeakSet[socket.socket] = WeakSet()
-"""A forked child closes these at once. Later their descriptors may be its own: a daemon closes them all."""
+"""Sockets that a forked child closes immediately. Later, their descriptors may belong to its own files,
+because a child that becomes a daemon closes all descriptors."""
 
 
 def _close_inherited() -> None:
@@ -49,17 +53,17 @@ if hasattr(os, "register_at_fork"):
 
 
 def is_address(address: str) -> bool:
-    """Whether this is such an address, and not `host:port`."""
+    """Return whether an address has the form `unix:DATA_DIR`, and not `host:port`."""
     return address.startswith(f"{SCHEME}/")
 
 
 def run_directory(data_dir: str) -> str:
-    """The directory of the sockets and locks."""
+    """Return the directory of the sockets and locks."""
     return f"{data_dir}/.run"
 
 
 def socket_address(data_dir: str) -> str:
-    """The address of the node process that runs on this directory, or "" if none does."""
+    """Return the address of the node process that runs on this directory, or "" if none does."""
     try:
         connect(data_dir, CONTROL).close()
     except (OSError, ConfigError):
@@ -68,26 +72,32 @@ def socket_address(data_dir: str) -> str:
 
 
 def will_restart(data_dir: str) -> bool:
-    """Whether an application needs a node process here. A node in a script would lock it out."""
+    """Return whether an application would restart the node process of this directory.
+
+    A node that a script runs in its own process would lock that application out.
+    """
     from neumann.env.lock import is_locked  # not on Windows
 
     return is_locked(f"{run_directory(data_dir)}/{RESTART_LOCK}")
 
 
 def was_shared(data_dir: str) -> bool:
-    """Whether an application has ever opened this directory as a shared store."""
+    """Return whether an application has ever opened this directory as a shared store."""
     return os.path.exists(f"{run_directory(data_dir)}/{RESTART_LOCK}")
 
 
 def connect(data_dir: str, name: str = RPC) -> socket.socket:
-    """A connected, non-blocking socket. OSError if no process listens."""
+    """Return a non-blocking connection to the socket `name`. Raises OSError if no process listens."""
     with _new_socket() as created, _short_path(data_dir, name) as path:
         created.connect(path)
     return created
 
 
 def listen(data_dir: str, name: str) -> socket.socket:
-    """A listening, non-blocking socket. The caller holds node.lock, so an existing file is stale."""
+    """Create the socket `name`, and return it listening and non-blocking.
+
+    The caller holds node.lock, so an existing file is stale, and is replaced.
+    """
     with _new_socket() as created, _short_path(data_dir, name) as path:
         remove(data_dir, name)
         created.bind(path)
@@ -109,6 +119,7 @@ def remove(data_dir: str, name: str) -> None:
 
 @contextlib.contextmanager
 def _new_socket() -> Iterator[socket.socket]:
+    """Yield a non-blocking Unix socket, and close it only if the block fails."""
     created = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         created.setblocking(False)
@@ -120,12 +131,16 @@ def _new_socket() -> Iterator[socket.socket]:
 
 @contextlib.contextmanager
 def _short_path(data_dir: str, name: str) -> Iterator[str]:
-    """A socket's path is limited to about 100 bytes, so a longer one goes through an alias of its directory.
-    The socket itself is always in the run directory, where every process looks for it."""
+    """Yield a path to the socket `name` that is short enough to bind or connect to.
+
+    A socket's path is limited to about 100 bytes, so a longer one goes through an alias of its directory. The
+    socket itself is always in the run directory, where every process looks for it.
+    """
     directory = run_directory(data_dir)
     if len(os.fsencode(f"{directory}/{name}")) <= _PATH_BYTES_MAX:
         yield f"{directory}/{name}"
         return
+
     alias = _through_descriptor if os.path.isdir(_DESCRIPTORS) else _through_link
     with alias(directory) as short:
         yield f"{short}/{name}"
@@ -133,6 +148,7 @@ def _short_path(data_dir: str, name: str) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _through_descriptor(directory: str) -> Iterator[str]:
+    """Yield a short alias of `directory` under /proc."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         yield f"{_DESCRIPTORS}/{fd}"
@@ -142,8 +158,11 @@ def _through_descriptor(directory: str) -> Iterator[str]:
 
 @contextlib.contextmanager
 def _through_link(directory: str) -> Iterator[str]:
-    """For systems without /proc, such as macOS. The link is in a private directory, so no other user can
-    redirect it. Changing the working directory instead would affect the application's other threads."""
+    """Yield a temporary symbolic link to `directory`, for systems without /proc, such as macOS.
+
+    The link is in a private directory, so no other user can redirect it. Changing the working directory
+    instead would affect the application's other threads.
+    """
     import tempfile  # only these systems pay for the import
 
     with contextlib.ExitStack() as cleanup:

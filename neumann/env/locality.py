@@ -14,13 +14,14 @@ _LOOKUP_S = 7.0
 
 
 async def locate(address: str) -> Locality:
-    """Where `host:port` leads. A name with several IP addresses is on this machine if one of them is."""
+    """Return where `host:port` leads. A name is on this machine if any of its IP addresses is."""
     host, _ = split_address(address)
     ips = [host]
     if not (is_loopback(host) or is_ip_address(host)):
         lookup = Lookup(host)
         await lookup.wait(_LOOKUP_S)
         ips = lookup.ips
+
     if not ips:
         return Locality.UNKNOWN
     if all(map(is_loopback, ips)):
@@ -32,7 +33,7 @@ async def locate(address: str) -> Locality:
 
 
 def _is_own(ip: str) -> bool:
-    """The kernel binds a socket only to an address of this machine."""
+    """Return whether `ip` belongs to this machine. The kernel binds a socket only to such an address."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET) as trial:
             trial.bind((ip, 0))

@@ -20,13 +20,21 @@ _UNSUPPORTED = frozenset({errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS,
 """Some network file systems lock only files."""
 
 _held: set[DirectoryLock] = set()
-"""A forked child closes its copies of the descriptors: they would keep the lock after the parent's end."""
+"""The locks of this process. A forked child closes its copies of their descriptors, which would otherwise
+keep a directory locked after the parent has ended."""
 
 
 class DirectoryLock:
+    """An exclusive lock on the file at `path` and on its directory; see interfaces.Lock.
+
+    The constructor takes the lock without waiting, or raises InUse.
+    """
+
     def __init__(self, path: str) -> None:
         self._path = path
         self.directory: os.stat_result | None = None  # set once it is locked
+
+        # The directory's descriptor comes first, and that of the current lock file last.
         self._fds = [os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY)]
         _held.add(self)
         try:
@@ -44,11 +52,12 @@ class DirectoryLock:
             os.close(self._fds.pop())
 
     def renew(self) -> None:
+        """Create and lock the file again, if it was deleted or replaced."""
         with contextlib.suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(self._fds[-1]), os.stat(self._path)):
                 return
         self._lock_file()
-        os.close(self._fds.pop(1))
+        os.close(self._fds.pop(1))  # the previous lock file
 
     def _lock_file(self) -> None:
         try:  # never through a symbolic link: it may point anywhere, and root may be writing
@@ -57,6 +66,7 @@ class DirectoryLock:
             if error.errno == errno.ELOOP:
                 raise no_file(self._path, "link") from error
             raise
+
         self._fds.append(fd)
         try:
             if not try_lock(fd):
@@ -67,9 +77,11 @@ class DirectoryLock:
             raise
 
     def _in_use(self) -> InUse:
+        """Build the error for a lock that is taken, naming its holder if possible."""
         is_renewal = self.directory is not None
         if not is_renewal and (refusal := refusal_of_own_lock(self._path)):
             return refusal
+
         holder = ""
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
         with contextlib.suppress(OSError), open(os.open(self._path, flags), "rb") as file:  # for the message
@@ -83,14 +95,16 @@ class DirectoryLock:
 
 
 def refusal_of_own_lock(path: str) -> InUse | None:
-    """The error for a second use of a directory, if it is this process that holds the lock at `path`.
+    """Return the error for a second use of a directory if this process holds the lock at `path`, or None.
 
-    The id in the file cannot tell, because a process in another container may have the same one."""
+    The process id in the file cannot tell, because a process in another container may have the same one.
+    """
     data_dir = os.path.dirname(path)
     try:
         directory = os.stat(data_dir)
     except OSError:  # The caller reports the conflict without this detail.
         return None
+
     if not any(lock.directory and os.path.samestat(lock.directory, directory) for lock in _held.copy()):
         return None
     return InUse(
@@ -111,7 +125,7 @@ def _write_holder(fd: int) -> None:
 
 
 def try_lock(fd: int) -> bool:
-    """Lock an open file until it is closed. False if it is locked already."""
+    """Lock an open file exclusively until it is closed. Return False if it is locked already."""
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -120,12 +134,12 @@ def try_lock(fd: int) -> bool:
 
 
 def lock_shared(fd: int) -> None:
-    """Make `try_lock` fail until this file is closed."""
+    """Take a shared lock, which makes `try_lock` fail until this file is closed."""
     fcntl.flock(fd, fcntl.LOCK_SH)
 
 
 def is_locked(path: str) -> bool:
-    """Whether `lock_shared` holds this file. False if the file can't be opened."""
+    """Return whether a lock, such as that of `lock_shared`, is on this file; False if it can't be opened."""
     try:
         with open(path, "rb", buffering=0) as file:
             if not try_lock(file.fileno()):
@@ -137,7 +151,10 @@ def is_locked(path: str) -> bool:
 
 
 def try_lock_directory(fd: int) -> bool:
-    """The same for a directory. True where directories can't be locked, so lock a file in it too."""
+    """Lock an open directory as `try_lock` does.
+
+    This also returns True where directories can't be locked, so the caller must lock a file in it too.
+    """
     try:
         return try_lock(fd)
     except OSError as error:
@@ -155,18 +172,25 @@ os.register_at_fork(after_in_child=_release_all)
 
 
 def lock_holder(path: str) -> int:
-    """The process that holds `RealDisk.lock(path)`, or 0. It does not try the lock: even a short try could
-    make a starting server refuse to start. A holder in another pid namespace is not found."""
+    """Return the id of the process that holds `RealDisk.lock(path)`, or 0 if none is found.
+
+    This does not try the lock, because even a short try could make a starting server refuse to start. A
+    holder in another pid namespace is not found.
+    """
     return _holder_of(path) or _holder_of(os.path.dirname(path))
 
 
 def _holder_of(path: str) -> int:
+    """Return the id of a process that /proc/locks lists with a flock on `path`, or 0."""
     try:
         inode = os.stat(path).st_ino
         with open("/proc/locks", encoding="ascii") as file:
             held = [line.split() for line in file]
     except OSError:
         return 0
+
+    # A line reads "1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0 EOF". "->" marks a waiting
+    # process.
     for _, kind, _, _, pid, file_id, *_ in (words for words in held if "->" not in words):
         if kind == "FLOCK" and int(file_id.rpartition(":")[2]) == inode and _has_open(int(pid), path):
             return int(pid)
@@ -174,8 +198,10 @@ def _holder_of(path: str) -> int:
 
 
 def _has_open(pid: int, path: str) -> bool:
-    """Whether that process has this very file open, and not one with the same number on another file system.
-    True also for a process that this one may not inspect."""
+    """Return whether a process has `path` open, and not a file with its inode number on another file system.
+
+    Also returns True for a process that this one may not inspect.
+    """
     try:
         opened = os.listdir(f"/proc/{pid}/fd")
     except OSError:

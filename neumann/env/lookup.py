@@ -34,10 +34,18 @@ def is_ip_address(host: str) -> bool:
 
 
 class Lookup:
-    """One lookup, which starts immediately. Any event loop of the same `process` may wait for it.
+    """One lookup of a host name, which starts immediately.
 
-    If `ips` is empty, `failure` has the reason. `has_answer` then tells a name that has no address from a
-    lookup that could not find out. There is no lock, because a fork could inherit it held."""
+    Any event loop of the same process may wait for it. There is no lock, because a fork could inherit it
+    held.
+
+    Attributes:
+        process: The id of the process that runs the lookup.
+        ips: The addresses that were found, without duplicates.
+        failure: The reason, if `ips` is empty.
+        has_answer: Whether the resolver has found out. This tells a name that has no address from a lookup
+            that failed.
+    """
 
     def __init__(self, host: str) -> None:
         self.process = process_id()
@@ -48,6 +56,7 @@ class Lookup:
         self.failure = NO_RESPONSE
         self._final_duration_s = 0.0
         self._waiters: set[Callable[[], object]] = set()
+
         try:
             host.encode("idna")  # This imports the codec, which a thread must not be doing during a fork.
         except UnicodeError as error:  # The name has an empty or overlong label.
@@ -82,6 +91,7 @@ class Lookup:
             self._waiters.discard(wake)
 
     def _run(self, host: str) -> None:
+        """Resolve `host`, record the outcome, and wake the waiting tasks."""
         try:
             self.ips = list(dict.fromkeys(_ip_of(target) for *_, target in _getaddrinfo(host)))
             self.has_answer = True
@@ -97,7 +107,10 @@ class Lookup:
 
 
 def _getaddrinfo(host: str) -> list[Any]:
-    """In a real thread, gevent's function would leave another thread and two descriptors behind."""
+    """Resolve `host`, bypassing gevent if threads are real.
+
+    In a real thread, gevent's function would leave another thread and two descriptors behind.
+    """
     getaddrinfo = socket.getaddrinfo
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and not monkey.is_module_patched("threading"):
@@ -106,6 +119,7 @@ def _getaddrinfo(host: str) -> list[Any]:
 
 
 def _ip_of(target: tuple[Any, ...]) -> str:
+    """Return the IP address in a socket address from `getaddrinfo`."""
     match target:
         case (ip, _, _, interface) if interface:  # A link-local IPv6 address needs its interface.
             return f"{ip}%{interface}"

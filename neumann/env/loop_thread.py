@@ -1,6 +1,8 @@
 """An event loop in its own thread, for callers that have none (neumann.sync).
 
-Any thread except the loop's own may submit a coroutine, and blocks until it has returned or raised.
+Any thread except the loop's own may submit work: a coroutine with `LoopThread.run`, or a callback with
+`LoopThread.call`. The thread then blocks on a `Reply`, until the loop sets its result or error. If the loop
+is closed first, the thread gets OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ else:
 
 _T = TypeVar("_T")
 _CANCEL_S = 1.0
+"""How long `LoopThread.close` waits for the cancelled tasks to end."""
 
 
 class Caller:
@@ -35,7 +38,7 @@ class Caller:
 
 
 class LoopThread:
-    """Runs from its creation until `close`. It does not keep the process alive."""
+    """An event loop that runs from its creation until `close`. Its thread does not keep the process alive."""
 
     def __init__(self, name: str) -> None:
         check_gevent(needs_threads=True, runs_node=False)
@@ -44,10 +47,13 @@ class LoopThread:
         except OSError as error:
             remedy = "raise the limit on open files (ulimit -n)"
             raise Unavailable(f"can't create an event loop: {error}", remedy=remedy) from error
+
         self._runs: set[Reply[Any]] = set()
+        """The replies that threads wait for in `run`."""
         self.calls: set[Reply[Any]] = set()
         """The replies that threads wait for in `call`; read only."""
-        self._runs_in: int | None = process_id()
+
+        self._runs_in: int | None = process_id()  # None once the loop has stopped
         self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
         try:
             start_thread(self._thread)
@@ -69,7 +75,7 @@ class LoopThread:
 
     @property
     def is_current(self) -> bool:
-        """Whether the caller is that thread."""
+        """Whether the caller runs in the loop's thread."""
         return threading.get_ident() == self._thread.ident
 
     def run(self, work: Coroutine[Any, Any, _T], caller: Caller | None = None) -> _T:
@@ -79,8 +85,10 @@ class LoopThread:
         return reply.result()
 
     def call(self, start: Callable[..., None], *arguments: object) -> Any:
-        """Call `start(*arguments, reply)` on the loop, and return the result that the reply gets. This is
-        cheaper than a coroutine, and can't be cancelled. `start` must not raise."""
+        """Call `start(*arguments, reply)` on the loop, and return the result that the reply gets.
+
+        This is cheaper than a coroutine, and can't be cancelled. `start` must not raise.
+        """
         reply: Reply[Any] = Reply()
         self._wait(self.calls, reply, start, *arguments, reply)
         return reply.result()
@@ -88,18 +96,23 @@ class LoopThread:
     def _wait(
         self, waiting: set[Reply[Any]], reply: Reply[Any], start: Callable[..., None], *arguments: object
     ) -> None:
+        """Schedule `start(*arguments)` on the loop, and block until `reply` is done.
+
+        The reply is in the set `waiting` for that time, so that `close` can fail it.
+        """
         if self.is_current:  # it would wait for itself
             reply.abandon()
             raise BadInput(
                 "the sync store can't be called from its own thread",
                 remedy="call it from another thread, not from a log handler or a finalizer",
             )
+
         waiting.add(reply)
         try:
             self.loop.call_soon_threadsafe(start, *arguments)
             reply.wait()
         except BaseException:
-            if not self.loop.is_closed():
+            if not self.loop.is_closed():  # The wait was interrupted, for example by Ctrl-C.
                 self.loop.call_soon_threadsafe(reply.cancel)
                 raise
             reply.abandon()
@@ -126,6 +139,7 @@ class LoopThread:
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
         self.loop.close()
+
         for reply in self._runs | self.calls:
             if not reply.done():
                 reply.abandon()
@@ -133,8 +147,11 @@ class LoopThread:
 
 
 class Reply(Generic[_T]):
-    """A result for a waiting thread, set like an asyncio.Future. A bare lock wakes that thread sooner than a
-    concurrent Future."""
+    """A result for a waiting thread, which the loop sets like that of an asyncio.Future.
+
+    The thread blocks on a lock that is held until the reply is done. A bare lock wakes it sooner than a
+    concurrent Future would.
+    """
 
     def __init__(self) -> None:
         self._is_done = False
@@ -144,7 +161,7 @@ class Reply(Generic[_T]):
         self._lock.acquire()
 
     def done(self) -> bool:
-        """Whether it has a result or an error."""
+        """Return whether the reply has a result or an error."""
         return self._is_done
 
     def set_result(self, value: _T, /) -> None:
@@ -158,7 +175,7 @@ class Reply(Generic[_T]):
         self._lock.release()
 
     def wait(self) -> None:
-        """Block until it is done. Only one thread may, and only once."""
+        """Block until the reply is done. Only one thread may call this, and only once."""
         self._lock.acquire()
 
     def result(self) -> _T:
@@ -168,10 +185,10 @@ class Reply(Generic[_T]):
         return self._value
 
     def cancel(self) -> None:
-        """Called on the loop after the waiting thread was interrupted."""
+        """Cancel the work, if a subclass can. The loop calls this if the waiting thread was interrupted."""
 
     def abandon(self) -> None:
-        """Called if the loop will never start the work."""
+        """Release work that the loop will never start, if a subclass holds any."""
 
 
 class _TaskReply(Reply[_T]):
@@ -192,6 +209,7 @@ class _TaskReply(Reply[_T]):
             self.abandon()
             self.set_exception(_closed())
             return
+
         self.has_started = True
         try:
             self.set_result(await self._work)
@@ -208,7 +226,7 @@ class _TaskReply(Reply[_T]):
 
     def abandon(self) -> None:
         if not self.has_started:
-            self._work.close()
+            self._work.close()  # This avoids the warning that it was never awaited.
 
 
 async def _cancel_other_tasks() -> None:
@@ -224,8 +242,11 @@ def _closed() -> OutcomeUnknown:
 
 
 class _Mutex:
-    """A lock whose waiters share an outage, as tasks do in client/turn.py: a thread that has waited through a
-    whole turn that ended in Unavailable raises that too."""
+    """A lock whose waiters share an outage, as tasks do in client/turn.py.
+
+    A thread that has waited through a whole turn that ended in Unavailable raises that error too, instead of
+    waiting for the same outage again.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
@@ -238,6 +259,7 @@ class _Mutex:
         with self._lock:
             if self._failed > count:
                 raise Unavailable(self._message, remedy=self._remedy)
+
             self._count += 1
             try:
                 yield
@@ -254,17 +276,19 @@ class Turns:
     def __init__(self) -> None:
         self._guard = threading.Lock()
         self._mutexes: dict[str, weakref.ref[_Mutex]] = {}
-        self._held: dict[int, tuple[str, ...]] = {}
+        self._held: dict[int, tuple[str, ...]] = {}  # thread id -> the names of its turns, outermost first
 
     @contextlib.contextmanager
     def turn(self, name: str) -> Iterator[None]:
-        """Hold the mutex of this name. BadInput if this thread is in that turn already.
+        """Hold the mutex of this name. Raises BadInput if this thread is in that turn already.
 
-        A nested turn does not wait, because two threads could wait for each other."""
+        A nested turn does not wait, because two threads could wait for each other.
+        """
         thread = threading.get_ident()
         outer = self._held.get(thread, ())
         if name in outer:
             raise BadInput(f"the update function of {name} can't update that row itself")
+
         with contextlib.nullcontext() if outer else self._mutex(name).held():
             self._held[thread] = (*outer, name)
             try:
@@ -276,6 +300,7 @@ class Turns:
                     del self._held[thread]
 
     def _mutex(self, name: str) -> _Mutex:
+        """Return the mutex of this name. It exists only as long as a thread refers to it."""
         with self._guard:
             reference = self._mutexes.get(name)
             mutex = reference() if reference else None

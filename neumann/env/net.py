@@ -1,4 +1,8 @@
-"""The real network between peers: this node opens one connection to each address. Messages are best effort.
+"""The real network between peers: `Net` of interfaces.py, over TCP with optional TLS.
+
+`RealNet` keeps one `_Link` for each address. A link dials on demand, and carries two kinds of traffic:
+- Messages are those of Raft. They are best effort, and may be dropped while the link is down or congested.
+- Calls are requests that wait for a response. Their errors say whether the peer has reacted.
 
 server/rpc.py is the listening side. Responses return on the connection that this node opened, so they can
 only come from the configured address.
@@ -33,9 +37,14 @@ _DIAL_TIMEOUT_S = 2.0
 _LOOKUP_TIMEOUT_S = 30.0
 """The limit for a lookup that no later call could use. By default, the resolver tries up to three name
 servers twice, for 5 s each."""
+
 _UNACKNOWLEDGED_S = 5
+
 _SENT_DATA = "it sent data"
+"""The reaction of a peer from which bytes have arrived on the current connection."""
 _REJECTIONS = ssl.SSLError | ConnectionResetError | BrokenPipeError
+"""The errors that a peer causes by rejecting a new connection."""
+
 _SOCKET_OPTIONS = tuple(
     (level, getattr(socket, name), value)
     for level, name, value in (
@@ -52,15 +61,14 @@ which is longer than most partitions last."""
 
 
 class _Link(asyncio.Protocol):
-    """The outgoing connection to one address. If it is down, the next message opens it again.
+    """The outgoing connection to one address. If it is down, the next message or call opens it again.
 
     The error of a call has `detail["reached"]` if a process at the address has reacted since the last dial:
-    it is running, although the call failed. `detail["cause"]` is "lookup" if the name does not resolve,
-    "handshake" if TLS fails or the peer closes a new connection without a response, "refused" if it closes
-    the connection because this node is not a member there, and "busy" if the call times out while other
-    responses arrive.
-
-    A call does not time out while a large response is arriving: that is its own, or its own waits behind it.
+    it is running, although the call failed. The error may also have a `detail["cause"]`:
+    - "lookup": The name does not resolve.
+    - "handshake": TLS failed, or the peer closed a new connection without a response.
+    - "refused": The peer closed the connection, because this node is not a member there.
+    - "busy": The call timed out while other responses arrived.
     """
 
     def __init__(
@@ -100,15 +108,18 @@ class _Link(asyncio.Protocol):
 
     @property
     def is_mute(self) -> bool:
+        """Whether the connection has been open for MUTE_PEER_S without receiving anything."""
         age_s = asyncio.get_running_loop().time() - self._connected_s
         return self._transport is not None and self._reaction != _SENT_DATA and age_s >= MUTE_PEER_S
 
     def send(self, data: bytes) -> None:
+        """Send a message, unless the outbox is full. While the link is down, keep at most the newest one."""
         transport = self._transport
         if transport is not None:
             if transport.get_write_buffer_size() < _OUTBOX_BYTES_MAX:
                 self._together.write(data)
             return
+
         now_s = asyncio.get_running_loop().time()
         if now_s < self._paused_until_s:
             return
@@ -128,10 +139,12 @@ class _Link(asyncio.Protocol):
                 raise Unavailable(text, remedy="is that node running?", detail=self._detail())
 
     async def call(self, method: str, params: list[object], timeout_s: float) -> Any:
+        """Send a request and return its result. `timeout_s` includes the time to connect."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         if self._transport is None:
             await self.open(timeout_s)
+
         call_id, self._next_id = self._next_id, self._next_id + 1
         future: asyncio.Future[Any] = loop.create_future()
         self._calls[call_id] = future
@@ -146,6 +159,10 @@ class _Link(asyncio.Protocol):
                 self.close()
 
     def _expire(self, call_id: int, method: str, timeout_s: float, reads: int) -> None:
+        """Fail a call whose timer has fired, unless a large response is still arriving.
+
+        That response is either the call's own, or its own waits behind it, so the call gets more time.
+        """
         loop = asyncio.get_running_loop()
         if (deadline := self._fragment_s + timeout_s) > loop.time():
             self._timers[call_id] = loop.call_at(deadline, self._expire, call_id, method, timeout_s, reads)
@@ -164,7 +181,10 @@ class _Link(asyncio.Protocol):
         self._paused_until_s = asyncio.get_running_loop().time() + WRONG_PEER_PAUSE_S
 
     def retire(self) -> None:
-        """Close once the calls in flight have ended. A probe that broke would report the peer as stopped."""
+        """Close the link once the calls in flight have ended.
+
+        If a call that probes the peer were cut off, it would report that peer as stopped.
+        """
         self.handler = None
         self._is_retired = True
         if not self._calls:
@@ -178,6 +198,7 @@ class _Link(asyncio.Protocol):
             self._transport.abort()
 
     def _dial(self) -> None:
+        """Start connecting in the background, unless that is under way or the link is closed."""
         if self._dialling is None and not self._closed:
             self._dialling = asyncio.get_running_loop().create_task(self._connect())
 
@@ -185,11 +206,13 @@ class _Link(asyncio.Protocol):
         """Try each address of the name once, because the peer may listen at only one of them."""
         host, _ = split_address(self.address)
         self._reaction = ""
+
         try:
             for ip in await self._resolve(host):
                 for context in self._tls.now.dials:
                     if await self._reaches(ip, context):
                         return
+
             self._redial_s = asyncio.get_running_loop().time() + _REDIAL_S
             if self._failure:  # a refused call fails without delay, because a failover waits for it
                 await asyncio.sleep(_REDIAL_S)
@@ -197,10 +220,14 @@ class _Link(asyncio.Protocol):
             self._dialling = None
 
     async def _resolve(self, host: str) -> list[str]:
+        """Return the IP addresses of `host`. If there are none, record why."""
+
         def failed(why: object) -> None:
             self._failure = "lookup", f"the name {host} does not resolve ({why})"
 
         loop = asyncio.get_running_loop()
+
+        # A slow lookup continues, but calls that give up in the meantime report it as their cause.
         overdue = loop.call_later(_DIAL_TIMEOUT_S, failed, NO_RESPONSE)
         try:
             ips = await self._look_up(self.address)
@@ -213,6 +240,7 @@ class _Link(asyncio.Protocol):
         return ips
 
     async def _reaches(self, ip: str, context: ssl.SSLContext | None) -> bool:
+        """Connect to one IP address, with TLS if there is a `context`. Return whether that worked."""
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
                 await connect_protocol(asyncio.get_running_loop(), self, self.address, ip, context)
@@ -225,6 +253,7 @@ class _Link(asyncio.Protocol):
             # uvloop closes a connection that was made just as we gave up, but doesn't tell its protocol.
             self.connection_lost(None)
             return False
+
         if context is not None:
             self._tls.handshake_succeeded(self.address)
         return True
@@ -236,11 +265,13 @@ class _Link(asyncio.Protocol):
         self._failure = None
         for option in _SOCKET_OPTIONS:
             self._transport.get_extra_info("socket").setsockopt(*option)
+
         self._peer = name_of_peer(self._transport)
         if is_encrypted(transport):  # a plain connection proves nothing: the kernel accepts it
             self._reaction = "it completed the TLS handshake"
         self._unpacker = rpc.new_unpacker()
         self._transport.set_write_buffer_limits(high=_OUTBOX_BYTES_MAX)
+
         if self._token:  # the response is ignored
             greeting = [rpc.PROTOCOL_VERSION, self._token, None, None]
             self._transport.write(rpc.pack([rpc.REQUEST, 0, "hello", greeting]))
@@ -263,6 +294,7 @@ class _Link(asyncio.Protocol):
             self._transport.abort()
 
     def _take(self, message: Any) -> None:
+        """Pass a Raft reply to the handler, or a response to the call that waits for it."""
         if message[0] == rpc.NOTIFICATION:
             if message[1] == "raft" and self.handler is not None:
                 self.handler.on_reply(self.address, message[2][0], self._peer)
@@ -278,8 +310,10 @@ class _Link(asyncio.Protocol):
             future.set_result(message[3])
 
     def _note_refusal(self, error: NeumannError) -> None:
-        """A peer that refuses a Raft message closes the connection. The calls that break with it must not
-        report that peer as silent."""
+        """Record the error if it says that the peer refuses this node's Raft messages.
+
+        The peer closes the connection next. The calls that fail with it must not report that peer as silent.
+        """
         if error.detail.get("cause") == "refused":
             self._failure = "refused", f"{self.address} refuses this node"
 
@@ -291,6 +325,7 @@ class _Link(asyncio.Protocol):
             if is_rejected:
                 self._reaction += " during the handshake"
                 self._failure = "handshake", self._reaction
+
         self._transport = None
         calls, self._calls = self._calls, {}
         for future in calls.values():
@@ -299,7 +334,7 @@ class _Link(asyncio.Protocol):
 
 
 class RealNet:
-    """TCP connections to peers. `token` authenticates a program that is not a node."""
+    """TCP connections to peers; see interfaces.Net. `token` authenticates a program that is not a node."""
 
     def __init__(self, tls: Tls | None = None, token: str = "") -> None:
         self._tls = tls or Tls()
@@ -352,23 +387,27 @@ class RealNet:
         return link
 
     async def _look_up(self, address: str) -> list[str]:
-        """The lookup has no time limit: it can't be cancelled, and a second one beside it would only occupy
-        another of the few lookup threads."""
+        """Resolve an address, and remember its IP addresses.
+
+        The lookup has no time limit: it can't be cancelled, and a second one beside it would only occupy
+        another of the few lookup threads.
+        """
         host, port = split_address(address)
         resolved = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
         self._resolved[address] = [*dict.fromkeys(str(target[0]) for *_, target in resolved)]
         return self._resolved[address]
 
     async def _known_ips(self, address: str) -> list[str]:
-        """What the shared connection has last dialled. Another lookup could delay fencing by seconds."""
+        """Return the result of the last lookup if there is one. Another could delay fencing by seconds."""
         return self._resolved.get(address) or await self._look_up(address)
 
 
 class PatientNet(RealNet):
-    """For a command that queries its peers only once, and takes a silent one for stopped.
+    """The network for a command that queries its peers only once, and assumes that a silent one is stopped.
 
     The timeout of a call starts after the lookup and the dials, which have limits of their own. Each name is
-    looked up once. If it does not resolve, `on_unresolved` gets the address and the reason."""
+    looked up once. If it does not resolve, `on_unresolved` gets the address and the reason.
+    """
 
     def __init__(
         self, tls: Tls | None = None, on_unresolved: Callable[[str, str], None] | None = None
@@ -396,6 +435,7 @@ class PatientNet(RealNet):
             return [host]
         if host not in self._lookups:
             self._lookups[host] = Lookup(host)
+
         lookup = self._lookups[host]
         await lookup.wait(_LOOKUP_TIMEOUT_S)
         if lookup.ips:

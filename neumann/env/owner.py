@@ -1,4 +1,10 @@
-"""Paths that users name, and the owners and permissions of their files."""
+"""Validates the paths that users name, and makes it safe for root to work in another user's directory.
+
+An operator may run a restore as root, while the server runs as the owner of the data directory. Files that
+root leaves there would lock that owner out, and a symbolic link could lead root to files elsewhere.
+
+A swap replaces the state in a data directory, for example at the end of a restore (backup/restore/swap.py).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +26,7 @@ _log = logging.getLogger("neumann.restore")
 
 
 def path_text(path: PathLike) -> str:
-    """BadInput for anything but a path that is not empty."""
+    """Return a path as a string. Raises BadInput if it is empty, or not a valid path."""
     text = os.fsdecode(path) if isinstance(path, os.PathLike) else path
     if not isinstance(text, str) or not text or "\0" in text:
         raise BadInput(f"invalid path {path!r:.80}")
@@ -28,7 +34,7 @@ def path_text(path: PathLike) -> str:
 
 
 def absolute_path(path: PathLike) -> str:
-    """From the working directory, with `~` expanded."""
+    """Expand `~` in a path, and make it absolute from the working directory."""
     try:
         return os.path.abspath(os.path.expanduser(path_text(path)))
     except OSError as error:
@@ -36,7 +42,7 @@ def absolute_path(path: PathLike) -> str:
 
 
 def check_writable(directory: str) -> None:
-    """RefusedByState if this user can neither write to the directory nor create it. Changes nothing."""
+    """Raise RefusedByState if this user can neither write to the directory nor create it. Changes nothing."""
     while not os.path.lexists(directory):
         directory = os.path.dirname(directory)
     if not (os.path.isdir(directory) and os.access(directory, os.W_OK | os.X_OK, effective_ids=True)):
@@ -51,16 +57,22 @@ def check_links(
     remedy: str = "move its target into the directory",
     only: re.Pattern[str] = re.compile(".*"),
 ) -> None:
-    """Refuse a directory with a link that leads out of it: root would read or write there."""
+    """Refuse a directory with a link that leads out of it, because the root user would read or write there.
+
+    Of its direct entries, those that do not match `only` are skipped.
+    """
     if link := link_out_of(root, only):
         raise RefusedByState(f"{link} is a link that leads out of {root}", remedy=remedy)
 
 
 def give_to_owner(root: str) -> None:
-    """Give the files that root has created in a data directory to its owner, who runs the server. Other
-    files there keep their owners."""
+    """Give neumann's files in a data directory to the directory's owner, who runs the server.
+
+    Other files there keep their owners. Does nothing unless this process is root.
+    """
     if os.geteuid() != 0:
         return
+
     owner = os.stat(root)
     for directory, below, files in os.walk(root, onerror=raise_unless_gone):
         if directory == root:
@@ -72,8 +84,11 @@ def give_to_owner(root: str) -> None:
 
 @contextlib.contextmanager
 def giving_leftovers_to_owner(root: str) -> Iterator[None]:
-    """Around root's work on a data directory. If it fails or is interrupted, nothing that it leaves may lock
-    out the directory's owner. Before a swap has begun, the state keeps its owners: a node may be using it."""
+    """Keep root's work on a data directory from locking out its owner, if it fails or is interrupted.
+
+    Once a swap has begun, all of neumann's files go to the owner. Before that, only the lock and the scratch
+    directories do. The state then keeps its owners, because a node may be using it.
+    """
     paths = names.Paths(root)
     before = _signs_of_swap(paths)
     try:
@@ -90,7 +105,10 @@ def giving_leftovers_to_owner(root: str) -> Iterator[None]:
 
 
 def _signs_of_swap(paths: names.Paths) -> tuple[int | None, list[str]]:
-    """The inode of raft/, which a swap replaces, and the entries that a swap by root creates before that."""
+    """Return a value that changes when a swap begins.
+
+    It has the inode of raft/, which a swap replaces, and the entries that a swap by root creates before that.
+    """
     inode = None
     with contextlib.suppress(OSError):  # The work reports a path that can't be used.
         inode = os.stat(paths.raft).st_ino
@@ -98,9 +116,14 @@ def _signs_of_swap(paths: names.Paths) -> tuple[int | None, list[str]]:
 
 
 def _give_scratch_to_owner(paths: names.Paths) -> None:
-    """The owner of the directories can delete their files, which may be hard links to those of a node."""
+    """Give root's lock file and scratch directories to the owner of the data directory.
+
+    That lets the owner delete the files in them. Those keep their owners, because they may be hard links to
+    the files of a node.
+    """
     if os.geteuid() != 0:
         return
+
     for path in (paths.lock, *(directory for directory, _, _ in os.walk(paths.scratch))):
         if _owners(path) == [0]:
             owner = os.stat(paths.root)
@@ -108,16 +131,19 @@ def _give_scratch_to_owner(paths: names.Paths) -> None:
 
 
 def refusal_of_root(root: str) -> RefusedByState | None:
-    """The error if this process is root and the store is another user's, whom its files would lock out.
+    """Return an error if this process is root, and its files would lock out the user who owns the store.
 
     A store that root has created stays root's in any directory. A new one is refused only if the directory's
-    owner has an account here, which the owner of a container's bind mount has not."""
+    owner has an account here, which the owner of a container's bind mount has not.
+    """
     if os.geteuid() != 0:
         return None
+
     owners = _owners(names.Paths(root).identity, local.run_directory(root))
     uid = max(owners or filter(_is_local_user, _owners(root)), default=0)
     if not uid or _owner_of_new_files(root) == uid:
         return None
+
     return RefusedByState(
         f"{root} belongs to user {uid}, who could not use the files that root would create in it",
         remedy=f"run the program as that user (sudo -u '#{uid}'), or open the store after it has changed its "
@@ -135,7 +161,10 @@ def _is_local_user(uid: int) -> bool:
 
 
 def _owner_of_new_files(directory: str) -> int:
-    """Not root where the file system maps users, as NFS and the shared folders of virtual machines do."""
+    """Return the user who owns a file that root creates in `directory`, or root's id if that fails.
+
+    It is not root where the file system maps users, as NFS and the shared folders of virtual machines do.
+    """
     import tempfile
 
     with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=directory) as file:
@@ -144,6 +173,7 @@ def _owner_of_new_files(directory: str) -> int:
 
 
 def _owners(*paths: str) -> list[int]:
+    """Return the owner's user id for each of the paths that can be examined."""
     owners = []
     for path in paths:
         with contextlib.suppress(OSError):  # the start reports a path that can't be used

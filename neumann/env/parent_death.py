@@ -16,32 +16,39 @@ from collections.abc import Callable
 
 _PR_SET_PDEATHSIG = 1
 _SIGNAL = signal.SIGUSR1
-"""It can't be SIGKILL, because the kernel also sends it when only the thread that started the helper ends."""
+"""The signal that reports the parent's death. It can't be SIGKILL, because the kernel also sends it when
+only the thread that started the helper ends."""
 _POLL_S = 0.05
-"""Less than a new node needs to start a helper of its own."""
+"""How often to check without that signal. A new node needs longer than this to start a helper of its own."""
+
 _cleanups: list[Callable[[], None]] = []
 
 
 def exit_with_parent(channel: int) -> None:
-    """Call this before the first job. `channel` is the descriptor of a socket to the parent."""
+    """Make this process exit when its parent dies. Call this before the first job.
+
+    `channel` is the descriptor of a socket to the parent.
+    """
     parent = os.getppid()
     signal.signal(_SIGNAL, lambda *_: _exit_if_orphaned(parent))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {_SIGNAL})  # the mask is inherited from the application
     if not _request_signal():
         threading.Thread(target=_poll, args=(parent,), name="parent", daemon=True).start()
+
     if _is_closed(channel):  # the parent has died already, and may have left a job in the socket
         os._exit(0)
 
 
 def on_parent_death(cleanup: Callable[[], None]) -> None:
-    """Call `cleanup` before that exit. It must not raise, or touch the data directory."""
+    """Register `cleanup` to run when the parent has died. It must not raise, or touch the data directory."""
     _cleanups.append(cleanup)
 
 
 def _request_signal() -> bool:
-    """Ask the kernel for a signal when the parent ends. False if it can't do that.
+    """Ask the kernel for a signal when the parent ends, and return whether it will send one.
 
-    Unlike polling, the signal is in time even for a helper that gets little CPU."""
+    Unlike polling, the signal is in time even for a helper that gets little CPU.
+    """
     if sys.platform != "linux":
         return False
     try:
@@ -59,7 +66,8 @@ def _poll(parent: int) -> None:
 
 
 def _exit_if_orphaned(parent: int) -> None:
-    """The channel would not always tell, because a forked child of the parent may keep it open."""
+    """Run the cleanups and exit, if `parent` is no longer this process's parent."""
+    # The channel would not always show the death, because a forked child of the parent may keep it open.
     if os.getppid() != parent:
         for cleanup in _cleanups:
             cleanup()

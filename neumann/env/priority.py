@@ -14,7 +14,8 @@ import threading
 _NICE = 10
 """A tenth of the share of a normal process. With much less, a backup never ends beside busy workers."""
 _AUTOGROUP = "/proc/self/autogroup"
-"""Linux shares the processors among sessions first, where no control group does."""
+"""The priority of this session. Linux shares the processors among sessions first, where no control group
+does."""
 _lowered = threading.Event()
 
 
@@ -28,6 +29,7 @@ def lower() -> None:
             _renice(thread.native_id or 0)
     else:
         _renice(0)
+
     if os.getsid(0) == os.getpid():  # Another process's session has work that must keep its share.
         with contextlib.suppress(OSError), open(_AUTOGROUP, "w", encoding="ascii") as file:
             file.write(str(_NICE))
@@ -38,11 +40,12 @@ be_idle = lower
 
 
 def is_lowered() -> bool:
-    """Whether this process does background work."""
+    """Return whether this process does background work."""
     return _lowered.is_set()
 
 
 def _renice(task: int) -> None:
+    """Lower the priority of a thread or process, unless it is that low already. 0 stands for the caller."""
     with contextlib.suppress(OSError):
         if os.getpriority(os.PRIO_PROCESS, task) < _NICE:
             os.setpriority(os.PRIO_PROCESS, task, _NICE)

@@ -1,4 +1,4 @@
-"""Temporary space for data that may be as large as the store."""
+"""Temporary space for data that may be as large as the store: directories, files, and cached downloads."""
 
 from __future__ import annotations
 
@@ -14,12 +14,15 @@ from neumann.env.files import naming_full_disk
 from neumann.env.parent_death import on_parent_death
 
 _MEMORY_BYTES = 32 * 1024 * 1024
+"""The memory limit of a `Spool` that does not spill to disk."""
 _PIECE_BYTES = 4 * 1024 * 1024
 _SPILLING_MEMORY_BYTES = 8 * 1024 * 1024
-"""A replay needs the memory, and reading the temporary file costs little."""
+"""The lower limit of a `Spool` that spills: a log replay needs the memory, and reading back costs little."""
 
 
 class _Directory(tempfile.TemporaryDirectory[str]):
+    """A temporary directory whose removal continues after one Ctrl-C."""
+
     def cleanup(self) -> None:
         try:
             super().cleanup()
@@ -29,7 +32,7 @@ class _Directory(tempfile.TemporaryDirectory[str]):
 
 
 def scratch_directory() -> AbstractContextManager[str]:
-    """A private directory that is removed when the `with` block ends."""
+    """Create a private directory that is removed when the `with` block ends."""
     try:
         return _Directory(prefix="neumann-", dir=_root())
     except OSError as error:
@@ -38,7 +41,7 @@ def scratch_directory() -> AbstractContextManager[str]:
 
 
 def scratch_file() -> IO[bytes]:
-    """An unbuffered file without a name, so that it never outlives the process."""
+    """Create an unbuffered file without a name, so that it never outlives the process."""
     return tempfile.TemporaryFile(buffering=0, dir=_root())
 
 
@@ -56,7 +59,7 @@ def use_for_scratch(directory: str) -> None:
 
 
 def _root() -> str:
-    """Not /tmp, which is often held in memory."""
+    """Return the directory for temporary files. The default is not /tmp, which is often held in memory."""
     return os.environ.get("TMPDIR") or "/var/tmp"
 
 
@@ -70,10 +73,12 @@ class Spool:
     def __init__(self, *, spills: bool, keeps_all: bool = False) -> None:
         self._keeps_all = keeps_all
         self._spills = spills
-        self._memory: dict[str, bytes] = {}
+
+        self._memory: dict[str, bytes] = {}  # oldest first
         self._memory_bytes = 0
         self._optional: set[str] = set()
-        self._spilled: dict[str, tuple[int, int]] = {}
+
+        self._spilled: dict[str, tuple[int, int]] = {}  # name -> (size, offset) in `_file`
         self._file: IO[bytes] | None = None
         self._process_id = os.getpid()
 
@@ -81,16 +86,17 @@ class Spool:
         return name in self._memory or name in self._spilled
 
     def get(self, name: str) -> bytes | None:
-        """The file, or None if it is not kept."""
+        """Return the content of a file, or None if it is not kept."""
         if name in self._spilled and self._file is not None:
             return os.pread(self._file.fileno(), *self._spilled[name])
         return self._memory.get(name)
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """A file that is kept, without loading all of it into memory."""
+        """Yield the content of a kept file, without loading all of it into memory."""
         if name not in self._spilled or self._file is None:
             yield self._memory[name]
             return
+
         size, offset = self._spilled[name]
         for done in range(0, size, _PIECE_BYTES):
             yield os.pread(self._file.fileno(), min(_PIECE_BYTES, size - done), offset + done)
@@ -126,10 +132,12 @@ class Spool:
         return not self._keeps_all and self._memory_bytes > _MEMORY_BYTES and len(self._memory) > 1
 
     def _spill(self, name: str, data: bytes) -> None:
+        """Append a file to the temporary file. If that is not possible, turn spilling off permanently."""
         if self._process_id != os.getpid():
             self._spills = False  # A forked child shares the file's offset, so only the parent may append.
         if not self._spills:
             return
+
         try:
             if self._file is None:
                 self._file = scratch_file()

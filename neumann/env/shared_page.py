@@ -1,4 +1,7 @@
-"""Passes the memory of a change page (format/change_page.py) from a node process to its applications.
+"""Passes the memory of a change page from a node process to its applications.
+
+The change page shows which rows have changed, so that an application can validate its cached rows without a
+request. format/change_page.py has the layout. Both sides see it as `words`, an array of 64-bit integers.
 
 The memory has no name, so no other process can take it over. Its descriptor travels over a connection to the
 socket `page`, which then stays silent. When that connection has ended, the page belongs to a dead process.
@@ -18,13 +21,14 @@ from neumann.format.change_page import PAGE_BYTES, VERSION
 
 
 class SharedPage:
-    """The node process's side. It lasts as long as the process."""
+    """The writable page in the node process. It lasts as long as the process."""
 
     def __init__(self, data_dir: str) -> None:
         if hasattr(os, "memfd_create"):
             self._file = os.fdopen(os.memfd_create("neumann-page"), "w+b")
         else:
             self._file = tempfile.TemporaryFile(dir=local.run_directory(data_dir))  # noqa: SIM115
+
         self._file.write(bytes(PAGE_BYTES))  # a hole that can't be filled later would raise SIGBUS
         self._file.flush()
         self.words = memoryview(mmap.mmap(self._file.fileno(), PAGE_BYTES)).cast("Q")
@@ -40,7 +44,10 @@ class SharedPage:
 
 
 class PageConnection(socket.socket):
-    """An application's side. It closes with its last reference, so never while a thread uses it."""
+    """An application's connection to the socket `page`, with the read-only `words` once they have arrived.
+
+    It closes with its last reference, so never while a thread uses it.
+    """
 
     def __init__(self, descriptor: int) -> None:
         self.words = memoryview(b"")
@@ -52,7 +59,8 @@ class PageConnection(socket.socket):
             self._epoll.register(self, select.EPOLLIN)
 
     def is_connected(self) -> bool:
-        """Whether the node process was still alive when this was called."""
+        """Return whether the node process was still alive when this was called."""
+        # Nothing follows the page on this connection, so it becomes readable only when it ends.
         if self._epoll is not None:
             return not self._epoll.poll(0, 1)
         try:
@@ -77,7 +85,10 @@ class PageReceiver:
         self._pending: PageConnection | None = None
 
     def receive(self) -> PageConnection | None:
-        """None while there is no page: reads then go to the node. One thread at a time may call it."""
+        """Return the connection with its page, or None while there is no page. Reads then go to the node.
+
+        Only one thread at a time may call this.
+        """
         page, self._pending = self._pending, None
         descriptors: list[int] = []
         try:
@@ -87,7 +98,7 @@ class PageReceiver:
                 return None
             page.words = memoryview(mmap.mmap(descriptors[0], PAGE_BYTES, access=mmap.ACCESS_READ)).cast("Q")
             return page
-        except BlockingIOError:
+        except BlockingIOError:  # The page has not arrived yet, so the next call looks again.
             self._pending = page
         except OSError:  # the node process is starting, or is of a release before 0.4.0
             pass

@@ -21,7 +21,7 @@ class Notifier:
     address: str
 
     def send_ready(self) -> None:
-        """End the unit's start. This waits for a busy systemd, or the start would never end."""
+        """Report the service as started. This waits for a busy systemd, or the start would never end."""
         self._send("READY=1")
 
     def send_status(self, text: str) -> None:
@@ -35,16 +35,23 @@ class Notifier:
 
 
 def take_notifier() -> Notifier | None:
-    """The notifier, if systemd has started this process. Children such as archive_command will not get it."""
+    """Return the notifier, if systemd has started this process.
+
+    This removes its address from the environment, so that children such as archive_command do not get it.
+    """
     address = os.environ.pop("NOTIFY_SOCKET", "")
     if not address:
         return None
+
+    # "@" stands for the NUL with which the name of an abstract socket begins.
     return Notifier("\0" + address[1:] if address.startswith("@") else address)
 
 
 def with_priority(text: str, level: int, descriptor: int = STDERR) -> str:
-    """The text for a standard stream. If that is the journal, each line gets the priority of this logging
-    level as a prefix, which the journal removes."""
+    """Prefix each line with the priority of a logging level, if the stream `descriptor` is the journal.
+
+    The journal removes the prefix. For any other stream, the text is returned unchanged.
+    """
     if not _is_journal(descriptor):
         return text
     priority = next((value for least, value in _PRIORITIES.items() if level >= least), _DEBUG_PRIORITY)
@@ -52,8 +59,10 @@ def with_priority(text: str, level: int, descriptor: int = STDERR) -> str:
 
 
 def _is_journal(descriptor: int) -> bool:
-    """The variable alone does not tell: a process also inherits it if its output is redirected."""
+    """Return whether a stream is connected to the journal."""
     if not (journal := os.environ.get("JOURNAL_STREAM")):
         return False
+
+    # The variable alone does not tell: a process also inherits it if its output is redirected.
     stream = os.fstat(descriptor)
     return journal == f"{stream.st_dev}:{stream.st_ino}"

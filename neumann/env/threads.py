@@ -1,4 +1,8 @@
-"""Threads in an application's process: starting them, and blocking work that awaits coroutines."""
+"""Runs blocking code beside the event loop, in an application's process.
+
+`CallThread` lets a task call blocking functions. `Bridge` runs one blocking function that in turn needs the
+results of coroutines. Both avoid executors, which refuse work once the main thread has returned.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +23,22 @@ T = TypeVar("T")
 
 
 def check_gevent(*, needs_threads: bool, runs_node: bool) -> None:
-    """gevent's queues and child processes fail in any real thread but the main one, and its
-    deferred `os.close` hangs the start of a child."""
+    """Raise Unavailable if gevent has patched a module that the caller needs unpatched.
+
+    Args:
+        needs_threads: Refuse a patched `threading`.
+        runs_node: If threads are real, refuse a patched `queue`, `subprocess` or `os`. gevent's queues and
+            child processes fail in any real thread but the main one, and its deferred `os.close` hangs the
+            start of a child.
+    """
     if (monkey := sys.modules.get("gevent.monkey")) is None:
         return
+
     if monkey.is_module_patched("threading"):
         patched = ["threading"] if needs_threads else []
     else:
         patched = list(filter(monkey.is_module_patched, ("queue", "subprocess", "os"))) if runs_node else []
+
     if patched:
         raise Unavailable(
             f"neumann needs real threads, and gevent has patched {' and '.join(patched)}",
@@ -37,6 +49,7 @@ def check_gevent(*, needs_threads: bool, runs_node: bool) -> None:
 
 
 def start_thread(thread: threading.Thread) -> None:
+    """Start a thread, or raise Unavailable with a remedy."""
     try:
         thread.start()
     except RuntimeError as error:
@@ -64,7 +77,10 @@ class CallThread:
         self._calls.put(None)
 
     async def call(self, function: Callable[[], T]) -> T:
-        """Return the function's result. After a cancellation, it continues, and `is_busy` stays true."""
+        """Run `function` in the thread, with the caller's context variables, and return its result.
+
+        If the caller is cancelled, the function continues, and `is_busy` stays true.
+        """
         loop = asyncio.get_running_loop()
         context = copy_context()
         finished = asyncio.Event()
@@ -90,7 +106,10 @@ class CallThread:
 
 
 class Bridge:
-    """One piece of blocking work. Create it on the event loop."""
+    """Runs one blocking function in a thread, and lets it wait for coroutines on the event loop.
+
+    Create the bridge on the loop, and await `run(work)`. Inside `work`, call `wait` for each coroutine.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -98,7 +117,10 @@ class Bridge:
         self._cancelled = threading.Event()
 
     async def run(self, work: Callable[[], T]) -> T:
-        """If the caller is cancelled, the work ends at its next `wait`, without being waited for."""
+        """Run `work` in a new thread, and return its result.
+
+        If the caller is cancelled, this does not wait for the work, which ends at its next `wait`.
+        """
         result: Future[T] = Future()
         result.set_running_or_notify_cancel()
 
@@ -108,7 +130,7 @@ class Bridge:
             except BaseException as error:
                 result.set_exception(error)
 
-        try:  # not in an executor: those refuse work once the main thread has returned
+        try:
             start_thread(threading.Thread(target=copy_context().run, args=(run,), name="bridge", daemon=True))
             return await asyncio.wrap_future(result)
         finally:
@@ -117,7 +139,7 @@ class Bridge:
                 self._waiting.cancel()
 
     def wait(self, start: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """From the work's thread: run a coroutine on the loop, and return its result."""
+        """Run the coroutine `start()` on the loop, and return its result. Call it in the work's thread."""
         if self._cancelled.is_set():
             raise CancelledError
 
@@ -126,6 +148,6 @@ class Bridge:
 
         waiting = asyncio.run_coroutine_threadsafe(started(), self._loop)
         self._waiting = waiting
-        if self._cancelled.is_set():  # since the first test
+        if self._cancelled.is_set():  # `run` may have ended since the check above, without seeing `waiting`.
             waiting.cancel()
         return waiting.result()

@@ -1,7 +1,10 @@
-"""TLS for what a process dials and accepts.
+"""Loads and checks the TLS certificates for the connections that a process opens and accepts.
 
-Nodes and programs check each other by one certificate authority. The common name in a node's certificate is
-its node id. `Tls` holds what new connections use; `use` replaces all of it, and existing connections stay.
+Nodes and programs verify each other against one certificate authority. The common name in a node's
+certificate is its node id.
+
+`load_certificates` reads the configured files into `Certificates`, and tests them with a handshake in memory.
+`Tls` holds the ones that new connections use. `Tls.use` replaces them, and leaves existing connections open.
 """
 
 from __future__ import annotations
@@ -43,9 +46,17 @@ class _Certificate(TypedDict):
 
 
 class Certificates(NamedTuple):
-    """A process's own certificate and trusted authorities. `mode` is [security] tls. `expires_s`: when the
-    first certificate of its own chain expires, including the authority, in seconds since 1970. `chain` and
-    `authorities` tell a reload whether the files have changed."""
+    """A process's own certificate and trusted authorities.
+
+    Attributes:
+        mode: The setting `tls` in the configuration's [security] section.
+        server: The context for accepting connections, or None if TLS is off.
+        client: The context for opening connections, or None if TLS is off.
+        expires_s: The earliest expiry in `chain`, in seconds since 1970.
+        chain: The process's certificate and its issuers, including the authority.
+        authorities: The trusted certificates. With `chain`, they tell a reload whether the files have
+            changed.
+    """
 
     mode: str = "off"
     server: ssl.SSLContext | None = None
@@ -56,14 +67,18 @@ class Certificates(NamedTuple):
 
     @property
     def dials(self) -> tuple[ssl.SSLContext | None, ...]:
-        """How to dial a peer: each way in turn. None is without TLS."""
+        """The contexts to try in turn when connecting to a peer. None stands for a plain connection."""
         return {"require": (self.client,), "prefer": (self.client, None)}.get(self.mode, (None,))
 
     def would_refuse(self, transport: asyncio.BaseTransport) -> bool:
-        """Whether an open connection would be refused now. With `require`, that is a plain one, and one with
-        a certificate from before an authority was removed."""
+        """Return whether an open connection would be refused under these certificates.
+
+        Only the mode `require` refuses any: a plain one, and one whose peer showed its certificate before an
+        authority was removed.
+        """
         if self.mode != "require" or self.server is None:
             return False
+
         encrypted: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
         if encrypted is None:
             return True
@@ -73,11 +88,11 @@ class Certificates(NamedTuple):
 
 
 class Tls:
-    """The certificates of this process now."""
+    """The current certificates of this process (`now`), and its recent failed handshakes with other nodes."""
 
     def __init__(self) -> None:
         self.now = Certificates()
-        self._failures: dict[str, tuple[str, float]] = {}
+        self._failures: dict[str, tuple[str, float]] = {}  # peer -> (problem, when it last occurred)
 
     def handshake_failed(self, peer: str, error: Exception) -> None:
         """Record a failed handshake with another node. It is logged once while it keeps failing."""
@@ -92,7 +107,7 @@ class Tls:
         self._failures.pop(peer, None)
 
     def failures(self) -> list[str]:
-        """The recent failed handshakes with other nodes."""
+        """Describe the recent failed handshakes, and forget the older ones."""
         oldest_s = time.monotonic() - _FAILURE_S
         self._failures = {peer: last for peer, last in self._failures.items() if last[1] > oldest_s}
         return [problem for problem, _ in self._failures.values()]
@@ -103,7 +118,7 @@ class Tls:
 
 
 def describe(error: Exception) -> str:
-    """Why a handshake failed, without OpenSSL's source locations."""
+    """Return why a handshake failed, without OpenSSL's source locations."""
     return str(getattr(error, "verify_message", None) or getattr(error, "reason", None) or error)
 
 
@@ -115,10 +130,13 @@ class Credentials(NamedTuple):
 
 
 def load_certificates(security: SecurityConfig, node_id: str = "") -> Certificates:
-    """Read the files that the configuration names. ConfigError if they do not fit together, have expired, or
-    are not for `node_id`."""
+    """Read and verify the certificate files that the configuration names.
+
+    Raises ConfigError if they do not fit together, have expired, or are not for `node_id`.
+    """
     if security.tls == "off":
         return Certificates()
+
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = client_context(security.tls_ca_file)
     try:
@@ -132,6 +150,8 @@ def load_certificates(security: SecurityConfig, node_id: str = "") -> Certificat
         ) from error
     server.verify_mode = ssl.CERT_OPTIONAL
     server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+
+    # A handshake with ourselves verifies the certificate against the authority.
     verifier = client_context(security.tls_ca_file)
     verifier.check_hostname = False
     try:
@@ -145,16 +165,18 @@ def load_certificates(security: SecurityConfig, node_id: str = "") -> Certificat
             f"{security.tls_cert_file} is the certificate of {_common_name(own)}, and this node is {node_id}"
         )
         raise ConfigError(f"security.tls_cert_file: {text}", remedy="copy the files of this node")
+
     chain = tuple(_chain(dialler, server))
     authorities = frozenset(server.get_ca_certs(binary_form=True))
     return Certificates(security.tls, server, client, min(map(_expiry_s, chain)), chain, authorities)
 
 
 def check_fit_for_peers(certificates: Certificates, config: Config) -> None:
-    """ConfigError if other nodes would reject this node's certificate. It only matters once they use TLS."""
+    """Raise ConfigError if peers would reject this node's certificate, in a mode that dials with TLS."""
     server, client = certificates.server, certificates.client
     if certificates.mode not in ("prefer", "require") or server is None or client is None:
         return
+
     host = split_address(config.node.advertise)[0]
     try:
         with_server_name(host, lambda name: _handshake(server, client, name))
@@ -213,6 +235,8 @@ def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, host: str | None 
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialler = client.wrap_bio(to_client, to_server, server_hostname=host)
     listener = server.wrap_bio(to_server, to_client, server_side=True)
+
+    # The sides take turns. Each proceeds until it needs the other's next message.
     for side in (dialler, listener) * 3:
         with contextlib.suppress(ssl.SSLWantReadError):
             side.do_handshake()
@@ -220,7 +244,10 @@ def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, host: str | None 
 
 
 def _chain(dialler: ssl.SSLObject, trusting: ssl.SSLContext) -> Iterator[_Certificate]:
-    """The verified chain, then its issuers in the trusted file, where verification stops early."""
+    """Yield the verified chain, then its further issuers in the trusted file.
+
+    Verification stops at the first trusted certificate, which may be an intermediate one.
+    """
     # The public get_verified_chain() needs Python 3.13, and returns DER, which we could not parse.
     chain = [each.get_info() for each in dialler._sslobj.get_verified_chain()]  # type: ignore[attr-defined]
     yield from chain
@@ -238,14 +265,14 @@ def _expiry_s(certificate: _Certificate) -> int:
 
 
 def tls_of(security: SecurityConfig) -> Tls:
-    """For a command beside a node: it dials as the node does."""
+    """Load a node's certificates for a command that runs beside it, and dials as the node does."""
     tls = Tls()
     tls.use(load_certificates(security))
     return tls
 
 
 def client_context(ca_file: str, cert_file: str = "", key_file: str = "") -> ssl.SSLContext:
-    """For a program that dials. It trusts only this authority; without one, those of the system."""
+    """Build a context for opening connections. It trusts only `ca_file`, or else the system's authorities."""
     try:
         context = ssl.create_default_context(cafile=ca_file or None)
     except (OSError, ValueError) as error:
@@ -253,6 +280,7 @@ def client_context(ca_file: str, cert_file: str = "", key_file: str = "") -> ssl
             f"the certificate authority {ca_file} can't be read: {error}", remedy=_REMEDY
         ) from error
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the authority may be an intermediate one
+
     if cert_file:
         try:
             context.load_cert_chain(cert_file, key_file or None, password=_no_password)
@@ -264,12 +292,12 @@ def client_context(ca_file: str, cert_file: str = "", key_file: str = "") -> ssl
 
 
 def _no_password() -> str:
-    """A key with a password would make the start wait for a person."""
+    """Refuse an encrypted key, because OpenSSL's password prompt would block the start."""
     raise ValueError("the key has a password")
 
 
 def name_of_peer(transport: asyncio.BaseTransport) -> str:
-    """The common name in the certificate of the other end; "" if it showed none."""
+    """Return the common name in the peer's certificate, or "" if it showed none."""
     certificate = transport.get_extra_info("peercert")
     return _common_name(certificate) if certificate else ""
 

@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 async def wait_until(future: asyncio.Future[T], ends_s: float) -> T:
-    """The result of the future. TimeoutError if there is none at this time of the event loop."""
+    """Return the future's result, or fail it with TimeoutError at `ends_s` on the event loop's clock."""
     timer = asyncio.get_running_loop().call_at(ends_s, _end, future)
     try:
         return await future
