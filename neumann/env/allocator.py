@@ -17,7 +17,7 @@ def share_one_heap() -> None:
     """Let each thread reuse what the others have freed. Call this before any thread starts.
 
     A heap for each thread would gain no speed, because they allocate while they hold the GIL."""
-    _call("mallopt", _M_ARENA_MAX, 1)
+    _call_libc("mallopt", _M_ARENA_MAX, 1)
 
 
 def release_large_buffers() -> None:
@@ -25,16 +25,16 @@ def release_large_buffers() -> None:
 
     In the heap, long-lived objects such as cached rows would settle between them, and keep it from shrinking.
     """
-    _call("mallopt", _M_MMAP_THRESHOLD, _LARGE_BYTES)
-    _call("mallopt", _M_TRIM_THRESHOLD, 2 * _LARGE_BYTES)
+    _call_libc("mallopt", _M_MMAP_THRESHOLD, _LARGE_BYTES)
+    _call_libc("mallopt", _M_TRIM_THRESHOLD, 2 * _LARGE_BYTES)
 
 
 def trim() -> None:
     """Return the free pages within the heap too, such as those of a backlog of memtables."""
-    _call("malloc_trim", 0)
+    _call_libc("malloc_trim", 0)
 
 
-def _call(function: str, *arguments: int) -> None:
+def _call_libc(function: str, *arguments: int) -> None:
     with contextlib.suppress(ImportError, OSError, AttributeError):  # This Python lacks ctypes or glibc.
         import ctypes
 

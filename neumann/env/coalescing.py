@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from time import monotonic
 
-_BEHIND_S = 0.0002
+_BURST_S = 0.0002
 """A write this soon after an immediate one is deferred. This is less than a round trip, so a client that
 waits for each response has each message sent immediately."""
 
@@ -17,26 +17,26 @@ waits for each response has each message sent immediately."""
 class CoalescingWriter:
     """Writes to a transport in order, and combines bursts. Create it on the transport's event loop."""
 
-    __slots__ = ("_later", "_loop", "_transport", "_wrote_s")
+    __slots__ = ("_deferred", "_loop", "_transport", "_last_write_s")
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
         self._loop = asyncio.get_running_loop()
-        self._wrote_s = 0.0
-        self._later: list[bytes] = []
+        self._last_write_s = 0.0
+        self._deferred: list[bytes] = []
 
     def write(self, data: bytes) -> None:
         """Send this after all that was written before."""
-        if not self._later and monotonic() - self._wrote_s > _BEHIND_S:
+        if not self._deferred and monotonic() - self._last_write_s > _BURST_S:
             self._transport.write(data)
-            self._wrote_s = monotonic()
+            self._last_write_s = monotonic()
             return
 
-        if not self._later:
-            self._loop.call_soon(self._send_rest)
-        self._later.append(data)
+        if not self._deferred:
+            self._loop.call_soon(self._send_deferred)
+        self._deferred.append(data)
 
-    def _send_rest(self) -> None:
-        later, self._later = self._later, []
+    def _send_deferred(self) -> None:
+        deferred, self._deferred = self._deferred, []
         if not self._transport.is_closing():
-            self._transport.write(b"".join(later))
+            self._transport.write(b"".join(deferred))

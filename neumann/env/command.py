@@ -48,12 +48,14 @@ async def _run(command: str, directory: str, timeout_s: float) -> CommandEnd:
             )
         finally:
             os.close(write_end)
-        return await _end_of(process, stderr, timeout_s)
+        return await _await_outcome(process, stderr, timeout_s)
     finally:
         stderr.close()
 
 
-async def _end_of(process: subprocess.Popen[bytes], stderr: _StderrTail, timeout_s: float) -> CommandEnd:
+async def _await_outcome(
+    process: subprocess.Popen[bytes], stderr: _StderrTail, timeout_s: float
+) -> CommandEnd:
     """Wait until the shell exits or times out, kill its process group, and return the outcome."""
     try:
         async with asyncio.timeout(timeout_s):

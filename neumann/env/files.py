@@ -28,7 +28,7 @@ FREE_SPACE_AND_WAIT = f"{FREE_SPACE}; the node resumes automatically"
 _NO_LINKS = frozenset({errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EXDEV})
 _NO_DIRECTORY_SYNC = frozenset({errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP, errno.EROFS})
 
-_AGAIN_BYTES = 1024 * 1024
+_REWRITE_CHUNK_BYTES = 1024 * 1024
 _RECORD_BYTES_MAX = 32 * 1024 * 1024
 """The limit of `read_file` for files other than segments. No manifest, history, vote or note comes near it."""
 _SEGMENT_BYTES = 128 * 1024 * 1024
@@ -80,8 +80,8 @@ def read_file(disk: Openable, path: str) -> bytes:
     file = disk.open(path)
     try:
         size = file.size()
-        usual = _SEGMENT_BYTES if names.SEGMENT in posixpath.basename(path) else _RECORD_BYTES_MAX
-        if size > usual and file.pread(len(SEGMENT_MAGIC), 0) != SEGMENT_MAGIC:
+        size_limit = _SEGMENT_BYTES if names.SEGMENT in posixpath.basename(path) else _RECORD_BYTES_MAX
+        if size > size_limit and file.pread(len(SEGMENT_MAGIC), 0) != SEGMENT_MAGIC:
             text = f"{path}: {size} bytes are too many for what it is"
             raise Corrupt(text, remedy="look who put it there", detail={"path": path})
         return file.pread(size, 0)
@@ -135,8 +135,8 @@ def write_again(file: WritableFile, begin: int, end: int) -> None:
     After a failed fsync, the kernel treats pages as clean that never reached the disk. Another fsync alone
     would not write them (architecture.md, R9).
     """
-    for offset in range(begin, end, _AGAIN_BYTES):
-        file.pwrite(file.pread(min(_AGAIN_BYTES, end - offset), offset), offset)
+    for offset in range(begin, end, _REWRITE_CHUNK_BYTES):
+        file.pwrite(file.pread(min(_REWRITE_CHUNK_BYTES, end - offset), offset), offset)
 
 
 def write_durable(disk: WritableFiles, path: str, data: bytes) -> None:
@@ -157,13 +157,13 @@ def names_at_the_end(disk: Disk) -> Iterator[Disk]:
     block, any of their names may be missing. Their content is durable as usual. With a new directory, this
     saves most of the syncs.
     """
-    late = _LateNames(disk)
-    yield cast(Disk, late)
-    for path in late.unsynced:
+    deferred = _DeferredDirectorySyncs(disk)
+    yield cast(Disk, deferred)
+    for path in deferred.unsynced:
         disk.sync_dir(path)
 
 
-class _LateNames:
+class _DeferredDirectorySyncs:
     """A proxy for a `Disk` that records the directories to sync, instead of syncing them."""
 
     def __init__(self, disk: Disk) -> None:

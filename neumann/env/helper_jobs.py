@@ -46,7 +46,7 @@ _BACKUP_STEPS = ("take_backup", "verify_backup", "expire_backups")
 _NEXT_STEP_S = 5.0
 """How long their process waits for the next one."""
 
-_AGAIN_S = 1.0
+_START_RETRY_S = 1.0
 _EXIT_S = 5.0
 """How long a helper that has closed its channel may take to exit."""
 log = logging.getLogger(__name__)
@@ -137,8 +137,8 @@ class _Helper:
         assert channel is not None
         try:
             await asyncio.get_running_loop().sock_sendall(channel, request)
-            head = await _receive(channel, LENGTH_BYTES)
-            response = await _receive(channel, int.from_bytes(head, "little"))
+            length = await _receive(channel, LENGTH_BYTES)
+            response = await _receive(channel, int.from_bytes(length, "little"))
         except BaseException as error:
             channel.close()
             if isinstance(error, ConnectionError):
@@ -163,7 +163,7 @@ class _Helper:
         finally:
             await self.stop()
 
-        error = _died(job, None if status == STATUS_LOST else status)
+        error = _death_error(job, None if status == STATUS_LOST else status)
         log.warning("%s", error)
         return error
 
@@ -207,7 +207,7 @@ class _Helper:
                 if error.errno not in NO_RESOURCES:
                     raise
                 log.warning("can't start a helper process, retrying: %s", error)
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_START_RETRY_S)
 
     def _start(self) -> None:
         self._process, self._channel = start_helper(self._program)
@@ -215,7 +215,7 @@ class _Helper:
         self._is_stopped = False
 
 
-def _died(job: str, status: int | None) -> StorageFailed:
+def _death_error(job: str, status: int | None) -> StorageFailed:
     """Build the transient error for a helper that has died with this exit status."""
     message = f"the helper process for {job} {describe_death(status)}"
     remedy = KILLED_REMEDY if status == -signal.SIGKILL else "see the standard error of the node"

@@ -50,7 +50,7 @@ class RealIoThread:
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
         self._queue: SimpleQueue[_Work | None] = SimpleQueue()
-        self._thread = threading.Thread(target=self._work, name=name, daemon=True)
+        self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
         self._is_started = False
 
         # The thread is idle while these counts are equal.
@@ -104,7 +104,7 @@ class RealIoThread:
         if self._is_started:
             self._thread.join()
 
-    def _work(self) -> None:
+    def _serve(self) -> None:
         """Run the queued work, and pass each outcome to the loop, until `close` queues None."""
         while (item := self._queue.get()) is not None:
             work, done = item

@@ -16,14 +16,14 @@ _LARGE_BYTES = 64 * 1024
 """The size of a directory with about a thousand segments."""
 _SETTLED_NS = 3_000_000_000
 """How old the last change must be. Timestamps advance in ticks, so two close changes may get the same one."""
-_KEPT_MAX = 2
+_CACHED_LISTINGS_MAX = 2
 
 
 def sorted_names(path: str) -> list[str]:
     """Return the sorted names in a directory. Raises what `os.listdir` raises."""
     stat = os.stat(path)
     if stat.st_size >= _LARGE_BYTES and _shows_next_change(stat):
-        return list(_names_at(path, (stat.st_dev, stat.st_ino, stat.st_ctime_ns, stat.st_mtime_ns)))
+        return list(_cached_names(path, (stat.st_dev, stat.st_ino, stat.st_ctime_ns, stat.st_mtime_ns)))
     return sorted(os.listdir(path))
 
 
@@ -40,7 +40,7 @@ def _shows_next_change(stat: os.stat_result) -> bool:
     return now_ns - max(stat.st_ctime_ns, stat.st_mtime_ns) > _SETTLED_NS
 
 
-@lru_cache(_KEPT_MAX)
-def _names_at(path: str, _version: tuple[int, ...]) -> tuple[str, ...]:
+@lru_cache(_CACHED_LISTINGS_MAX)
+def _cached_names(path: str, _version: tuple[int, ...]) -> tuple[str, ...]:
     """List a directory through the cache. `_version` is only there to be part of the cache key."""
     return tuple(sorted(os.listdir(path)))

@@ -27,12 +27,12 @@ async def locate(address: str) -> Locality:
     if all(map(is_loopback, ips)):
         return Locality.LOOPBACK
     try:
-        return Locality.THIS_MACHINE if any(map(_is_own, ips)) else Locality.OTHER_MACHINE
+        return Locality.THIS_MACHINE if any(map(_is_on_this_machine, ips)) else Locality.OTHER_MACHINE
     except OSError:
         return Locality.UNKNOWN
 
 
-def _is_own(ip: str) -> bool:
+def _is_on_this_machine(ip: str) -> bool:
     """Return whether `ip` belongs to this machine. The kernel binds a socket only to such an address."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET) as trial:

@@ -53,7 +53,7 @@ class LoopThread:
         self.calls: set[Reply[Any]] = set()
         """The replies that threads wait for in `call`; read only."""
 
-        self._runs_in: int | None = process_id()  # None once the loop has stopped
+        self._running_in_process: int | None = process_id()  # None once the loop has stopped
         self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
         try:
             start_thread(self._thread)
@@ -65,13 +65,13 @@ class LoopThread:
         try:
             self.loop.run_forever()
         finally:
-            self._runs_in = None
+            self._running_in_process = None
 
     @property
     def is_alive(self) -> bool:
         """Whether the thread runs. It does not in a forked child, and its loop must not be touched there."""
         # Not Thread.is_alive: before Python 3.13, Ctrl-C inside it marks a running thread as stopped.
-        return self._runs_in == process_id()
+        return self._running_in_process == process_id()
 
     @property
     def is_current(self) -> bool:
@@ -116,7 +116,7 @@ class LoopThread:
                 self.loop.call_soon_threadsafe(reply.cancel)
                 raise
             reply.abandon()
-            raise _closed() from None
+            raise _closed_error() from None
         finally:
             waiting.discard(reply)
 
@@ -143,7 +143,7 @@ class LoopThread:
         for reply in self._runs | self.calls:
             if not reply.done():
                 reply.abandon()
-                reply.set_exception(_closed())
+                reply.set_exception(_closed_error())
 
 
 class Reply(Generic[_T]):
@@ -207,14 +207,14 @@ class _TaskReply(Reply[_T]):
     async def _run(self) -> None:
         if self.caller is not None and self.caller.is_dismissed:
             self.abandon()
-            self.set_exception(_closed())
+            self.set_exception(_closed_error())
             return
 
         self.has_started = True
         try:
             self.set_result(await self._work)
         except asyncio.CancelledError:
-            self.set_exception(_closed())
+            self.set_exception(_closed_error())
         except BaseException as error:
             if not self.done():  # `close` has responded for a task that ignored its cancellation
                 self.set_exception(error)
@@ -237,7 +237,7 @@ async def _cancel_other_tasks() -> None:
     await asyncio.get_running_loop().shutdown_asyncgens()
 
 
-def _closed() -> OutcomeUnknown:
+def _closed_error() -> OutcomeUnknown:
     return OutcomeUnknown("the store was closed during this call", remedy="close it after its last use")
 
 
@@ -250,23 +250,27 @@ class _Mutex:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._count = self._failed = 0
+        self._turns_begun = self._last_failed_turn = 0
         self._message = self._remedy = ""
 
     @contextlib.contextmanager
     def held(self) -> Iterator[None]:
-        count = self._count
+        begun_before_wait = self._turns_begun
         with self._lock:
-            if self._failed > count:
+            if self._last_failed_turn > begun_before_wait:
                 raise Unavailable(self._message, remedy=self._remedy)
 
-            self._count += 1
+            self._turns_begun += 1
             try:
                 yield
             except Unavailable as error:
                 # Subclasses are raised without a wait, and a closed handle is no outage for the others.
                 if type(error) is Unavailable and not error.detail.get(UNUSABLE):
-                    self._failed, self._message, self._remedy = self._count, error.message, error.remedy
+                    self._last_failed_turn, self._message, self._remedy = (
+                        self._turns_begun,
+                        error.message,
+                        error.remedy,
+                    )
                 raise
 
 

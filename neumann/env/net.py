@@ -84,21 +84,21 @@ class _Link(asyncio.Protocol):
         self._tls = tls
         self._token = token
         self._look_up = look_up
-        self._peer = ""
+        self._peer_name = ""
         self._transport: asyncio.Transport | None = None
-        self._together: CoalescingWriter
+        self._writer: CoalescingWriter
         self._unpacker = rpc.new_unpacker()
         self._dialling: asyncio.Task[None] | None = None
-        self._redial_s = 0.0
-        self._connected_s = 0.0
+        self._redial_at_s = 0.0
+        self._connected_at_s = 0.0
         self._paused_until_s = 0.0
-        self._reads = 0
-        self._fragment_s = -math.inf  # when bytes last came that completed no message
-        self._waiting: list[bytes] = []
+        self._read_count = 0
+        self._last_fragment_s = -math.inf  # when bytes last came that completed no message
+        self._unsent: list[bytes] = []
         self._calls: dict[int, asyncio.Future[Any]] = {}
         self._timers: dict[int, asyncio.TimerHandle] = {}
         self._next_id = 1
-        self._closed = self._is_retired = False
+        self._is_closed = self._is_retired = False
         self._reaction = ""
         self._failure: tuple[str, str] | None = None  # (cause, text) of the last dial
 
@@ -109,7 +109,7 @@ class _Link(asyncio.Protocol):
     @property
     def is_mute(self) -> bool:
         """Whether the connection has been open for MUTE_PEER_S without receiving anything."""
-        age_s = asyncio.get_running_loop().time() - self._connected_s
+        age_s = asyncio.get_running_loop().time() - self._connected_at_s
         return self._transport is not None and self._reaction != _SENT_DATA and age_s >= MUTE_PEER_S
 
     def send(self, data: bytes) -> None:
@@ -117,14 +117,14 @@ class _Link(asyncio.Protocol):
         transport = self._transport
         if transport is not None:
             if transport.get_write_buffer_size() < _OUTBOX_BYTES_MAX:
-                self._together.write(data)
+                self._writer.write(data)
             return
 
         now_s = asyncio.get_running_loop().time()
         if now_s < self._paused_until_s:
             return
-        self._waiting = [data]
-        if now_s >= self._redial_s:
+        self._unsent = [data]
+        if now_s >= self._redial_at_s:
             self._dial()
 
     async def open(self, timeout_s: float | None) -> None:
@@ -136,7 +136,7 @@ class _Link(asyncio.Protocol):
             if self._transport is None:
                 text = self._reaction or f"{self.address} can't be reached"
                 text = self._failure[1] if self._failure else text
-                raise Unavailable(text, remedy="is that node running?", detail=self._detail())
+                raise Unavailable(text, remedy="is that node running?", detail=self._error_detail())
 
     async def call(self, method: str, params: list[object], timeout_s: float) -> Any:
         """Send a request and return its result. `timeout_s` includes the time to connect."""
@@ -148,8 +148,10 @@ class _Link(asyncio.Protocol):
         call_id, self._next_id = self._next_id, self._next_id + 1
         future: asyncio.Future[Any] = loop.create_future()
         self._calls[call_id] = future
-        self._together.write(rpc.pack([rpc.REQUEST, call_id, method, params]))
-        self._timers[call_id] = loop.call_at(deadline, self._expire, call_id, method, timeout_s, self._reads)
+        self._writer.write(rpc.pack([rpc.REQUEST, call_id, method, params]))
+        self._timers[call_id] = loop.call_at(
+            deadline, self._expire, call_id, method, timeout_s, self._read_count
+        )
         try:
             return await future
         finally:
@@ -158,26 +160,28 @@ class _Link(asyncio.Protocol):
             if self._is_retired and not self._calls:
                 self.close()
 
-    def _expire(self, call_id: int, method: str, timeout_s: float, reads: int) -> None:
+    def _expire(self, call_id: int, method: str, timeout_s: float, reads_at_start: int) -> None:
         """Fail a call whose timer has fired, unless a large response is still arriving.
 
         That response is either the call's own, or its own waits behind it, so the call gets more time.
         """
         loop = asyncio.get_running_loop()
-        if (deadline := self._fragment_s + timeout_s) > loop.time():
-            self._timers[call_id] = loop.call_at(deadline, self._expire, call_id, method, timeout_s, reads)
+        if (deadline := self._last_fragment_s + timeout_s) > loop.time():
+            self._timers[call_id] = loop.call_at(
+                deadline, self._expire, call_id, method, timeout_s, reads_at_start
+            )
         elif (future := self._calls.get(call_id)) is not None and not future.done():
             text = f"{self.address} did not respond to {method} within {timeout_s:g} s"
-            cause = {"cause": "busy"} if self._reads > reads else {}
-            future.set_exception(OutcomeUnknown(text, detail=self._detail() | cause))
+            cause = {"cause": "busy"} if self._read_count > reads_at_start else {}
+            future.set_exception(OutcomeUnknown(text, detail=self._error_detail() | cause))
 
-    def _detail(self) -> dict[str, Any]:
+    def _error_detail(self) -> dict[str, Any]:
         cause = {"cause": self._failure[0]} if self._failure else {}
         return {REACHED: True, **cause} if self._reaction else cause
 
     def pause(self) -> None:
         """Drop messages for a while, unless a call opens the connection."""
-        self._waiting = []
+        self._unsent = []
         self._paused_until_s = asyncio.get_running_loop().time() + WRONG_PEER_PAUSE_S
 
     def retire(self) -> None:
@@ -191,7 +195,7 @@ class _Link(asyncio.Protocol):
             self.close()
 
     def close(self) -> None:
-        self._closed = True
+        self._is_closed = True
         if self._dialling is not None:
             self._dialling.cancel()
         if self._transport is not None:
@@ -199,7 +203,7 @@ class _Link(asyncio.Protocol):
 
     def _dial(self) -> None:
         """Start connecting in the background, unless that is under way or the link is closed."""
-        if self._dialling is None and not self._closed:
+        if self._dialling is None and not self._is_closed:
             self._dialling = asyncio.get_running_loop().create_task(self._connect())
 
     async def _connect(self) -> None:
@@ -210,10 +214,10 @@ class _Link(asyncio.Protocol):
         try:
             for ip in await self._resolve(host):
                 for context in self._tls.now.dials:
-                    if await self._reaches(ip, context):
+                    if await self._try_connect(ip, context):
                         return
 
-            self._redial_s = asyncio.get_running_loop().time() + _REDIAL_S
+            self._redial_at_s = asyncio.get_running_loop().time() + _REDIAL_S
             if self._failure:  # a refused call fails without delay, because a failover waits for it
                 await asyncio.sleep(_REDIAL_S)
         finally:
@@ -222,24 +226,24 @@ class _Link(asyncio.Protocol):
     async def _resolve(self, host: str) -> list[str]:
         """Return the IP addresses of `host`. If there are none, record why."""
 
-        def failed(why: object) -> None:
+        def note_failure(why: object) -> None:
             self._failure = "lookup", f"the name {host} does not resolve ({why})"
 
         loop = asyncio.get_running_loop()
 
         # A slow lookup continues, but calls that give up in the meantime report it as their cause.
-        overdue = loop.call_later(_DIAL_TIMEOUT_S, failed, NO_RESPONSE)
+        overdue = loop.call_later(_DIAL_TIMEOUT_S, note_failure, NO_RESPONSE)
         try:
             ips = await self._look_up(self.address)
         except (OSError, UnicodeError) as error:  # the second for a name with an empty or overlong label
-            failed(error)
+            note_failure(error)
             return []
         finally:
             overdue.cancel()
         self._failure = None
         return ips
 
-    async def _reaches(self, ip: str, context: ssl.SSLContext | None) -> bool:
+    async def _try_connect(self, ip: str, context: ssl.SSLContext | None) -> bool:
         """Connect to one IP address, with TLS if there is a `context`. Return whether that worked."""
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
@@ -260,13 +264,13 @@ class _Link(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._together = CoalescingWriter(self._transport)
-        self._connected_s = asyncio.get_running_loop().time()
+        self._writer = CoalescingWriter(self._transport)
+        self._connected_at_s = asyncio.get_running_loop().time()
         self._failure = None
         for option in _SOCKET_OPTIONS:
             self._transport.get_extra_info("socket").setsockopt(*option)
 
-        self._peer = name_of_peer(self._transport)
+        self._peer_name = name_of_peer(self._transport)
         if is_encrypted(transport):  # a plain connection proves nothing: the kernel accepts it
             self._reaction = "it completed the TLS handshake"
         self._unpacker = rpc.new_unpacker()
@@ -275,29 +279,29 @@ class _Link(asyncio.Protocol):
         if self._token:  # the response is ignored
             greeting = [rpc.PROTOCOL_VERSION, self._token, None, None]
             self._transport.write(rpc.pack([rpc.REQUEST, 0, "hello", greeting]))
-        for data in self._waiting:
+        for data in self._unsent:
             self._transport.write(data)
-        self._waiting = []
+        self._unsent = []
 
     def data_received(self, data: bytes) -> None:
         self._reaction = _SENT_DATA
-        self._reads += 1
+        self._read_count += 1
         try:
             self._unpacker.feed(data)
             message = None
             for message in self._unpacker:
-                self._take(message)
+                self._dispatch(message)
             if message is None:
-                self._fragment_s = asyncio.get_running_loop().time()
+                self._last_fragment_s = asyncio.get_running_loop().time()
         except (ValueError, TypeError, LookupError, msgpack.UnpackException):
             assert self._transport is not None
             self._transport.abort()
 
-    def _take(self, message: Any) -> None:
+    def _dispatch(self, message: Any) -> None:
         """Pass a Raft reply to the handler, or a response to the call that waits for it."""
         if message[0] == rpc.NOTIFICATION:
             if message[1] == "raft" and self.handler is not None:
-                self.handler.on_reply(self.address, message[2][0], self._peer)
+                self.handler.on_reply(self.address, message[2][0], self._peer_name)
             return
         if message[0] == rpc.RESPONSE and message[1] == 0 and message[2] is not None:
             self._note_refusal(rpc.error_from_wire(message[2]))
@@ -330,7 +334,7 @@ class _Link(asyncio.Protocol):
         calls, self._calls = self._calls, {}
         for future in calls.values():
             if not future.done():
-                future.set_exception(OutcomeUnknown(self._reaction, detail=self._detail()))
+                future.set_exception(OutcomeUnknown(self._reaction, detail=self._error_detail()))
 
 
 class RealNet:

@@ -74,9 +74,9 @@ def give_to_owner(root: str) -> None:
         return
 
     owner = os.stat(root)
-    for directory, below, files in os.walk(root, onerror=raise_unless_gone):
+    for directory, subdirectories, files in os.walk(root, onerror=raise_unless_gone):
         if directory == root:
-            below[:] = [name for name in below if name in names.OURS]
+            subdirectories[:] = [name for name in subdirectories if name in names.OURS]
             files[:] = [name for name in files if name.removesuffix(names.TEMPORARY) in names.OURS]
         for name in [".", *files]:
             os.chown(os.path.join(directory, name), owner.st_uid, owner.st_gid, follow_symlinks=False)
@@ -112,7 +112,7 @@ def _signs_of_swap(paths: names.Paths) -> tuple[int | None, list[str]]:
     inode = None
     with contextlib.suppress(OSError):  # The work reports a path that can't be used.
         inode = os.stat(paths.raft).st_ino
-    return inode, [path for path in (paths.journal, paths.aside) if _owners(path) == [0]]
+    return inode, [path for path in (paths.journal, paths.aside) if _owner_ids(path) == [0]]
 
 
 def _give_scratch_to_owner(paths: names.Paths) -> None:
@@ -125,7 +125,7 @@ def _give_scratch_to_owner(paths: names.Paths) -> None:
         return
 
     for path in (paths.lock, *(directory for directory, _, _ in os.walk(paths.scratch))):
-        if _owners(path) == [0]:
+        if _owner_ids(path) == [0]:
             owner = os.stat(paths.root)
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
@@ -139,8 +139,8 @@ def refusal_of_root(root: str) -> RefusedByState | None:
     if os.geteuid() != 0:
         return None
 
-    owners = _owners(names.Paths(root).identity, local.run_directory(root))
-    uid = max(owners or filter(_is_local_user, _owners(root)), default=0)
+    owners = _owner_ids(names.Paths(root).identity, local.run_directory(root))
+    uid = max(owners or filter(_is_local_user, _owner_ids(root)), default=0)
     if not uid or _owner_of_new_files(root) == uid:
         return None
 
@@ -172,7 +172,7 @@ def _owner_of_new_files(directory: str) -> int:
     return 0
 
 
-def _owners(*paths: str) -> list[int]:
+def _owner_ids(*paths: str) -> list[int]:
     """Return the owner's user id for each of the paths that can be examined."""
     owners = []
     for path in paths:

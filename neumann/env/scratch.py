@@ -34,20 +34,22 @@ class _Directory(tempfile.TemporaryDirectory[str]):
 def scratch_directory() -> AbstractContextManager[str]:
     """Create a private directory that is removed when the `with` block ends."""
     try:
-        return _Directory(prefix="neumann-", dir=_root())
+        return _Directory(prefix="neumann-", dir=_scratch_root())
     except OSError as error:
         text = f"{error.strerror} (set TMPDIR to a writable directory with disk space for a copy of the data)"
-        raise OSError(error.errno, text, _root()) from error
+        raise OSError(error.errno, text, _scratch_root()) from error
 
 
 def scratch_file() -> IO[bytes]:
     """Create an unbuffered file without a name, so that it never outlives the process."""
-    return tempfile.TemporaryFile(buffering=0, dir=_root())
+    return tempfile.TemporaryFile(buffering=0, dir=_scratch_root())
 
 
 def naming_full_tmpdir(directory: str = "") -> AbstractContextManager[None]:
     """Name the directory of an anonymous file if its disk is full. The default is that of `scratch_file`."""
-    return naming_full_disk(directory or _root(), advice="set TMPDIR to a directory with more disk space")
+    return naming_full_disk(
+        directory or _scratch_root(), advice="set TMPDIR to a directory with more disk space"
+    )
 
 
 def use_for_scratch(directory: str) -> None:
@@ -58,7 +60,7 @@ def use_for_scratch(directory: str) -> None:
     on_parent_death(lambda: shutil.rmtree(directory, ignore_errors=True))  # Nobody is left to read an error.
 
 
-def _root() -> str:
+def _scratch_root() -> str:
     """Return the directory for temporary files. The default is not /tmp, which is often held in memory."""
     return os.environ.get("TMPDIR") or "/var/tmp"
 
@@ -143,7 +145,7 @@ class Spool:
                 self._file = scratch_file()
                 weakref.finalize(self, self._file.close)
             offset = self._file.tell()
-            has_space = offset + len(data) < shutil.disk_usage(_root()).free
+            has_space = offset + len(data) < shutil.disk_usage(_scratch_root()).free
             self._spills = has_space and self._file.write(data) == len(data)
             if self._spills:
                 self._spilled[name] = len(data), offset

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _REMEDY = "neumann-admin cert-create creates all three files"
-_FAILURE_S = 30.0
+_FAILURE_REPORT_S = 30.0
 """How long a failed handshake is reported after its last occurrence."""
 _FAILURES_MAX = 16
 _HOSTNAME_MISMATCH = 62  # X509_V_ERR_HOSTNAME_MISMATCH
@@ -108,7 +108,7 @@ class Tls:
 
     def failures(self) -> list[str]:
         """Describe the recent failed handshakes, and forget the older ones."""
-        oldest_s = time.monotonic() - _FAILURE_S
+        oldest_s = time.monotonic() - _FAILURE_REPORT_S
         self._failures = {peer: last for peer, last in self._failures.items() if last[1] > oldest_s}
         return [problem for problem, _ in self._failures.values()]
 
@@ -141,7 +141,7 @@ def load_certificates(security: SecurityConfig, node_id: str = "") -> Certificat
     client = client_context(security.tls_ca_file)
     try:
         for context in (server, client):
-            context.load_cert_chain(security.tls_cert_file, security.tls_key_file, password=_no_password)
+            context.load_cert_chain(security.tls_cert_file, security.tls_key_file, password=_refuse_password)
         server.load_verify_locations(security.tls_ca_file)
     except (OSError, ValueError) as error:
         files = f"{security.tls_cert_file} and {security.tls_key_file}"
@@ -283,7 +283,7 @@ def client_context(ca_file: str, cert_file: str = "", key_file: str = "") -> ssl
 
     if cert_file:
         try:
-            context.load_cert_chain(cert_file, key_file or None, password=_no_password)
+            context.load_cert_chain(cert_file, key_file or None, password=_refuse_password)
         except (OSError, ValueError) as error:
             raise ConfigError(
                 f"the certificate {cert_file} can't be used: {error}", remedy=_REMEDY
@@ -291,7 +291,7 @@ def client_context(ca_file: str, cert_file: str = "", key_file: str = "") -> ssl
     return context
 
 
-def _no_password() -> str:
+def _refuse_password() -> str:
     """Refuse an encrypted key, because OpenSSL's password prompt would block the start."""
     raise ValueError("the key has a password")
 

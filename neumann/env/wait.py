@@ -10,13 +10,13 @@ T = TypeVar("T")
 
 async def wait_until(future: asyncio.Future[T], ends_s: float) -> T:
     """Return the future's result, or fail it with TimeoutError at `ends_s` on the event loop's clock."""
-    timer = asyncio.get_running_loop().call_at(ends_s, _end, future)
+    timer = asyncio.get_running_loop().call_at(ends_s, _time_out, future)
     try:
         return await future
     finally:
         timer.cancel()
 
 
-def _end(future: asyncio.Future[Any]) -> None:
+def _time_out(future: asyncio.Future[Any]) -> None:
     if not future.done():
         future.set_exception(TimeoutError())
