@@ -13,8 +13,9 @@ from neumann.client.row_cache import NO_CACHE, Cached
 from neumann.client.rpc.blocking import BlockingLink
 from neumann.embedded import exit_errors, sharing
 from neumann.env.blocking_connection import can_block
-from neumann.env.loop_thread import LoopThread, Turns
+from neumann.env.loop_thread import LoopThread
 from neumann.env.mutex import Mutex
+from neumann.env.turns import Turns
 
 if TYPE_CHECKING:
     from neumann.embedded.in_process import EmbeddedStore

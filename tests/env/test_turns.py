@@ -4,7 +4,7 @@ import gc
 import itertools
 import sys
 
-from neumann.env.loop_thread import Turns
+from neumann.env.turns import Turns
 
 
 def test_ctrl_c_reaches_the_caller_at_each_step_of_a_turn():
