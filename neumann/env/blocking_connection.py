@@ -79,7 +79,8 @@ class BlockingConnection:
         weakref.finalize(self, self._socket.close)
         local.closed_in_children.add(self._socket)
 
-        self._unpacker, self._pack = rpc.new_unpacker(), msgpack.Packer().pack
+        self._unpacker = rpc.new_unpacker()
+        self._pack = msgpack.Packer().pack
         self._last_id = 0
         self.is_usable = True
         """False after a call that ended without its response, for example by Ctrl-C."""

@@ -69,8 +69,9 @@ def start_helper(code: str) -> tuple[Popen[bytes], socket]:
     ours, theirs = socketpair()
     with theirs:
         for end in (ours, theirs):
-            end.setblocking(True)  # whatever socket.setdefaulttimeout says
-        os.set_blocking(fd := theirs.fileno(), True)  # gevent only emulates blocking
+            end.setblocking(True)  # noqa: FBT003  # whatever socket.setdefaulttimeout says
+        fd = theirs.fileno()
+        os.set_blocking(fd, True)  # gevent only emulates blocking
 
         try:
             command = [*python_command(code), str(fd)]

@@ -17,7 +17,7 @@ waits for each response has each message sent immediately."""
 class CoalescingWriter:
     """Writes to a transport in order, and combines bursts. Create it on the transport's event loop."""
 
-    __slots__ = ("_deferred", "_loop", "_transport", "_last_write_s")
+    __slots__ = ("_deferred", "_last_write_s", "_loop", "_transport")
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport

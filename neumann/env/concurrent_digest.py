@@ -38,7 +38,9 @@ class ConcurrentDigest:
 
     def _take_batch(self) -> bytes:
         """Remove and return the collected bytes, after waiting until all earlier ones are hashed."""
-        batch, self._batch, self._batch_bytes = b"".join(self._batch), [], 0
+        batch = b"".join(self._batch)
+        self._batch = []
+        self._batch_bytes = 0
         if self._thread is not None:
             self._thread.join()
         return batch

@@ -30,9 +30,9 @@ _NO_DIRECTORY_SYNC = frozenset({errno.EACCES, errno.EPERM, errno.EINVAL, errno.E
 
 _REWRITE_CHUNK_BYTES = 1024 * 1024
 _RECORD_BYTES_MAX = 32 * 1024 * 1024
-"""The limit of `read_file` for files other than segments. No manifest, history, vote or note comes near it."""
+"""The limit of `read_file` for all but segments. No manifest, history, vote or note comes near it."""
 _SEGMENT_BYTES = 128 * 1024 * 1024
-"""The limit for a WAL segment. One may be configured to be larger, but must then begin like a segment."""
+"""The limit for a WAL segment. One may be configured larger, but must then begin like a segment."""
 
 
 def is_full(error: BaseException | None) -> bool:

@@ -211,7 +211,7 @@ class _Helper:
 
     def _start(self) -> None:
         self._process, self._channel = start_helper(self._program)
-        self._channel.setblocking(False)
+        self._channel.setblocking(False)  # noqa: FBT003
         self._is_stopped = False
 
 

@@ -21,9 +21,12 @@ from neumann.env.threads import start_thread
 from neumann.errors import StorageFailed
 
 _Work = tuple[Callable[[], Any], DoneCallback]
-_FAST_S, _SMOOTHING = 0.001, 8
+
+_FAST_S = 0.001
 """Short work runs on the loop only while its moving average is below _FAST_S. So a slow disk never blocks the
 loop, and a stall moves the work back to the thread."""
+_SMOOTHING = 8
+"""The newest duration has a weight of 1 / _SMOOTHING in the moving average."""
 
 
 def interrupted(interrupt: BaseException) -> StorageFailed:

@@ -25,9 +25,17 @@ from weakref import WeakSet
 import neumann.upgrade_guard_legacy  # noqa: F401
 from neumann.errors import ConfigError
 
-SOCKETS = RPC, HTTP, CONTROL, PAGE = "rpc", "http", "control", "page"
-NODE_LOCK, START_LOCK, STDERR = "node.lock", "start.lock", "stderr"
-ATTACHED_LOCK, RESTART_LOCK = "attached.lock", "restart.lock"
+RPC = "rpc"
+HTTP = "http"
+CONTROL = "control"
+PAGE = "page"
+SOCKETS = (RPC, HTTP, CONTROL, PAGE)
+
+NODE_LOCK = "node.lock"
+START_LOCK = "start.lock"
+ATTACHED_LOCK = "attached.lock"
+RESTART_LOCK = "restart.lock"
+STDERR = "stderr"
 
 SCHEME = "unix:"
 """`unix:DATA_DIR` is the address of that directory's RPC socket."""
@@ -122,7 +130,7 @@ def _new_socket() -> Iterator[socket.socket]:
     """Yield a non-blocking Unix socket, and close it only if the block fails."""
     created = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        created.setblocking(False)
+        created.setblocking(False)  # noqa: FBT003
         yield created
     except BaseException:
         created.close()
@@ -172,7 +180,8 @@ def _through_link(directory: str) -> Iterator[str]:
                 parent = "/tmp"
             private = tempfile.mkdtemp(prefix="neumann-", dir=parent)
             cleanup.callback(os.rmdir, private)
-            os.symlink(os.path.abspath(directory), link := f"{private}/run")
+            link = f"{private}/run"
+            os.symlink(os.path.abspath(directory), link)
             cleanup.callback(os.unlink, link)
         except OSError as error:  # callers would take an OSError to mean that no process listens
             raise ConfigError(

@@ -16,7 +16,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import msgpack
 
@@ -40,6 +40,8 @@ servers twice, for 5 s each."""
 
 _UNACKNOWLEDGED_S = 5
 
+_NO_CALL_ID = 0
+"""The id of the greeting, and of an error that concerns the whole connection. No call waits for either."""
 _SENT_DATA = "it sent data"
 """The reaction of a peer from which bytes have arrived on the current connection."""
 _REJECTIONS = ssl.SSLError | ConnectionResetError | BrokenPipeError
@@ -58,6 +60,13 @@ _SOCKET_OPTIONS = tuple(
 )
 """A connection to an unresponsive peer is dropped and reopened. By default the kernel would wait for minutes,
 which is longer than most partitions last."""
+
+
+class _Failure(NamedTuple):
+    """Why a link is down. `_Link` lists the causes."""
+
+    cause: str
+    text: str
 
 
 class _Link(asyncio.Protocol):
@@ -84,23 +93,32 @@ class _Link(asyncio.Protocol):
         self._tls = tls
         self._token = token
         self._look_up = look_up
-        self._peer_name = ""
+        self._is_closed = False
+        self._is_retired = False
+
+        # The connection, which `connection_made` sets up. All times are those of the event loop.
         self._transport: asyncio.Transport | None = None
         self._writer: CoalescingWriter
         self._unpacker = rpc.new_unpacker()
-        self._dialling: asyncio.Task[None] | None = None
-        self._redial_at_s = 0.0
+        self._peer_name = ""  # from the peer's certificate
         self._connected_at_s = 0.0
+
+        # Dialling.
+        self._dialling: asyncio.Task[None] | None = None
+        self._redial_at_s = 0.0  # Before this time, only a call dials again.
         self._paused_until_s = 0.0
-        self._read_count = 0
-        self._last_fragment_s = -math.inf  # when bytes last came that completed no message
-        self._unsent: list[bytes] = []
+        self._unsent: list[bytes] = []  # at most one message, to send once connected
+
+        # The calls in flight, by id.
         self._calls: dict[int, asyncio.Future[Any]] = {}
         self._timers: dict[int, asyncio.TimerHandle] = {}
         self._next_id = 1
-        self._is_closed = self._is_retired = False
-        self._reaction = ""
-        self._failure: tuple[str, str] | None = None  # (cause, text) of the last dial
+
+        # What is known about the peer, for the timeouts and errors of calls.
+        self._reaction = ""  # describes its latest sign of life since the last dial, if any
+        self._failure: _Failure | None = None
+        self._read_count = 0
+        self._last_fragment_s = -math.inf  # when bytes last came that completed no message
 
     @property
     def connection(self) -> object | None:
@@ -133,10 +151,14 @@ class _Link(asyncio.Protocol):
             self._dial()
             assert self._dialling is not None
             await asyncio.wait([self._dialling], timeout=timeout_s)
-            if self._transport is None:
-                text = self._reaction or f"{self.address} can't be reached"
-                text = self._failure[1] if self._failure else text
-                raise Unavailable(text, remedy="is that node running?", detail=self._error_detail())
+
+        if self._transport is None:
+            reason = self._failure.text if self._failure else self._reaction
+            raise Unavailable(
+                reason or f"{self.address} can't be reached",
+                remedy="is that node running?",
+                detail=self._error_detail(),
+            )
 
     async def call(self, method: str, params: list[object], timeout_s: float) -> Any:
         """Send a request and return its result. `timeout_s` includes the time to connect."""
@@ -145,13 +167,15 @@ class _Link(asyncio.Protocol):
         if self._transport is None:
             await self.open(timeout_s)
 
-        call_id, self._next_id = self._next_id, self._next_id + 1
+        call_id = self._next_id
+        self._next_id += 1
         future: asyncio.Future[Any] = loop.create_future()
         self._calls[call_id] = future
         self._writer.write(rpc.pack([rpc.REQUEST, call_id, method, params]))
         self._timers[call_id] = loop.call_at(
             deadline, self._expire, call_id, method, timeout_s, self._read_count
         )
+
         try:
             return await future
         finally:
@@ -166,17 +190,21 @@ class _Link(asyncio.Protocol):
         That response is either the call's own, or its own waits behind it, so the call gets more time.
         """
         loop = asyncio.get_running_loop()
-        if (deadline := self._last_fragment_s + timeout_s) > loop.time():
+        deadline = self._last_fragment_s + timeout_s
+        if deadline > loop.time():
             self._timers[call_id] = loop.call_at(
                 deadline, self._expire, call_id, method, timeout_s, reads_at_start
             )
-        elif (future := self._calls.get(call_id)) is not None and not future.done():
+            return
+
+        future = self._calls.get(call_id)
+        if future is not None and not future.done():
             text = f"{self.address} did not respond to {method} within {timeout_s:g} s"
             cause = {"cause": "busy"} if self._read_count > reads_at_start else {}
             future.set_exception(OutcomeUnknown(text, detail=self._error_detail() | cause))
 
     def _error_detail(self) -> dict[str, Any]:
-        cause = {"cause": self._failure[0]} if self._failure else {}
+        cause = {"cause": self._failure.cause} if self._failure else {}
         return {REACHED: True, **cause} if self._reaction else cause
 
     def pause(self) -> None:
@@ -218,7 +246,7 @@ class _Link(asyncio.Protocol):
                         return
 
             self._redial_at_s = asyncio.get_running_loop().time() + _REDIAL_S
-            if self._failure:  # a refused call fails without delay, because a failover waits for it
+            if self._failure:  # A closed port is no `_Failure`, and has no delay: a failover waits for it.
                 await asyncio.sleep(_REDIAL_S)
         finally:
             self._dialling = None
@@ -227,7 +255,7 @@ class _Link(asyncio.Protocol):
         """Return the IP addresses of `host`. If there are none, record why."""
 
         def note_failure(why: object) -> None:
-            self._failure = "lookup", f"the name {host} does not resolve ({why})"
+            self._failure = _Failure("lookup", f"the name {host} does not resolve ({why})")
 
         loop = asyncio.get_running_loop()
 
@@ -253,7 +281,7 @@ class _Link(asyncio.Protocol):
                 self._tls.handshake_failed(self.address, error)
             if isinstance(error, _REJECTIONS):
                 self._reaction = f"TLS handshake with {self.address} failed: {describe(error) or 'closed'}"
-                self._failure = "handshake", self._reaction
+                self._failure = _Failure("handshake", self._reaction)
             # uvloop closes a connection that was made just as we gave up, but doesn't tell its protocol.
             self.connection_lost(None)
             return False
@@ -278,7 +306,7 @@ class _Link(asyncio.Protocol):
 
         if self._token:  # the response is ignored
             greeting = [rpc.PROTOCOL_VERSION, self._token, None, None]
-            self._transport.write(rpc.pack([rpc.REQUEST, 0, "hello", greeting]))
+            self._transport.write(rpc.pack([rpc.REQUEST, _NO_CALL_ID, "hello", greeting]))
         for data in self._unsent:
             self._transport.write(data)
         self._unsent = []
@@ -299,13 +327,19 @@ class _Link(asyncio.Protocol):
 
     def _dispatch(self, message: Any) -> None:
         """Pass a Raft reply to the handler, or a response to the call that waits for it."""
-        if message[0] == rpc.NOTIFICATION:
+        kind = message[0]
+        if kind == rpc.NOTIFICATION:  # [kind, method, params]
             if message[1] == "raft" and self.handler is not None:
                 self.handler.on_reply(self.address, message[2][0], self._peer_name)
             return
-        if message[0] == rpc.RESPONSE and message[1] == 0 and message[2] is not None:
+        if kind != rpc.RESPONSE:
+            return
+
+        # A response is [kind, call id, error, result].
+        call_id = message[1]
+        if call_id == _NO_CALL_ID and message[2] is not None:
             self._note_refusal(rpc.error_from_wire(message[2]))
-        future = self._calls.pop(message[1], None) if message[0] == rpc.RESPONSE else None
+        future = self._calls.pop(call_id, None)
         if future is None or future.done():
             return
         if message[2] is not None:
@@ -319,7 +353,7 @@ class _Link(asyncio.Protocol):
         The peer closes the connection next. The calls that fail with it must not report that peer as silent.
         """
         if error.detail.get("cause") == "refused":
-            self._failure = "refused", f"{self.address} refuses this node"
+            self._failure = _Failure("refused", f"{self.address} refuses this node")
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._transport is not None:
@@ -328,7 +362,7 @@ class _Link(asyncio.Protocol):
             self._reaction = f"the connection to {self.address} broke"
             if is_rejected:
                 self._reaction += " during the handshake"
-                self._failure = "handshake", self._reaction
+                self._failure = _Failure("handshake", self._reaction)
 
         self._transport = None
         calls, self._calls = self._calls, {}

@@ -167,7 +167,9 @@ def refusal_of_root(root: str) -> RefusedByState | None:
         return None
 
     owners = _owner_ids(names.Paths(root).identity, local.run_directory(root))
-    uid = max(owners or filter(_is_local_user, _owner_ids(root)), default=0)
+    if not owners:  # The store is new.
+        owners = [uid for uid in _owner_ids(root) if _is_local_user(uid)]
+    uid = max(owners, default=0)  # Root is 0, so any other owner wins.
     if not uid or _owner_of_new_files(root) == uid:
         return None
 

@@ -90,7 +90,8 @@ class Spool:
     def get(self, name: str) -> bytes | None:
         """Return the content of a file, or None if it is not kept."""
         if name in self._spilled and self._file is not None:
-            return os.pread(self._file.fileno(), *self._spilled[name])
+            size, offset = self._spilled[name]
+            return os.pread(self._file.fileno(), size, offset)
         return self._memory.get(name)
 
     def pieces(self, name: str) -> Iterator[bytes]:

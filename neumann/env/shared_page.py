@@ -53,7 +53,7 @@ class PageConnection(socket.socket):
         self.words = memoryview(b"")
         super().__init__(fileno=descriptor)
         local.closed_in_children.add(self)
-        self.setblocking(False)
+        self.setblocking(False)  # noqa: FBT003
         self._epoll = select.epoll() if hasattr(select, "epoll") else None  # a third of the cost of `recv`
         if self._epoll is not None:
             self._epoll.register(self, select.EPOLLIN)

@@ -36,8 +36,10 @@ def check_gevent(*, needs_threads: bool, runs_node: bool) -> None:
 
     if monkey.is_module_patched("threading"):
         patched = ["threading"] if needs_threads else []
+    elif runs_node:
+        patched = [name for name in ("queue", "subprocess", "os") if monkey.is_module_patched(name)]
     else:
-        patched = list(filter(monkey.is_module_patched, ("queue", "subprocess", "os"))) if runs_node else []
+        patched = []
 
     if patched:
         raise Unavailable(

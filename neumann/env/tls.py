@@ -68,7 +68,11 @@ class Certificates(NamedTuple):
     @property
     def dials(self) -> tuple[ssl.SSLContext | None, ...]:
         """The contexts to try in turn when connecting to a peer. None stands for a plain connection."""
-        return {"require": (self.client,), "prefer": (self.client, None)}.get(self.mode, (None,))
+        if self.mode == "require":
+            return (self.client,)
+        if self.mode == "prefer":
+            return (self.client, None)
+        return (None,)
 
     def would_refuse(self, transport: asyncio.BaseTransport) -> bool:
         """Return whether an open connection would be refused under these certificates.
@@ -84,7 +88,10 @@ class Certificates(NamedTuple):
             return True
         if encrypted.context is self.server or not name_of_peer(transport):
             return False
-        return not {*encrypted.context.get_ca_certs(True)} <= {*self.server.get_ca_certs(True)}
+
+        trusted_then = set(encrypted.context.get_ca_certs(binary_form=True))
+        trusted_now = set(self.server.get_ca_certs(binary_form=True))
+        return not trusted_then <= trusted_now
 
 
 class Tls:
@@ -97,20 +104,26 @@ class Tls:
     def handshake_failed(self, peer: str, error: Exception) -> None:
         """Record a failed handshake with another node. It is logged once while it keeps failing."""
         problem = f"TLS handshake with {peer} failed: {describe(error)}"
-        self.failures()  # drops the old ones
-        if peer in self._failures or len(self._failures) < _FAILURES_MAX:
-            if peer not in self._failures:
-                log.warning("%s", problem)
-            self._failures[peer] = problem, time.monotonic()
+        self._forget_old_failures()
+        if peer not in self._failures:
+            if len(self._failures) >= _FAILURES_MAX:
+                return
+            log.warning("%s", problem)
+        self._failures[peer] = problem, time.monotonic()
 
     def handshake_succeeded(self, peer: str) -> None:
         self._failures.pop(peer, None)
 
     def failures(self) -> list[str]:
         """Describe the recent failed handshakes, and forget the older ones."""
-        oldest_s = time.monotonic() - _FAILURE_REPORT_S
-        self._failures = {peer: last for peer, last in self._failures.items() if last[1] > oldest_s}
+        self._forget_old_failures()
         return [problem for problem, _ in self._failures.values()]
+
+    def _forget_old_failures(self) -> None:
+        oldest_s = time.monotonic() - _FAILURE_REPORT_S
+        self._failures = {
+            peer: (problem, at_s) for peer, (problem, at_s) in self._failures.items() if at_s > oldest_s
+        }
 
     def use(self, certificates: Certificates) -> None:
         """Use these for new connections."""
@@ -137,19 +150,7 @@ def load_certificates(security: SecurityConfig, node_id: str = "") -> Certificat
     if security.tls == "off":
         return Certificates()
 
-    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    client = client_context(security.tls_ca_file)
-    try:
-        for context in (server, client):
-            context.load_cert_chain(security.tls_cert_file, security.tls_key_file, password=_refuse_password)
-        server.load_verify_locations(security.tls_ca_file)
-    except (OSError, ValueError) as error:
-        files = f"{security.tls_cert_file} and {security.tls_key_file}"
-        raise ConfigError(
-            f"security.tls_cert_file: {files} can't be used: {error}", remedy=_REMEDY
-        ) from error
-    server.verify_mode = ssl.CERT_OPTIONAL
-    server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    server, client = _load_contexts(security)
 
     # A handshake with ourselves verifies the certificate against the authority.
     verifier = client_context(security.tls_ca_file)
@@ -169,6 +170,25 @@ def load_certificates(security: SecurityConfig, node_id: str = "") -> Certificat
     chain = tuple(_chain(dialler, server))
     authorities = frozenset(server.get_ca_certs(binary_form=True))
     return Certificates(security.tls, server, client, min(map(_expiry_s, chain)), chain, authorities)
+
+
+def _load_contexts(security: SecurityConfig) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    """Return a server context and a client context, which both present this process's certificate."""
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = client_context(security.tls_ca_file)
+    try:
+        for context in (server, client):
+            context.load_cert_chain(security.tls_cert_file, security.tls_key_file, password=_refuse_password)
+        server.load_verify_locations(security.tls_ca_file)
+    except (OSError, ValueError) as error:
+        files = f"{security.tls_cert_file} and {security.tls_key_file}"
+        raise ConfigError(
+            f"security.tls_cert_file: {files} can't be used: {error}", remedy=_REMEDY
+        ) from error
+
+    server.verify_mode = ssl.CERT_OPTIONAL
+    server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return server, client
 
 
 def check_fit_for_peers(certificates: Certificates, config: Config) -> None:

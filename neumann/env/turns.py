@@ -24,8 +24,12 @@ class _Mutex:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._turns_begun = self._last_failed_turn = 0
-        self._message = self._remedy = ""
+        self._turns_begun = 0
+
+        # The number of the last turn that ended in an outage, counted from 1, and its error.
+        self._last_failed_turn = 0
+        self._message = ""
+        self._remedy = ""
 
     @contextlib.contextmanager
     def held(self) -> Iterator[None]:
@@ -40,11 +44,8 @@ class _Mutex:
             except Unavailable as error:
                 # Subclasses are raised without a wait, and a closed handle is no outage for the others.
                 if type(error) is Unavailable and not error.detail.get(UNUSABLE):
-                    self._last_failed_turn, self._message, self._remedy = (
-                        self._turns_begun,
-                        error.message,
-                        error.remedy,
-                    )
+                    self._last_failed_turn = self._turns_begun
+                    self._message, self._remedy = error.message, error.remedy
                 raise
 
 
