@@ -112,7 +112,7 @@ def _reason(status: int) -> str:
     """Classify the shell's exit status for `CommandEnd.reason`."""
     if status == 0:
         return "ok"
-    if status < 0 or status > 128:  # A signal has killed the shell, or the command that it ran.
+    if status < 0 or status > 128:  # A shell reports its command's death by signal N as 128 + N.
         return "signal"
     if status == _NOT_FOUND_STATUS:
         return "not_found"

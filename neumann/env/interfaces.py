@@ -1,6 +1,6 @@
 """The interfaces through which a node does all its I/O, and `Env`, which bundles them.
 
-Each has a real implementation, and a simulated one in tests/sim. Both follow these rules:
+There is a real `Env`, and a simulated one in tests/sim. Both follow these rules:
 - Disk calls are synchronous and raise OSError. Code that must not block runs them in an `IoThread`, which
   runs its functions in order, one at a time, off the event loop, and calls back on the loop.
 - The network is best effort. A message may be lost, duplicated, late or out of order, and a call may end
@@ -242,7 +242,7 @@ class Lock(Protocol):
     def renew(self) -> None:
         """Create and lock the file again if it was deleted.
 
-        Raises InUse if an earlier release, which locks only the file, has done so first.
+        Raises InUse if another process has done so first. Releases up to 0.3.0 lock only the file.
         """
         ...
 
@@ -303,7 +303,7 @@ class CommandEnd(NamedTuple):
     Attributes:
         reason: "ok", "exit" (another status than 0), "signal", "timeout", "not_found", or "exec" (it could
             not be executed).
-        status: The exit status, or -1 if the shell timed out or could not be started.
+        status: The shell's `Popen.returncode`, or -1 if it timed out or could not be started.
         stderr_tail: The end of its standard error, or in those two cases a description of the failure.
     """
 
@@ -328,8 +328,8 @@ class PeerHandler(Protocol):
 
 
 WRONG_PEER_PAUSE_S = 2.0
-"""How long messages are dropped after `Net.drop_wrong_peer`. This is longer than the interval of the probes,
-which find out when the right node is back at an address."""
+"""How long messages are dropped after `Net.drop_wrong_peer`, unless a call reopens the connection. This is
+longer than the interval of the probes, which find out when the right node is back at an address."""
 
 MUTE_PEER_S = 10.0
 """When a call times out, a connection of this age on which nothing has ever arrived is dropped as that of a

@@ -28,7 +28,7 @@ def sorted_names(path: str) -> list[str]:
 
 
 def _shows_next_change(stat: os.stat_result) -> bool:
-    """Return whether the next change of this directory is certain to change its timestamps."""
+    """Return whether this directory's timestamps can be trusted to show its next change."""
     # Only a file system on a block device is trusted. A network mount, which Linux gives the major number 0,
     # may cache the times of a directory, take them from another clock, or never update them.
     if sys.platform != "linux" or not os.major(stat.st_dev):

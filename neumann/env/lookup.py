@@ -43,8 +43,8 @@ class Lookup:
         process: The id of the process that runs the lookup.
         ips: The addresses that were found, without duplicates.
         failure: The reason, if `ips` is empty.
-        has_answer: Whether the resolver has found out. This tells a name that has no address from a lookup
-            that failed.
+        has_answer: Whether the resolver gave a definite answer. If `ips` is empty, this distinguishes a name
+            without an address from a lookup that failed.
     """
 
     def __init__(self, host: str) -> None:

@@ -2,7 +2,7 @@
 
 `RealNet` keeps one `_Link` for each address. A link dials on demand, and carries two kinds of traffic:
 - Messages are those of Raft. They are best effort, and may be dropped while the link is down or congested.
-- Calls are requests that wait for a response. Their errors say whether the peer has reacted.
+- Calls are requests that wait for a response. Their errors say whether the peer showed a sign of life.
 
 server/rpc.py is the listening side. Responses return on the connection that this node opened, so they can
 only come from the configured address.
@@ -187,7 +187,7 @@ class _Link(asyncio.Protocol):
     def _expire(self, call_id: int, method: str, timeout_s: float, reads_at_start: int) -> None:
         """Fail a call whose timer has fired, unless a large response is still arriving.
 
-        That response is either the call's own, or its own waits behind it, so the call gets more time.
+        The call then gets more time, because its response is either that large one, or queued behind it.
         """
         loop = asyncio.get_running_loop()
         deadline = self._last_fragment_s + timeout_s
@@ -246,7 +246,8 @@ class _Link(asyncio.Protocol):
                         return
 
             self._redial_at_s = asyncio.get_running_loop().time() + _REDIAL_S
-            if self._failure:  # A closed port is no `_Failure`, and has no delay: a failover waits for it.
+            # A closed port sets no `_failure`. Its calls must fail without delay, because a failover waits.
+            if self._failure:
                 await asyncio.sleep(_REDIAL_S)
         finally:
             self._dialling = None

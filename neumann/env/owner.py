@@ -1,4 +1,4 @@
-"""Validates the paths that users name, and makes it safe for root to work in another user's directory.
+"""Validates the paths that users name, and guards root's work in another user's directory.
 
 An operator may run a restore as root, while the server runs as the owner of the data directory. Files that
 root leaves there would lock that owner out, and a symbolic link could lead root to files elsewhere.
@@ -67,8 +67,7 @@ def check_links(
 def _link_out_of(root: str, only: re.Pattern[str]) -> str:
     """Return a symbolic link below `root` that leads out of it, or "" if there is none.
 
-    `root` itself may be reached through a link. Of its direct entries, only those that match `only` are
-    searched.
+    `root` itself may be reached through a link. `check_links` explains `only`.
     """
     inside = os.path.realpath(root)
     for directory, subdirectories, files in os.walk(inside, onerror=_raise_unless_gone):
@@ -145,8 +144,8 @@ def _signs_of_swap(paths: names.Paths) -> tuple[int | None, list[str]]:
 def _give_scratch_to_owner(paths: names.Paths) -> None:
     """Give root's lock file and scratch directories to the owner of the data directory.
 
-    That lets the owner delete the files in them. Those keep their owners, because they may be hard links to
-    the files of a node.
+    That lets the owner delete the files in them. The files keep their owners, because they may be hard links
+    to those of a node.
     """
     if os.geteuid() != 0:
         return

@@ -14,8 +14,8 @@ import threading
 _NICE = 10
 """A tenth of the share of a normal process. With much less, a backup never ends beside busy workers."""
 _AUTOGROUP = "/proc/self/autogroup"
-"""The priority of this session. Linux shares the processors among sessions first, where no control group
-does."""
+"""The file with this session's priority. Unless a control group divides the processors, Linux divides them
+among sessions first."""
 _lowered = threading.Event()
 
 

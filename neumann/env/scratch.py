@@ -14,10 +14,10 @@ from neumann.env.files import naming_full_disk
 from neumann.env.parent_death import on_parent_death
 
 _MEMORY_BYTES = 32 * 1024 * 1024
-"""The memory limit of a `Spool` that does not spill to disk."""
+"""The memory limit of a `Spool` that does not spill to disk, unless it `keeps_all`."""
 _PIECE_BYTES = 4 * 1024 * 1024
 _SPILLING_MEMORY_BYTES = 8 * 1024 * 1024
-"""The lower limit of a `Spool` that spills: a log replay needs the memory, and reading back costs little."""
+"""A `Spool` that spills keeps less, because a log replay needs the memory, and reading back costs little."""
 
 
 class _Directory(tempfile.TemporaryDirectory[str]):
