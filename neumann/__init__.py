@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from neumann import at_exit, old_names, release_check  # noqa: F401 - at_exit must be loaded this early
 from neumann.opening import connect, open
 
+# A public name appears three times: here for type checkers, in `__all__`, and in `_EXPORTS` for run time.
 if TYPE_CHECKING:
     from neumann.backup.copy import CopyResult
     from neumann.backup.drill import DrillResult
@@ -72,7 +73,7 @@ if TYPE_CHECKING:
     from neumann.sync.watch import SyncWatch
 
 __version__ = "0.15.0"
-"""A running process looks for this line in the file, so its form must stay."""
+"""Keep the form of this line: release_check.py searches the file for it, to detect an upgrade."""
 
 release_check.install(sys.modules[__name__])
 old_names.install()
@@ -137,11 +138,12 @@ _EXPORTS = {
     "sync.watch": "SyncWatch",
     "storage.wal.segment_file": "RestorePoint",
 }
-"""Module -> its public names. It is loaded at first use: a tool that needs no node or no client starts in
-half the time."""
+"""The public names of each module, separated by spaces. `__getattr__` imports a module at first use, so a
+tool that needs no node or no client starts in half the time."""
 _MODULES = frozenset({"client", "embedded", "errors", "sync"})
 """Submodules that need no import of their own after `import neumann`."""
 
+# Hidden from type checkers, which would otherwise accept any attribute of the package.
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:

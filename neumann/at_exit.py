@@ -16,6 +16,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
+# The steps in the order of their registration. The dict serves as an ordered set.
 _steps: dict[Callable[[], None], None] = {}
 _handlers: weakref.WeakSet[Callable[[], None]] = weakref.WeakSet()
 """Only `atexit` refers to the handler, so this is empty once `atexit` has dropped it."""
@@ -35,16 +36,19 @@ def unregister(step: Callable[[], None]) -> None:
 
 
 def _add_handler() -> None:
+    # `partial` creates an object that only `atexit` keeps alive, which the function itself would not be.
     _handlers.add(atexit.register(partial(_run_steps)))
 
 
 def _run_steps() -> None:
+    # An ExitStack runs its callbacks in reverse order, and continues after one has raised.
     with ExitStack() as steps:
         for step in _steps.copy():
             steps.callback(step)
 
 
-# The first finalizer registers the handler for all of them. That one must run after the stores are closed,
-# because it closes their sockets, and deletes a TemporaryDirectory that may hold their files.
+# `weakref.finalize` registers its own exit handler at its first use, so use it once before adding ours.
+# Finalizers must run after the stores are closed, because they close the stores' sockets, and delete a
+# TemporaryDirectory that may hold their files.
 weakref.finalize(_run_steps, lambda: None).detach()
 _add_handler()

@@ -18,13 +18,13 @@ UNUSABLE = "unusable"
 # --- the data directory ----------------------------------------------------------------------------
 
 CLEANUP_AT_EXIT = "cleanup_at_exit"
-"""Beside `LOST_DIRECTORY`: an exiting program has deleted the directory after its last upload."""
+"""Accompanies `LOST_DIRECTORY`: an exiting program has deleted the directory after its last upload."""
 HELD_LOCK = "lock"
 """The path of the lock that another user of the data directory holds."""
 LOST_DIRECTORY = "lost_directory"
 """The data directory that was deleted, renamed or replaced while its node ran."""
 THIS_PROCESS = "this_process"
-"""It is this process that has the data directory open."""
+"""The data directory is already open in this same process."""
 
 # --- the repository --------------------------------------------------------------------------------
 
@@ -33,7 +33,7 @@ END_OF = "end_of"
 FILE_KIND = "file_kind"
 """The kind of a damaged file that an operator can repair, so that it is not a loss of data."""
 IN_REPOSITORY = "in_repository"
-"""It is the repository that is full, and not the disk of a node."""
+"""The full storage is the repository, not the disk of a node."""
 LAST_UPLOAD_TO = "repository"
 """The repository that a closing store could not upload its last writes to."""
 LOST_TIMELINE = "lost_timeline"
@@ -41,7 +41,7 @@ LOST_TIMELINE = "lost_timeline"
 MISSING_HISTORY = "missing_history"
 """The name of the history file that the archive lacks."""
 READ_ERRNO = "errno"
-"""Why a record could not be read. Its content may be intact."""
+"""The errno with which the read of a record failed. The record may be intact."""
 RETIRE = "retire"
 """In a conflict: for each timeline that can be kept, the timelines to retire."""
 

@@ -93,7 +93,7 @@ class ConditionFailed(NeumannError):
     """The row does not match the condition of a conditional write. Nothing was written."""
 
     code, exit_code, http_status = "condition", 9, 412
-    index = 0  # of the log entry, if known; the queue of a lock orders its waiters by it
+    index = 0  # The index of the write's log entry, if known. A lock orders its waiters by it.
 
 
 class Unavailable(NeumannError):
@@ -221,7 +221,7 @@ class InternalError(NeumannError):
 
 
 def directory_lost(data_dir: str, cause: str) -> StorageFailed:
-    """The error of a node whose data directory is gone. `detail` has `lost_directory`."""
+    """Build the error of a node whose data directory is gone. `detail` has `lost_directory`."""
     return StorageFailed(
         f"lost the data directory {data_dir}: {cause}",
         remedy="put the directory back or restore a backup, then start the node or open the store again",
@@ -230,12 +230,12 @@ def directory_lost(data_dir: str, cause: str) -> StorageFailed:
 
 
 def repository_full(message: str) -> DiskFull:
-    """The error of a write to a full repository, rather than a node's disk. `detail` has `in_repository`."""
+    """Build the error for a full repository, rather than a node's disk. `detail` has `in_repository`."""
     return DiskFull(message, remedy="free some space there", detail={IN_REPOSITORY: True})
 
 
 def all_error_classes() -> dict[str, type[NeumannError]]:
-    """`code` -> class, to turn an error response back into its exception."""
+    """Return the class for each `code`, to turn an error response back into its exception."""
     classes: dict[str, type[NeumannError]] = {}
     queue: list[type[NeumannError]] = [NeumannError]
     while queue:

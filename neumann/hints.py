@@ -1,4 +1,4 @@
-"""The remedy for an unknown name, such as that of a setting, a parameter or a command.
+"""Builds the "did you mean ...?" remedy for an unknown setting, parameter, command or other name.
 
 People follow a suggestion, so only a typo gets one. A name that is merely similar may mean something else:
 two edits turn `secure` into `insecure`, and `max` into `min`.
@@ -30,6 +30,7 @@ def hint(
     meant = meant or [one for spelling, one in spellings.items() if _is_typo(given, _normal(spelling))]
     if meant:
         return f"did you mean {' or '.join(dict.fromkeys(meant))}?"
+
     if see:
         return f"see {see}"
     more = f" and {len(known) - _LISTED_MAX:,} more" if len(known) > _LISTED_MAX else ""
@@ -37,13 +38,15 @@ def hint(
 
 
 def _normal(name: str) -> str:
-    """The name without its case, and without the punctuation of an option, a section or a quotation."""
+    """Return the name in lower snake case, without the punctuation of `--option`, `[section]` or quotes."""
     return name.strip("-[]'").lower().replace("-", "_")
 
 
 def _is_typo(given: str, name: str) -> bool:
+    """Return whether `given` is `name` with one wrong character, without its suffix, or both."""
     if len(given) <= 1:  # `-o` does not mean `--to`
         return False
+
     stem, _, suffix = name.rpartition("_")
     if suffix in _SUFFIXES and (
         given == stem or (len(stem) >= _STEM_CHARS_MIN and _is_one_edit(given, stem))
@@ -53,10 +56,12 @@ def _is_typo(given: str, name: str) -> bool:
 
 
 def _is_one_edit(given: str, name: str) -> bool:
-    """Whether one character was added, left out, swapped with the next one, or replaced."""
+    """Return whether one character was added, left out, swapped with the next one, or replaced."""
     at = 0
     while at < min(len(given), len(name)) and given[at] == name[at]:
         at += 1
+
+    # Compare what follows the common prefix.
     typed, right = given[at:], name[at:]
     return (
         typed[1:] == right

@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
 
 class _Default(float):
-    """Tells the default of `timeout_s` from the same number passed by the caller."""
+    """A default argument that `is` can distinguish from the same number passed by the caller."""
 
 
 class _DefaultName(str):
-    """The same for `node_id`."""
+    """A default argument that `is` can distinguish from the same string passed by the caller."""
 
 
 NODE_ID = _DefaultName("embedded")
@@ -103,9 +103,12 @@ def open(
         row_cache_bytes=row_cache_bytes,
         writer=writer,
     )
+
+    # SQLite's name for an in-memory database would otherwise create a directory called ":memory:".
     data_dir = options.config.node.data_dir
     if owner.path_text(path) == ":memory:" and not sharing.file_ids(data_dir):
         raise BadInput("neumann has no in-memory store", remedy="pass a directory, such as a temporary one")
+
     is_script = shared is None and not options.settings
     return _store(options, is_script=is_script, has_timeout=timeout_s is not TIMEOUT_S)
 
@@ -120,7 +123,14 @@ def _refuse_windows() -> None:
 
 
 def _store(options: Options, *, is_script: bool, has_timeout: bool) -> EmbeddedStore | SharedStore:
-    """Choose where the node runs. A script, which passes no settings, follows the application."""
+    """Create the store, with its node either in this process or in a process of its own.
+
+    Args:
+        options: The validated arguments of `open`.
+        is_script: The caller passed neither `shared` nor any setting. It then follows the application that
+            owns the directory, and uses a node process if the store needs one.
+        has_timeout: The caller passed `timeout_s`.
+    """
     from neumann.embedded import sharing
     from neumann.env import child, threads
 
@@ -128,10 +138,12 @@ def _store(options: Options, *, is_script: bool, has_timeout: bool) -> EmbeddedS
     threads.check_gevent(needs_threads=False, runs_node=True)
     if options.is_shared:
         child.check_interpreter()
+
     if options.is_shared or (is_script and sharing.needs_node_process(data_dir)):
         from neumann.embedded.shared import SharedStore
 
         return SharedStore(options)
+
     from neumann.embedded.in_process import EmbeddedStore
 
     return EmbeddedStore(data_dir, options.config, options.timeout_s if has_timeout else None)

@@ -15,4 +15,4 @@ class Progress(Protocol):
 
 
 def no_progress(done: int, total: int) -> None:
-    """The default callback, which ignores the progress."""
+    """Ignore the progress. This is the default callback."""

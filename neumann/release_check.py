@@ -30,12 +30,12 @@ def install(package: ModuleType) -> None:
 
 
 def are_files_replaced() -> bool:
-    """Whether the running release is no longer the one on disk."""
+    """Return whether the running release is no longer the one on disk."""
     return any(isinstance(finder, _ReleaseCheck) and not finder.is_on_disk() for finder in sys.meta_path)
 
 
 class _ReleaseCheck:
-    """An import finder that leaves all imports to the others while the release on disk is the running one."""
+    """An import finder that runs before all others, and intervenes once the files have been replaced."""
 
     def __init__(self, package: ModuleType, path: str) -> None:
         self._package = package
@@ -44,13 +44,16 @@ class _ReleaseCheck:
         self._backends: dict[str, ModuleSpec] = {}
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        """Return None to allow a normal import. After an upgrade, serve a kept backend or raise Upgraded."""
         # A reloader may have dropped the whole package and imported it again, with a check of its own.
         if not name.startswith(f"{_PACKAGE}.") or sys.modules.get(_PACKAGE) is not self._package:
             return None
+
         if self.is_on_disk():
             if name == _BACKENDS:
                 self._keep_backends()
             return None
+
         if name in self._backends:
             return self._backends[name]
         raise Upgraded(
@@ -61,12 +64,14 @@ class _ReleaseCheck:
         )
 
     def is_on_disk(self) -> bool:
+        """Return whether the package's `__init__.py` still declares the running version."""
         try:
             return f'__version__ = "{self._version}"'.encode() in _read(self._path)
         except FileNotFoundError:  # pip removes one release before it installs the next
             return False
 
     def _keep_backends(self) -> None:
+        """Read the source of every module in backends/ into memory, without importing any."""
         directory = os.path.join(os.path.dirname(self._path), "backends")
         for file in os.listdir(directory):
             stem, extension = os.path.splitext(file)

@@ -1,9 +1,14 @@
-"""The commands that errors and the status tell an operator to run."""
+"""Builds the shell commands in remedies: the advice with which errors and the status tell what to do.
+
+An operator should be able to paste each command as it is. So arguments are quoted, and `NodeFlags` adds the
+options that a particular node needs.
+"""
 
 import re
 import shlex
 from typing import NamedTuple
 
+# One command in a remedy. It extends to the next "; ", the next command, or the end of the text.
 _COMMAND = re.compile(r"neumann-admin (?P<name>[a-z][a-z-]*)(?P<rest>.*?)(?=; |neumann-admin |$)")
 _CREATE_A_MEMBER = "init-cluster", "restore"
 _USE_THE_DIRECTORY = *_CREATE_A_MEMBER, "rejoin", "aside-list", "aside-return"
@@ -29,12 +34,14 @@ class NodeFlags(NamedTuple):
         return NodeFlags(admin=self.admin).add_to(remedy)
 
     def _complete(self, command: re.Match[str]) -> str:
+        """Return one matched command, with the missing options inserted after its name."""
         name, rest = command["name"], command["rest"]
         options = {"--admin": self.admin}
         if name in _USE_THE_DIRECTORY:
             options["--data-dir"] = self.data_dir
         if name in _CREATE_A_MEMBER:
             options |= {"--node-id": self.node_id, "--advertise": self.advertise}
+
         words = [name]
         for option, value in options.items():
             if value and option not in rest.split():
@@ -46,12 +53,12 @@ NO_FLAGS = NodeFlags()
 
 
 def admin_command(*words: object) -> str:
-    """A call of neumann-admin that can be pasted into a shell, whatever its paths and names contain."""
+    """Build a call of neumann-admin that can be pasted into a shell, whatever its paths and names contain."""
     return shlex.join(["neumann-admin", *map(str, words)])
 
 
 def restart_safely(node: str) -> str:
-    """The step that restarts a node which still counts toward the quorum."""
+    """Return the advice to restart a node that still counts toward the quorum."""
     return f"restart {node} (in a cluster, only if all other voters are up)"
 
 
@@ -70,17 +77,17 @@ def _escaped(character: str) -> str:
 
 
 def repository_options(location: str, key_file: str = "") -> list[str]:
-    """The options with which a command opens this repository."""
+    """Return the options with which a command opens this repository."""
     return ["--repo", location, *(["--encryption-key-file", key_file] if key_file else [])]
 
 
 def install_extra(extra: str) -> str:
-    """How to install optional dependencies. On PyPI, the name `neumann` belongs to an unrelated package."""
+    """Return the advice to install an extra. It avoids PyPI, where `neumann` is an unrelated package."""
     return f"in the clone of neumann, run: pip install '.[{extra}]'"
 
 
 def free_repository(location: str, key_file: str) -> str:
-    """The remedy for a full repository."""
+    """Return the remedy for a full repository."""
     options = repository_options(location, key_file)
     return (
         "enlarge the repository, or delete what retention does not keep: "

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 
 def real_env(tls: Tls | None = None) -> Env:
-    """The Env of a node; call it on the running event loop. `tls`: how to dial other nodes."""
+    """Create the Env of a node, which dials other nodes with `tls`. Call it on the running event loop."""
+    # Imported here, so that the users of `file_env` do not pay for them.
     from neumann.env.child import is_frozen
     from neumann.env.command import run_command
     from neumann.env.helper_jobs import RealJobs, ThreadJobs
@@ -61,7 +62,10 @@ class _Missing:
 
 
 def file_env(backends: Backends | None = None) -> Env:
-    """An Env for work on files alone. Importing asyncio for the rest takes as long as a small restore."""
+    """Create an Env for work on files alone, without network, helper jobs, I/O threads or commands.
+
+    Those parts need asyncio, whose import takes as long as a small restore.
+    """
     _warn_once_of_a_slow_checksum()
     return _file_env(backends)
 

@@ -24,13 +24,16 @@ _NEIGHBORS_MAX = 8
 
 
 def applies_to(key: str) -> bool:
-    """Whether this key of a repository is that of a backup's file or of a sealed segment."""
+    """Return whether this key of a repository names a file of a backup or a sealed log segment."""
     folder, _, name = key.partition("/")
     return folder in (names.SNAPSHOTS, names.TABLES) or (folder == names.WAL and name.endswith(names.SEGMENT))
 
 
 def checked(backend: Backend, key: str, read: Callable[[], T]) -> T:
-    """Carry out a read of the file `key`. Corrupt if an EIO repeats after another file could be read."""
+    """Return the result of `read`, which reads the file `key`, and diagnose an EIO.
+
+    Raises Corrupt if the EIO repeats after another file could be read.
+    """
     try:
         return read()
     except OSError as error:
@@ -39,6 +42,8 @@ def checked(backend: Backend, key: str, read: Callable[[], T]) -> T:
         error.filename = path = backend.path(key)
         if not _can_read_neighbor(backend, key):
             raise
+
+    # The file system works now. Read again, in case it has only just recovered.
     try:
         return read()
     except OSError as error:
@@ -67,6 +72,8 @@ class CheckedFile:
 
 
 def _can_read_neighbor(backend: Backend, key: str) -> bool:
+    """Return whether one of a few other files in the directory of `key` is readable."""
+
     def others_in(directory: str) -> list[str]:
         listed = backend.list(directory, after="0", limit=_NEIGHBORS_MAX)  # Hidden files sort before that.
         keys = (posixpath.join(directory, name) for name in listed if not is_system_file(name))

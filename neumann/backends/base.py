@@ -26,7 +26,7 @@ from neumann.env.interfaces import ReadableFile
 from neumann.errors import ColdObject, Corrupt, RefusedByState, Unavailable
 
 LINK_FAILED = "cannot create a hard link"
-"""The beginning of `strerror` where an EIO may mean that the file system has no hard links."""
+"""The prefix of the `strerror` of an EIO that may mean that the file system has no hard links."""
 
 
 class Capabilities(NamedTuple):
@@ -45,9 +45,16 @@ class Capabilities(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """An object in a listing. `kind` is one of interfaces.KINDS. A cold object must be thawed before it
-    can be read. `version` changes when the object is rewritten; it is "" where the storage does not tell.
-    Hard links have the same `inode`, which is 0 where the storage does not tell."""
+    """An object or a directory in a listing.
+
+    Attributes:
+        size: The size in bytes. See `Capabilities.exact_sizes`.
+        kind: One of `interfaces.KINDS`, such as "file" or "directory".
+        is_cold: The object is in an archive storage class, and must be thawed before it can be read.
+        version: Changes when the object is rewritten. It is "" if the storage does not report it.
+        links: The number of hard links.
+        inode: The same for all hard links to one file. It is 0 if the storage does not report it.
+    """
 
     size: int
     kind: str = "file"
@@ -75,9 +82,12 @@ class Upload(Protocol):
         ...
 
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
-        """Publish the object, replacing any other. `verify` reads back what was stored. A backend with
-        `directories` calls it first, and publishes nothing if it raises. An object store can only call it
-        afterwards, and keeps the object: the read may be at fault, and a backup may need what is there."""
+        """Publish the object, replacing any other, and call `verify` to read back what was stored.
+
+        A backend with `directories` verifies first, and publishes nothing if `verify` raises. An object store
+        can only verify afterwards, and keeps the object: the read may be at fault, and a backup may need what
+        is there.
+        """
         ...
 
     def abort(self) -> None:
@@ -86,8 +96,11 @@ class Upload(Protocol):
 
 
 class Backend(ABC):
-    """An implementation defines the abstract methods, and overrides others as its
-    capabilities require. `at` makes shallow copies, so state that changes must be in shared objects."""
+    """Stores objects by key below one location.
+
+    An implementation defines the abstract methods, and overrides others as its capabilities require. `at`
+    makes shallow copies, so state that changes must be in objects that the copies share.
+    """
 
     capabilities = Capabilities()
     append_interval_s = 0.25
@@ -97,11 +110,11 @@ class Backend(ABC):
         self.location = location
 
     def path(self, key: str) -> str:
-        """The full name of a key, as a user would type it."""
+        """Return the full name of a key, as a user would type it."""
         return join(self.location, key)
 
     def at(self, key: str) -> Self:
-        """The same storage, rooted at a directory below this one."""
+        """Return a view of the same storage, rooted at a directory below this one."""
         view = copy.copy(self)
         view.location = self.path(key)
         return view
@@ -113,34 +126,40 @@ class Backend(ABC):
 
     @abstractmethod
     def probe(self, *, repair: bool = False) -> None:
-        """Check in a constant number of requests that the storage is usable. NotFound if its directory or
-        bucket does not exist. With `repair`, rewrite what the backend itself has lost."""
+        """Check in a constant number of requests that the storage is usable.
+
+        Raises NotFound if its directory or bucket does not exist. With `repair`, the backend rewrites those
+        of its own files that are lost, such as a copy of an encrypted repository's data key.
+        """
 
     @abstractmethod
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
-        """The first `limit` entries of a directory whose names sort after `after`; empty if it is missing."""
+        """Return the first `limit` entries of a directory whose names sort after `after`.
+
+        A missing directory has no entries.
+        """
 
     @abstractmethod
     def stat(self, key: str) -> Entry:
-        """The entry of one object or directory."""
+        """Return the entry of one object or directory."""
 
     @abstractmethod
     def read(self, key: str) -> Stored | None:
-        """The complete object; None if it is missing."""
+        """Return the complete object, or None if it is missing."""
 
     @abstractmethod
     def read_range(self, key: str, offset: int, length: int) -> bytes:
-        """Up to `length` bytes; fewer only at the end."""
+        """Read `length` bytes at `offset`, or fewer if the object ends first."""
 
     def list_nested(self, key: str) -> Mapping[str, Mapping[str, Entry] | None]:
-        """The names in a directory, each with the files below it if those cost no further request."""
+        """Map each name in a directory to the files below it, or to None if those cost a further request."""
         return dict.fromkeys(self.list(key))
 
     def repair_keys(self) -> None:  # noqa: B027
-        """The rest of `probe(repair=True)`, for a caller whose last read has shown that the storage works."""
+        """Do only the repairs of `probe`, for a caller whose last read has shown that the storage works."""
 
     def exists(self, key: str) -> bool:
-        """Whether an object or a directory has this name."""
+        """Return whether an object or a directory has this name."""
         try:
             self.stat(key)
         except FileNotFoundError:
@@ -159,10 +178,11 @@ class Backend(ABC):
         return RemoteFile(self, key, entry.size)
 
     def read_link(self, key: str) -> str:
+        """Return the target of a symbolic link."""
         raise OSError(errno.EINVAL, "not a symbolic link", self.path(key))
 
     def cold_error(self, keys: Iterable[str]) -> ColdObject:
-        """The error for objects that must be thawed first."""
+        """Build the error for objects that must be thawed first."""
         paths = [self.path(key) for key in keys]
         more = f" and {len(paths) - 3:,} more" if len(paths) > 3 else ""
         return ColdObject(
@@ -172,7 +192,7 @@ class Backend(ABC):
         )
 
     def thaw_command(self, paths: Iterable[str]) -> str:
-        """How an operator makes these cold objects readable."""
+        """Return the instructions with which an operator makes these cold objects readable."""
         return "restore them with the tools of the storage provider"
 
     # --- writing ---------------------------------------------------------------------------------
@@ -199,13 +219,18 @@ class Backend(ABC):
             self.remove(key)
 
     def replace(self, key: str, data: bytes, old: Stored) -> None:
-        """Replace the object that was read as `old`. FileExistsError if the storage has conditional writes
-        and the object has changed since."""
+        """Replace the object that was read as `old`.
+
+        Raises FileExistsError if the storage has conditional writes and the object has changed since.
+        """
         self.write(key, data)
 
     def append(self, key: str, data: bytes, offset: int) -> None:
-        """Write at the end of an object, which must be at `offset`. Offset 0 creates the object; any other
-        needs the capability `append`. Unavailable if another writer has changed it."""
+        """Write at the end of an object, which must be at `offset`.
+
+        Offset 0 creates the object; any other needs the capability `append`. Raises Unavailable if another
+        writer has changed the object.
+        """
         assert not offset, "this backend cannot append"
         try:
             self.create(key, data)
@@ -213,11 +238,11 @@ class Backend(ABC):
             raise concurrent_writer(self.path(key)) from error
 
     def stored_size(self, key: str, data: bytes) -> int:
-        """The size that a listing shows for an object with this content. Makes no request."""
+        """Return the size that a listing shows for an object with this content. Makes no request."""
         return len(data)
 
     def link(self, source: str, key: str) -> None:
-        """Give an object a second name; FileExistsError if that is taken. Needs `hard_links`."""
+        """Give an object a second name, or raise FileExistsError if that is taken. Needs `hard_links`."""
         raise AssertionError("this backend has no hard links")
 
     def link_over(self, source: str, key: str) -> None:
@@ -225,15 +250,21 @@ class Backend(ABC):
         raise AssertionError("this backend has no hard links")
 
     def check_links(self) -> None:  # noqa: B027
-        """A mount may lack the `hard_links` of its backend. If so, raise an error that `is_link_error`."""
+        """Test that hard links work, since a mount may lack them although its backend has `hard_links`.
+
+        If they do not work, this raises an error that `is_link_error` recognizes.
+        """
 
     def sync(self, key: str) -> bool:
-        """Make an object durable that an interrupted writer left. False if it must be written again."""
+        """Make durable an object that an interrupted writer left. Return False if it must be rewritten."""
         return True
 
     def make_directory(self, key: str = "") -> None:  # noqa: B027 - object stores have no directories
-        """Create the location itself, or a directory below it. A write creates the directories below the
-        location, but never the location: it may be on a volume that is not mounted."""
+        """Create the location itself, or a directory below it.
+
+        A write creates the directories below the location, but never the location: it may be on a volume that
+        is not mounted.
+        """
 
     def remove_directory(self, key: str) -> None:  # noqa: B027
         """Delete a directory if it is empty."""
@@ -242,34 +273,44 @@ class Backend(ABC):
         """Free the space of abandoned uploads that no listing shows, where that is permitted."""
 
     def check_conditions(self, key: str) -> None:  # noqa: B027
-        """Find out, once, whether the storage ignores conditional writes; if so, warn and check before each
-        write. It may rewrite this object, which must never change, with the same bytes."""
+        """Test once whether the storage ignores conditional writes.
+
+        If so, the backend warns, and from then on checks the condition itself before each write. The test may
+        rewrite the object `key` with the same bytes, so pass one that never changes.
+        """
 
     def may_be_writable(self) -> bool:
-        """False if this user is known to be unable to create anything here. Writes nothing."""
+        """Return False if this user is known to be unable to create anything here. Writes nothing."""
         return True
 
     def check_access(self) -> None:
-        """Exercise every operation that backups need, on a temporary object. AccessDenied names a missing
-        permission."""
+        """Exercise every operation that backups need, on a temporary object.
+
+        Raises AccessDenied with the name of a missing permission.
+        """
         key = f"records/access/{os.urandom(8).hex()}"
         self.probe()
         self.remove(key)  # first, so that nothing is left behind if deletes are denied
+
         try:
             self._exercise(key)
         finally:
             self.remove(key)
+
         if self.exists(key):
             raise Unavailable(f"{self.path(key)} still exists after it was deleted")
         self.remove_directory("records/access")
 
     def _exercise(self, key: str) -> None:
+        """Create, read, list, replace and upload the temporary object of `check_access`."""
         self.create(key, b"created")
         directory, _, name = key.rpartition("/")
         old = self.read(key)
         if old is None or name not in self.list(directory):
             raise read_back_failed(self.path(key))
+
         self.replace(key, b"replaced", old)
+
         upload = self.upload(key)
         upload.write(b"uploaded")
         upload.commit(lambda file: file.close())
@@ -278,11 +319,12 @@ class Backend(ABC):
 
 
 def missing(path: str) -> FileNotFoundError:
+    """Build the error for an object that does not exist."""
     return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
 
 
 def taken(path: str) -> FileExistsError:
-    """The error for a name that is in use."""
+    """Build the error for a name that is in use."""
     return FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
 
 
@@ -303,12 +345,12 @@ def no_hard_links(location: str) -> RefusedByState:
 
 
 def is_link_error(error: RefusedByState | OSError) -> bool:
-    """Whether `create` or `check_links` failed because it could not create a hard link."""
+    """Return whether `create` or `check_links` failed because it could not create a hard link."""
     if isinstance(error, OSError):
         return (error.strerror or "").startswith(LINK_FAILED)
     return error.detail.get("reason") == "no_hard_links"
 
 
 def read_back_failed(path: str) -> Corrupt:
-    """The error for storage that does not return what it was given."""
+    """Build the error for storage that does not return what it was given."""
     return Corrupt(f"{path}: what was written there is not what is read back", remedy="check the storage")

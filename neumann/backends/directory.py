@@ -1,8 +1,11 @@
 """A directory as a backend, on this machine or (with ssh.py) on another.
 
-An object is written under a temporary name, synced and read back. Then a hard link gives it its name, because
-a link never replaces another file, and the directory is synced. The next write of the same name removes the
-temporary files of killed writers; a writer that is still running then fails, and tries again.
+An object is written under a temporary name, synced and read back. Then it gets its final name, and the
+directory is synced. `create` uses a hard link for that, because a link never replaces another file. Writes
+that may replace a file use a rename.
+
+A killed writer leaves its temporary file behind. The next write of the same name removes such leftovers. It
+may also remove the file of a writer that is still running, which then fails, and tries again.
 """
 
 from __future__ import annotations
@@ -34,13 +37,19 @@ from neumann.format.names import TEMPORARY
 _NO_LINKS = frozenset({errno.EPERM, errno.ENOTSUP, errno.ENOSYS})
 """What link(2) returns on FAT, exFAT and some network file systems."""
 _LINK_TEST = "records/link-test"
-"""The name is fixed, so that the next test removes what a killed one has left."""
+"""The file of `check_links`. Its name is fixed, so that the next test removes what a killed one has left."""
 _WRITE_TRIES = 20
 
 
 class DirectoryBackend(Backend):
-    """`token` makes temporary names unique; a simulation passes a seeded one. `created` is
-    called with the path of each new file and directory, and can set its owner."""
+    """Stores each object as a file.
+
+    Args:
+        files: The file system, which may be local, remote or simulated.
+        location: The root directory.
+        token: Makes temporary names unique. It is random by default; a simulation passes a seeded one.
+        created: Called with the path of each new file and directory, so that it can set the owner.
+    """
 
     capabilities = Capabilities(append=True, hard_links=True, directories=True, parallel_reads=1)
     append_interval_s = 0.0
@@ -58,7 +67,8 @@ class DirectoryBackend(Backend):
         self._token = (token or os.urandom(8)).hex()
         self._serials = itertools.count()
         self._leftovers: dict[str, set[str]] = {}
-        """The temporary files in each directory at its last listing: an archive may have 100,000 files."""
+        """The temporary files in each directory at its last listing. They are remembered so that a write need
+        not list the directory, which in an archive may have 100,000 files."""
 
     # --- reading ---------------------------------------------------------------------------------
 
@@ -117,6 +127,7 @@ class DirectoryBackend(Backend):
             raise
         finally:
             self._unlink(temporary)
+
         self._files.sync_dir(posixpath.dirname(path))
 
     def write(self, key: str, data: bytes) -> None:
@@ -128,6 +139,7 @@ class DirectoryBackend(Backend):
                     raise
 
     def replace(self, key: str, data: bytes, old: Stored) -> None:
+        """Replace the file. A file system has no conditional writes, so `old` is ignored."""
         path, temporary = self.path(key), self._stage(key, data)
         try:
             self._files.rename(temporary, path)
@@ -136,12 +148,14 @@ class DirectoryBackend(Backend):
         except BaseException:
             self._leftovers.pop(posixpath.dirname(path), None)  # the next write lists it again
             raise
+
         self._files.sync_dir(posixpath.dirname(path))
 
     def append(self, key: str, data: bytes, offset: int) -> None:
         path = self.path(key)
         if not offset:
             self._make_parent(key)
+
         try:
             with contextlib.closing(self._files.open(path, write=True, create=not offset)) as file:
                 if not offset:
@@ -180,7 +194,8 @@ class DirectoryBackend(Backend):
         return os.access(self.location, os.W_OK, effective_ids=True)
 
     def check_links(self) -> None:
-        # The test may be denied, or disturbed by another. The caller's first real link then has the error.
+        # The test may be denied, or disturbed by a concurrent test. If hard links are missing, the caller's
+        # first real link then reports it.
         with contextlib.suppress(PermissionError):
             with contextlib.suppress(FileExistsError, ConcurrentWriter):
                 self.create(_LINK_TEST, b"")
@@ -192,6 +207,7 @@ class DirectoryBackend(Backend):
                 file.sync()
             except OSError:
                 return False
+
         self._remove_leftovers(key)
         self._files.sync_dir(posixpath.dirname(self.path(key)))
         return True
@@ -210,28 +226,35 @@ class DirectoryBackend(Backend):
             self._files.remove_tree(self.path(key))
             self._leftovers.pop(self.path(key), None)
 
+    # --- directories and temporary files ---------------------------------------------------------
+
     def _make_parent(self, key: str) -> None:
+        """Create the directory of `key` if needed. Raises NotFound if the location itself is missing."""
         parent = posixpath.dirname(key)
         if not self.exists(parent):
             self.probe()
             self._make_dirs(self.path(parent))
 
     def _make_dirs(self, path: str) -> None:
+        """Create a directory with its missing ancestors, and report each new one, outermost first."""
         new, below = list[str](), path
         while posixpath.dirname(below) not in ("", below) and not self._files.exists(below):
             new.insert(0, below)
             below = posixpath.dirname(below)
+
         self._files.make_dirs(path)
         for directory in new:
             self._created(directory)
 
     def _temporary(self, key: str) -> str:
+        """Return a new temporary path for `key`: its path, a dot, a unique id and the suffix TEMPORARY."""
         return f"{self.path(key)}.{self._token}{next(self._serials):x}{TEMPORARY}"
 
     def _stage(self, key: str, data: bytes) -> str:
-        """Write the data under a temporary name, sync it and read it back."""
+        """Write the data to a temporary file, sync it and read it back. Return the file's path."""
         self._make_parent(key)
         self._remove_leftovers(key)
+
         temporary = self._temporary(key)
         try:
             with _under_final_name(self.path(key)):
@@ -248,6 +271,7 @@ class DirectoryBackend(Backend):
         return temporary
 
     def _names(self, directory: str) -> Iterable[str]:
+        """List a directory, and remember its temporary files."""
         names = self._files.list(directory)
         self._note_leftovers(directory, names)
         return names
@@ -256,14 +280,17 @@ class DirectoryBackend(Backend):
         self._leftovers[directory] = {name for name in names if name.endswith(TEMPORARY)}
 
     def _remove_leftovers(self, key: str) -> None:
+        """Delete the temporary files of `key` that the last listing of its directory showed."""
         directory, name = posixpath.split(self.path(key))
         if directory not in self._leftovers:
             self._names(directory)
+
         for other in sorted(self._leftovers.get(directory, ())):
             if other.removesuffix(TEMPORARY).rpartition(".")[0] == name:
                 self._unlink(f"{directory}/{other}")
 
     def _unlink(self, path: str) -> None:
+        """Delete a file if it exists, and keep `_leftovers` up to date."""
         directory, name = posixpath.split(path)
         try:
             self._files.unlink(path)
@@ -276,13 +303,14 @@ class DirectoryBackend(Backend):
 
 
 class _FileUpload:
-    """A temporary file that is renamed at the end."""
+    """An `Upload` into a temporary file, which `commit` renames."""
 
     def __init__(self, files: WritableFiles, temporary: str, path: str) -> None:
         self._files = files
         self._temporary = temporary
         self._path = path
         self._file = files.open(temporary, write=True, create=True)
+        # The stack closes the file only once, even if `abort` follows a failed `commit`.
         self._opened = contextlib.ExitStack()
         self._opened.callback(self._file.close)
         self._end = 0
@@ -295,6 +323,7 @@ class _FileUpload:
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
         with _under_final_name(self._path), self._opened:
             self._file.sync()
+
         try:
             verify(self._files.open(self._temporary))
             self._files.rename(self._temporary, self._path)
@@ -322,5 +351,6 @@ def _under_final_name(path: str) -> Iterator[None]:
 
 
 def as_entry(stat: FileStat) -> Entry:
+    """Convert the status of a file to an entry, whose version consists of the inode and the mtime."""
     version = f"{stat.inode}-{stat.modified_ns}" if stat.modified_ns else ""
     return Entry(stat.size_bytes, stat.kind, version=version, links=stat.links, inode=stat.inode)

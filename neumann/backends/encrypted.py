@@ -43,7 +43,7 @@ _FIRST_READ_CHUNKS = 4
 
 
 class EncryptedBackend(Backend):
-    """`storage` is rooted at the repository."""
+    """Wraps `storage`, a backend that is rooted at the repository, so that callers see only clear text."""
 
     def __init__(self, storage: Backend, key_file: str) -> None:
         super().__init__(storage.location)
@@ -63,6 +63,8 @@ class EncryptedBackend(Backend):
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
         if self._name(key):
             return self._storage.list(self._stored(key), after=after, limit=limit)
+
+        # The top directory also holds the copies of the data key, which callers must not see.
         entries = self._storage.list(names.ENCRYPTED, after=after)
         return dict([item for item in entries.items() if not item[0].startswith("key.")][:limit])
 
@@ -107,7 +109,8 @@ class EncryptedBackend(Backend):
         self._storage.replace(self._stored(key), self._seal(key, data), old)
 
     def append(self, key: str, data: bytes, offset: int) -> None:
-        if self._storage.capabilities.append:  # a torn append would look like tampering
+        """Create an object. An encrypted object cannot grow, so `offset` must be 0."""
+        if self._storage.capabilities.append:  # Create it atomically: a torn append looks like tampering.
             super().append(key, data, offset)
         else:
             self._storage.append(self._stored(key), self._seal(key, data), offset)
@@ -169,43 +172,52 @@ class EncryptedBackend(Backend):
     # --- names -----------------------------------------------------------------------------------
 
     def _name(self, key: str) -> str:
-        """The key relative to the repository, whichever directory this view is rooted at."""
+        """Return the key relative to the repository, whichever directory this view is rooted at."""
         return self.path(key)[len(self._storage.location) :].lstrip("/")
 
     def _stored(self, key: str) -> str:
+        """Return the key under which the wrapped storage holds this object."""
         return f"{names.ENCRYPTED}/{self._name(key)}"
 
     def _identity(self, key: str) -> str:
-        """A table file is named by its digest, and may be linked into any backup."""
+        """Return the name to which an object's encryption is bound: normally its key in the repository.
+
+        A table file is named by its digest, and may be linked into any backup, so its directory is left out.
+        """
         name = self._name(key)
         return posixpath.basename(name) if names.parse_table(posixpath.basename(name)) else name
 
     def _is_compressed(self, key: str) -> bool:
-        """The blocks of table files are compressed already."""
+        """Return whether the object belongs to the log. The blocks of table files are compressed already."""
         return self._name(key).startswith(f"{names.WAL}/")
 
     def _packed(self, key: str, data: bytes) -> bytes:
         return bytes(lz4.frame.compress(data)) if self._is_compressed(key) else data
 
     def _seal(self, key: str, data: bytes) -> bytes:
+        """Return the bytes to store for an object with this content."""
         sealer = _Sealer(self.keyring.for_writing(), self._identity(key))
         return sealer.seal(self._packed(key, data), is_last=True)
 
     def _reader(self, key: str, stored: ReadableFile) -> ReadableFile:
+        """Wrap an open stored object in a reader of its clear text, which takes over closing it."""
         try:
             data_key = self.keyring.for_reading()
         except BaseException:
             stored.close()
             raise
+
         file = _Decrypted(stored, data_key, self._identity(key), self._storage.path(self._stored(key)))
         return _Decompressed(file) if self._is_compressed(key) else file
 
 
 def _cipher(data_key: bytes, header: bytes, identity: str) -> AESGCM:
+    """Derive the cipher of one object from the repository's data key."""
     return AESGCM(HKDF(SHA256(), 32, salt=header, info=os.fsencode(identity)).derive(data_key))
 
 
 def _nonce(number: int, is_last: bool) -> bytes:
+    """Return the 12-byte nonce of the chunk with this number."""
     return number.to_bytes(11) + bytes([is_last])
 
 
@@ -219,10 +231,14 @@ class _Sealer:
         self._count = 0
 
     def seal(self, data: bytes, *, is_last: bool = False) -> bytes:
-        """The next bytes of the stored object."""
+        """Encrypt more content, and return the next bytes of the stored object.
+
+        An incomplete chunk is held back until more data arrives, or until `is_last` ends the object.
+        """
         data = self._held + data
         end = len(data) - len(data) % CHUNK_BYTES
         self._held = data[end:]
+
         sealed = io.BytesIO()  # Joining a list of chunks would need twice the memory.
         sealed.writelines(self._seal_chunk(data[at : at + CHUNK_BYTES]) for at in range(0, end, CHUNK_BYTES))
         if is_last:
@@ -230,12 +246,15 @@ class _Sealer:
         return sealed.getvalue()
 
     def _seal_chunk(self, chunk: bytes) -> bytes:
+        """Encrypt the next chunk. The first one is preceded by the object's header."""
         sealed = self._cipher.encrypt(_nonce(self._count, len(chunk) < CHUNK_BYTES), chunk, None)
         self._count += 1
         return self._header + sealed if self._count == 1 else sealed
 
 
 class _SealedUpload:
+    """An `Upload` that encrypts what it passes on to another, and decrypts what `verify` reads back."""
+
     def __init__(self, upload: Upload, sealer: _Sealer, reader: Callable[[ReadableFile], ReadableFile]):
         self._upload = upload
         self._sealer = sealer
@@ -254,7 +273,7 @@ class _SealedUpload:
 
 
 class _Decrypted:
-    """The content of a stored object. Corrupt if any chunk that a read touches fails authentication."""
+    """Reads the content of a stored object. A read raises Corrupt if one of its chunks is not authentic."""
 
     def __init__(self, stored: ReadableFile, data_key: bytes, identity: str, path: str) -> None:
         self._stored = stored
@@ -262,7 +281,9 @@ class _Decrypted:
         self._identity = identity
         self._path = path
         self._last, self._last_bytes = divmod(stored.size() - _HEADER_BYTES, _SEALED_BYTES)
+        # The cipher depends on the header, so it is None until the first read.
         self._cipher: AESGCM | None = None
+        # Recently decrypted chunks, by number.
         self._held: dict[int, bytes] = {}
 
     def size(self) -> int:
@@ -271,10 +292,12 @@ class _Decrypted:
         return self._last * CHUNK_BYTES + self._last_bytes - _TAG_BYTES
 
     def pread(self, length: int, offset: int) -> bytes:
-        """A read that reaches the end includes the last chunk, which proves where the end is."""
+        """Read a range. One that reaches the end includes the last chunk, which authenticates the length."""
         end = min(offset + length, self.size())
         first = min(offset, end) // CHUNK_BYTES
         last = self._last if end == self.size() else max(first, (end - 1) // CHUNK_BYTES)
+
+        # The first request must start at the header. It covers the whole range if that starts there too.
         if self._cipher is None:
             self._fetch(0, _FIRST_READ_CHUNKS - 1 if first else max(last, _FIRST_READ_CHUNKS - 1))
         chunks = []
@@ -283,6 +306,8 @@ class _Decrypted:
                 self._fetch(number, last)
             chunks.append(self._held[number])
         self._held = self._held if len(self._held) <= _FIRST_READ_CHUNKS else {last: chunks[-1]}
+
+        # Trim the outer chunks to the range.
         chunks[-1] = chunks[-1][: end - last * CHUNK_BYTES]  # A slice of the result would copy all of it.
         chunks[0] = chunks[0][offset - first * CHUNK_BYTES :]
         return b"".join(chunks)
@@ -291,12 +316,17 @@ class _Decrypted:
         self._stored.close()
 
     def _fetch(self, first: int, last: int) -> None:
+        """Read the chunks `first` to `last`, inclusive, and replace the cache by their clear text.
+
+        The first call also reads the header, so it must start at chunk 0.
+        """
         last = min(last, self._last)
         begin = 0 if self._cipher is None else _HEADER_BYTES + first * _SEALED_BYTES
         data = memoryview(self._stored.pread(_HEADER_BYTES + (last + 1) * _SEALED_BYTES - begin, begin))
         if self._cipher is None:
             self._cipher = _cipher(self._data_key, bytes(data[:_HEADER_BYTES]), self._identity)
             data = data[_HEADER_BYTES:]
+
         self._held = {}
         for number in range(first, last + 1):
             sealed = bytes(data[(number - first) * _SEALED_BYTES :][:_SEALED_BYTES])
@@ -314,11 +344,15 @@ class _Decrypted:
 
 
 class _Decompressed:
-    """An lz4 frame. Its size and its beginning come from the first chunks; other reads need all of it."""
+    """Reads the content of an lz4 frame.
+
+    The size and the start of the content come from the first chunks. Other reads decompress the whole frame.
+    """
 
     def __init__(self, file: _Decrypted) -> None:
         self._file = file
         self._size: int | None = None
+        # The start of the content, or all of it once a read has needed more.
         self._data = b""
 
     def size(self) -> int:
@@ -330,14 +364,16 @@ class _Decompressed:
 
     def pread(self, length: int, offset: int) -> bytes:
         if min(offset + length, self.size()) > len(self._data):
-            if offset and offset + length >= self.size():  # Many threads may read the ends of segments.
+            # Many threads may read the ends of log segments at once, so such a read keeps nothing in memory.
+            if offset and offset + length >= self.size():
                 return self._decompress(offset)
             self._data = self._decompress(0)
         return self._data[offset : offset + length]
 
     def _decompress(self, skipped: int) -> bytes:
-        """All after the first `skipped` bytes. In pieces, because downloading and decrypting make copies."""
+        """Return the content after the first `skipped` bytes."""
         decompressor, plain = lz4.frame.LZ4FrameDecompressor(), io.BytesIO()
+        # Work in pieces to limit the memory, because downloading and decrypting make copies.
         for offset in range(0, self._file.size(), _PIECE_BYTES):
             for piece in _unpack(decompressor, self._file.pread(_PIECE_BYTES, offset)):
                 plain.write(piece[skipped:])
@@ -350,7 +386,7 @@ class _Decompressed:
 
 
 def _unpack(decompressor: lz4.frame.LZ4FrameDecompressor, packed: bytes) -> Iterator[bytes]:
-    """In small steps, because the decompressor copies both its input and its output."""
+    """Decompress in small steps, because the decompressor copies both its input and its output."""
     for offset in range(0, len(packed), CHUNK_BYTES):
         yield decompressor.decompress(packed[offset : offset + CHUNK_BYTES], _UNPACKED_BYTES_MAX)
         while not (decompressor.eof or decompressor.needs_input):
@@ -358,6 +394,8 @@ def _unpack(decompressor: lz4.frame.LZ4FrameDecompressor, packed: bytes) -> Iter
 
 
 class _Bytes:
+    """A `ReadableFile` over bytes in memory."""
+
     def __init__(self, data: bytes) -> None:
         self._data = data
 

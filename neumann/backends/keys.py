@@ -2,6 +2,9 @@
 
 A random data key encrypts the objects. The repository stores it twice, wrapped with the user's key (AES Key
 Wrap, RFC 3394). Changing the user's key therefore rewrites only these two small objects.
+
+The user's key is in a key file, which `create_key_file` and `read_key_file` handle. `Keyring` manages the
+data key. Each stored copy of it consists of a magic string, the wrapped key and a CRC-32C.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ _CREATE_TRIES = 3
 _KEY_LINE = re.compile(r"neumann-key-([0-9a-f]{64})")
 _FILE_BYTES_MAX = 64 * 1024
 _piped: dict[tuple[int, int], bytes] = {}
-"""What each pipe has delivered, by device and inode: it can be read only once."""
+"""The content of each key file that is a pipe, by device and inode. A pipe can be read only once."""
 _piped_lock = threading.Lock()
 
 
@@ -57,6 +60,8 @@ def create_key_file(path: str) -> None:
             except OSError:
                 os.unlink(path)
                 raise
+
+        # Make the new name durable too.
         directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
         try:
             os.fsync(directory)
@@ -70,13 +75,18 @@ def create_key_file(path: str) -> None:
 
 
 def read_key_file(path: str) -> list[bytes]:
-    """The keys in a file, one per line. Any of them opens a repository; the first one wraps a data key."""
+    """Return the keys in a file, which has one per line.
+
+    Each of them is tried when a repository is opened. The first one wraps a new data key.
+    """
     try:
         data = _read_file(path)
     except OSError as error:
         # A key that was given in place of its file must not reach a log.
         shown = _KEY_LINE.sub("neumann-key-...", path)
         raise ConfigError(f"cannot read the encryption key file {shown}: {error.strerror}") from None
+
+    # The file is not JSON, but that module can detect a byte order mark and UTF-16.
     lines = [line.strip() for line in data.decode(json.detect_encoding(data), "replace").splitlines()]
     matches = [_KEY_LINE.fullmatch(line) for line in lines if line and not line.startswith("#")]
     if not matches or not all(matches):
@@ -87,6 +97,8 @@ def read_key_file(path: str) -> list[bytes]:
 
 
 def _read_file(path: str) -> bytes:
+    """Return the content of a key file. For a pipe, later calls return what the first one read."""
+
     def read() -> bytes:
         with open(path, "rb") as file:
             return file.read(_FILE_BYTES_MAX)
@@ -94,6 +106,7 @@ def _read_file(path: str) -> bytes:
     status = os.stat(path)
     if not stat.S_ISFIFO(status.st_mode):
         return read()
+
     with _piped_lock:
         pipe = status.st_dev, status.st_ino
         _piped[pipe] = _piped.get(pipe) or read()
@@ -101,7 +114,10 @@ def _read_file(path: str) -> bytes:
 
 
 class Keyring:
-    """The data key of the repository in `storage`. A wrong key file is refused when this is constructed."""
+    """Loads, creates, repairs and rewraps the data key of the repository in `storage`.
+
+    The constructor already reads the key, and raises WrongKey if the key file does not fit.
+    """
 
     def __init__(self, storage: Backend, key_file: str) -> None:
         self._storage = storage
@@ -111,19 +127,20 @@ class Keyring:
         """The data key and its wrapped form; None while the repository is empty."""
 
     def for_reading(self) -> bytes:
-        """The data key, for an object that exists."""
+        """Return the data key to read an existing object. Raises Corrupt if the repository has no key."""
         self._known = self._known or self._load()
         if self._known is None:
             raise self._lost()
         return self._known[0]
 
     def for_writing(self) -> bytes:
-        """The data key. The first write to an empty repository creates it."""
+        """Return the data key. The first write to an empty repository creates it."""
         with self._creating:
             for tries_left in reversed(range(_CREATE_TRIES)):
                 self._known = self._known or self._load()
                 if self._known is not None:
                     break
+
                 wrapped = _wrap(read_key_file(self._key_file)[0], os.urandom(_KEY_BYTES))
                 try:
                     self._storage.create(COPIES[0], wrapped)
@@ -135,13 +152,18 @@ class Keyring:
         return self.for_reading()
 
     def check(self, *, repair: bool) -> None:
-        """Check both copies. With `repair`, rewrite a missing or corrupt one, from memory if both are."""
+        """Check both stored copies of the data key.
+
+        With `repair`, rewrite a copy that is missing or corrupt. If both are, the key in memory is used.
+        Without it, such a copy raises Corrupt, and an unfinished key change raises RefusedByState.
+        """
         copies = {name: self._read(name) for name in COPIES}
         intact = [copy for copy in copies.values() if copy]
         before = self._known
         self._known = self._unwrap(intact) if intact else before or self._load()
         if self._known is None:
             return
+
         if before is not None and before[0] != self._known[0]:
             raise Corrupt(
                 f"the data key of {self._storage.location} was replaced, so earlier objects cannot be read",
@@ -152,6 +174,7 @@ class Keyring:
                 f"a key change of {self._storage.location} is not finished",
                 remedy="if it is not running, repeat neumann-admin key-change",
             )
+
         for name in (name for name, copy in copies.items() if not copy):
             if not repair:
                 raise Corrupt(
@@ -168,6 +191,7 @@ class Keyring:
             raise BadInput(f"{new_key_file} holds several keys", remedy="name a file with only the new key")
         if self._known is None:
             raise NotFound(f"{self._storage.location} is empty", remedy="use the new key from the start")
+
         for name in COPIES:
             self._storage.write(name, _wrap(new, self._known[0]))
             if self._read(name) != _wrap(new, self._known[0]):
@@ -176,6 +200,11 @@ class Keyring:
                 )
 
     def _load(self) -> tuple[bytes, bytes] | None:
+        """Read the data key, or return None if the repository is empty.
+
+        Raises Corrupt if the key is lost, and WrongKey if the key file does not fit or the repository holds
+        clear text.
+        """
         if intact := self._intact():
             return self._unwrap(intact)
         entries = self._storage.list(names.ENCRYPTED)
@@ -188,6 +217,7 @@ class Keyring:
             return self._unwrap(intact)
         if is_used:
             raise self._lost()
+
         # A running 0.4.0 may load this module after an upgrade, and it does not have `names.CLAIM`.
         clear_text = names.WAL, names.SNAPSHOTS, names.TABLES, "records/claim"
         if any(map(self._has_content, clear_text)):
@@ -198,7 +228,8 @@ class Keyring:
         return None
 
     def _has_content(self, directory: str) -> bool:
-        """The directory may be large, so it is listed in full only if it begins with a system file."""
+        """Return whether a directory holds anything but system files, such as `.DS_Store`."""
+        # The directory may be large, so it is listed in full only if it begins with a system file.
         first = self._storage.list(directory, limit=1)
         return bool(first) and (has_content(first) or has_content(self._storage.list(directory)))
 
@@ -206,7 +237,7 @@ class Keyring:
         return [copy for name in COPIES if (copy := self._read(name))]
 
     def _read(self, name: str) -> bytes:
-        """One copy; empty if it is missing or corrupt."""
+        """Return one stored copy of the data key, or b"" if it is missing or corrupt."""
         stored = self._storage.read(name)
         data = stored.data if stored is not None else b""
         if len(data) <= len(_MAGIC) or _with_checksum(data[:-4]) != data:
@@ -216,6 +247,7 @@ class Keyring:
         return data
 
     def _unwrap(self, copies: list[bytes]) -> tuple[bytes, bytes]:
+        """Unwrap any of these copies with any key in the key file. Raises WrongKey if no pair fits."""
         for key in read_key_file(self._key_file):  # read each time, so that a key change needs no restart
             for copy in copies:
                 with contextlib.suppress(InvalidUnwrap):
@@ -234,9 +266,10 @@ class Keyring:
 
 
 def _wrap(key: bytes, data_key: bytes) -> bytes:
+    """Return the stored form of `data_key`, wrapped with the user's `key`."""
     return _with_checksum(_MAGIC + aes_key_wrap(key, data_key))
 
 
 def _with_checksum(data: bytes) -> bytes:
-    """The checksum distinguishes a corrupt copy from a wrong key."""
+    """Append the checksum, which distinguishes a corrupt copy from a wrong key."""
     return data + crc32c(data).to_bytes(4, "little")

@@ -18,13 +18,19 @@ _URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://([^/]*)(.*)", re.DOTALL)
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{2,254}")
 """Amazon's rules for a new bucket are stricter, but its old buckets and other services have such names."""
 _HOST_PATH = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_.@-]*):(.*)", re.DOTALL)
+# Without its two slashes, a URL such as `s3:bucket` would pass for `host:path`.
 _MISTYPED_URLS = frozenset({*SCHEMES, "s3a", "file", "http", "https"})
 _FORMS = "name a directory, host:path or s3://bucket/prefix"
 
 
 class Location(NamedTuple):
-    """`root` is `/`, `host:` or `s3://bucket`, and `key` the rest. `module` implements the backend; it is ""
-    for this machine."""
+    """A parsed location.
+
+    Attributes:
+        module: The module that implements the backend, or "" for a directory on this machine.
+        root: `/`, `host:` or `s3://bucket`.
+        key: The path below the root.
+    """
 
     module: str
     root: str
@@ -35,9 +41,13 @@ class Location(NamedTuple):
 
 
 def parse(text: str, what: str = "the location") -> Location:
-    """BadInput unless `text` is an absolute location. Does not check that it exists."""
+    """Parse an absolute location, without checking that it exists.
+
+    Raises BadInput for any other text. `what` names the text in that error.
+    """
     if text.startswith("/"):
         return Location("", "/", posixpath.normpath(text).lstrip("/"))
+
     if url := _URL.fullmatch(text):
         scheme, bucket, key = url.groups()
         if scheme not in SCHEMES or not _BUCKET.fullmatch(bucket):
@@ -46,6 +56,7 @@ def parse(text: str, what: str = "the location") -> Location:
             )
             raise BadInput(f"{what} {text!r} {problem}", remedy=_FORMS)
         return Location(SCHEMES[scheme], f"{scheme}://{bucket}", re.sub("/+", "/", key).strip("/"))
+
     if remote := _HOST_PATH.fullmatch(text):
         host, path = remote.groups()
         if host.lower() in _MISTYPED_URLS:
@@ -54,11 +65,12 @@ def parse(text: str, what: str = "the location") -> Location:
         if path.startswith("~") and not path.startswith("~/"):
             raise BadInput(f"{text}: only ~/ is supported on another host", remedy="use an absolute path")
         return Location("neumann.backends.ssh", f"{host}:", posixpath.normpath(path.removeprefix("~/")))
+
     raise BadInput(f"{what} {text!r} is not an absolute path", remedy=_FORMS)
 
 
 def normalize(text: str, what: str = "the location") -> str:
-    """The one spelling of an absolute location."""
+    """Return the canonical spelling of an absolute location."""
     return str(parse(text, what))
 
 
@@ -67,6 +79,7 @@ def resolve(given: str | os.PathLike[str], what: str = "the location") -> str:
     text = os.fspath(given)
     if not text:
         raise BadInput(f"{what} is empty", remedy=_FORMS)
+
     if _is_local(text):
         text = os.path.expanduser(text)
         if text.startswith("~"):
@@ -76,16 +89,17 @@ def resolve(given: str | os.PathLike[str], what: str = "the location") -> str:
 
 
 def is_relative(given: str) -> bool:
-    """Whether `resolve` would start at the working directory."""
+    """Return whether `resolve` would start at the working directory."""
     return _is_local(given) and not given.startswith(("/", "~"))
 
 
 def _is_local(text: str) -> bool:
+    """Return whether this is a local path. As for scp, a colon before any slash makes it remote."""
     host, colon, _ = text.partition(":")
     return not colon or "/" in host
 
 
 def join(location: str, key: str) -> str:
-    """The full name of a key below a location."""
+    """Return the full name of a key below a location."""
     is_root = location.endswith("/") or location.partition(":")[1:] == (":", "")
     return location + key if is_root or not key else f"{location}/{key}"

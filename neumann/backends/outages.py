@@ -27,7 +27,7 @@ abandoned: ContextVar[threading.Event] = ContextVar("abandoned")
 
 
 class Transient(Unavailable):
-    """A failure that may pass. The callers of `Retries.run` get a plain Unavailable instead."""
+    """A failure that a retry may fix. The callers of `Retries.run` get a plain Unavailable instead."""
 
 
 class Retries:
@@ -35,11 +35,16 @@ class Retries:
 
     def __init__(self) -> None:
         self.limit_s = 0.0
+        # The stores that have responded, and have not used up the time limit since.
         self._answering: set[str] = set()
         self._next_log_s = 0.0
 
     def run(self, store: str, request: Callable[[], T]) -> T:
-        """Make a request to a store, and repeat it while it raises Transient."""
+        """Return the result of `request`, and repeat it with exponential backoff while it raises Transient.
+
+        Raises Unavailable once `limit_s` has passed since the first failure, or if the request is abandoned.
+        If the object store `store` has not responded before, there is no retry.
+        """
         deadline_s, pause_s = None, _FIRST_PAUSE_S
         while True:
             try:
@@ -57,10 +62,11 @@ class Retries:
                 return result
 
     def _pause(self, error: Transient, pause_s: float, left_s: float) -> bool:
-        """Wait for the next attempt. False if the request was abandoned meanwhile."""
+        """Wait for the next attempt. Return False if the request is abandoned before or during the wait."""
         stop = abandoned.get(threading.Event())
         if stop.is_set():
             return False
+
         if (now_s := time.monotonic()) >= self._next_log_s:
             self._next_log_s = now_s + _LOG_INTERVAL_S
             _log.warning("%s; retrying for up to %.0f s", error.message, left_s)

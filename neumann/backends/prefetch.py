@@ -1,9 +1,14 @@
-"""Prefetches whole files: several threads read them while the caller takes one after the other.
+"""Reads files in several threads, to hide the latency of another host or an object store.
 
-Concurrent reads hide the latency of another host or an object store. The caller gets the
-files in the order that it announced, and an error comes with the file that it belongs to. At most `jobs`
-whole files, and about BYTES_MAX, are in memory or being read at a time. For small work (`each`) the limit is
-_RESULTS_A_JOB results for each job. With one job there is no thread: each file is read on demand.
+A `Prefetcher` with `jobs` threads can be used in two ways:
+
+- For whole files, the caller names them with `announce`, and takes them in that order with `read`. At most
+  `jobs` files, and about BYTES_MAX, are in memory or being read at a time.
+- For small reads, `each` maps a function over many items. At most _RESULTS_A_JOB results for each job are
+  pending.
+
+An error is raised when the caller reaches the file that it belongs to. With one job there is no thread: each
+file is read on demand.
 """
 
 from __future__ import annotations
@@ -27,19 +32,19 @@ if TYPE_CHECKING:
 
 BYTES_MAX = 64 * 1024 * 1024
 _RESULTS_A_JOB = 16
-"""For small work: the first connected threads can continue while the others still connect."""
+"""More than one, so that the first connected threads have work while the others still connect."""
 T = TypeVar("T")
 Item = TypeVar("Item")
 
 
 def read_each(files: Files, location: str, work: Callable[[Item], T], names: Iterable[Item]) -> list[T]:
-    """The results of small reads at a location, in order, with as many threads as its backend needs."""
+    """Return `work(name)` for each name, in order, with as many threads as the location's backend needs."""
     with contextlib.closing(Prefetcher(files, parallel_reads(files, location))) as prefetcher:
         return list(prefetcher.each(lambda _, name: work(name), names))
 
 
 def _bytes_max() -> int:
-    """Background work shares its memory with a running node, and a restore has all of it."""
+    """Return the memory limit. Background work gets half, because it runs beside a node."""
     return BYTES_MAX // 2 if priority.is_lowered() else BYTES_MAX
 
 
@@ -48,8 +53,10 @@ class _NoMemory(Exception):
 
 
 class _Allowance:
-    """Opens files while their sizes add up to at most BYTES_MAX. The announced sizes can't ensure that,
-    because a listing shows the compressed size of an encrypted file."""
+    """Opens files only while their sizes add up to at most the memory limit. A single file always fits.
+
+    The announced sizes can't ensure that, because a listing shows the compressed size of an encrypted file.
+    """
 
     def __init__(self, files: Files) -> None:
         self._files = files
@@ -57,6 +64,7 @@ class _Allowance:
         self._lock = threading.Lock()
 
     def open(self, path: str) -> ReadableFile:
+        """Open a file and reserve its size until `release`. Raises _NoMemory if it does not fit."""
         with contextlib.ExitStack() as on_error:
             file = on_error.enter_context(contextlib.closing(self._files.open(path)))
             size = file.size()
@@ -73,7 +81,7 @@ class _Allowance:
 
 
 class Prefetcher:
-    """Only one thread may call it. After `close` it can be used again."""
+    """Reads ahead of its caller. Only one thread may call it. After `close` it can be used again."""
 
     def __init__(self, files: Files, jobs: int = 1) -> None:
         assert jobs > 0
@@ -81,15 +89,20 @@ class Prefetcher:
         self._jobs = jobs
         self._allowance = _Allowance(files)
         self._threads: ThreadPoolExecutor | None = None
+        # Set during `close`, so that the threads stop retrying (outages.py).
         self._closing = threading.Event()
+
+        # An announced file first waits, and then moves to the downloads, where it stays until the caller has
+        # read or skipped it. Both collections are in the announced order, and hold its rough size.
         self._waiting: deque[tuple[str, int]] = deque()
         self._fetched: dict[str, tuple[Future[bytes], int]] = {}
 
     def each(self, work: Callable[[Files, Item], T], paths: Iterable[Item]) -> Iterator[T]:
-        """The results of small work on each path, in order. An error is raised instead of its result."""
+        """Yield the result of `work` for each path, in order. An error is raised instead of its result."""
         if self._jobs == 1:
             yield from (work(self._files, path) for path in paths)
             return
+
         in_flight: deque[Future[T]] = deque()
         for path in paths:
             in_flight.append(self._begin(work, path))
@@ -99,8 +112,11 @@ class Prefetcher:
             yield in_flight.popleft().result()
 
     def announce(self, wanted: Iterable[tuple[str, int]]) -> None:
-        """Name the files to read next, in order, with their rough sizes. This replaces what was announced
-        before. It is only a guess: the caller may read other files, and need not read all of these."""
+        """Name the files to read next, in order, with their rough sizes.
+
+        This replaces what was announced before. It is only a guess: the caller may read other files, and need
+        not read all of these.
+        """
         if self._jobs == 1:
             return
         self._forget()
@@ -108,19 +124,22 @@ class Prefetcher:
         self._fill()
 
     def read(self, path: str) -> bytes:
-        """All bytes of a file. Files that were announced before it are dropped."""
+        """Return the content of a file. Files that were announced before it are dropped."""
         if path not in self._fetched and all(path != later for later, _ in self._waiting):
             data = read_file(self._files, path)
             note_received()  # a local disk reports nothing itself
             return data
+
+        # Skip ahead until this file's download has started, and is the first one.
         while path not in self._fetched:
             self._drop_first()
             self._fill()
         while next(iter(self._fetched)) != path:
             self._drop_first()
+
         fetched, _ = self._fetched[path]
         try:
-            # Raising it here would make a reference cycle that keeps the callers' buffers.
+            # Raising _NoMemory here would make a reference cycle that keeps the callers' buffers.
             is_postponed = isinstance(fetched.exception(), _NoMemory)
             return read_file(self._files, path) if is_postponed else fetched.result()
         finally:
@@ -173,6 +192,7 @@ class Prefetcher:
             self._drop_first()
 
     def _begin(self, work: Callable[[Files, Item], T], path: Item) -> Future[T]:
+        """Start `work` in a thread. If no thread can take it, run it now and return a finished future."""
         from concurrent import futures  # a local restore has one job, and no thread
 
         context = copy_context()  # The caller may listen for the bytes that arrive (activity.py).
@@ -180,6 +200,7 @@ class Prefetcher:
         with contextlib.suppress(RuntimeError):  # executors refuse work once the main thread has returned
             self._threads = self._threads or futures.ThreadPoolExecutor(self._jobs, "fetch")
             return self._threads.submit(context.run, work, self._files, path)
+
         result: Future[T] = futures.Future()
         try:
             result.set_result(work(self._files, path))

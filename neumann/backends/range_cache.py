@@ -1,4 +1,9 @@
-"""Reads parts of a remote file on demand, and downloads no byte twice."""
+"""Reads parts of a remote file on demand, and downloads no byte twice.
+
+The file is divided into pages, and consecutive pages form an extent. A read that needs an absent page is a
+miss in that page's extent. The pattern of the misses decides whether the cache downloads only the needed
+pages, their extent, the adjacent extents too, or the whole file.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +24,12 @@ from neumann.env.scratch import naming_full_tmpdir, scratch_file
 _PAGE_BYTES = 64 * 1024
 """The unit of a download. It is also the size of a chunk of an encrypted file."""
 _EXTENT_PAGES = 64
-"""So many pages take a little longer to transfer than a request to an object store takes."""
+"""Chosen so that the transfer of an extent takes a little longer than a request to an object store."""
 _EXTENT_MISSES_MAX = 8
+"""An extent with more misses is downloaded completely."""
 _EXTENTS_AHEAD_MAX = 8
 _FILE_MISSES_MIN = 32
-"""The lookups of a few rows stay below this."""
+"""Scattered misses must exceed this to download the whole file. The lookups of a few rows stay below it."""
 
 
 class RangeCache:
@@ -40,10 +46,12 @@ class RangeCache:
         self._path = path
         self._source = ReaderPool(partial(open_exact, files, path))
         self._size = self._source.size()
+
         self._has_page = bytearray(_pages_in(self._size))
         self._extents = range(-(-len(self._has_page) // _EXTENT_PAGES))
-        self._misses = Counter[int]()
+        self._misses = Counter[int]()  # by extent
         self._complete_extents = set[int]()
+
         self._copy = scratch_file()
         self._lock = PerProcess(threading.Lock)
 
@@ -51,6 +59,7 @@ class RangeCache:
         end = min(offset + length, self._size)
         if end <= offset:
             return b""
+
         with self._lock.get():
             pages = range(offset // _PAGE_BYTES, _pages_in(end))
             missing = [page for page in pages if not self._has_page[page]]
@@ -66,25 +75,30 @@ class RangeCache:
         self._source.close()
 
     def _fetch(self, extent: int, wanted: list[int]) -> None:
-        if extent in self._complete_extents:  # by the first part of the same read
+        """Handle a miss: download the `wanted` pages of an extent, or the extents that seem worthwhile."""
+        if extent in self._complete_extents:  # An earlier miss of the same read has fetched it.
             return
+
         self._misses[extent] += 1
         extents = [one for one in self._extents_to_complete(extent) if one in self._extents]
         self._download(map(self._pages_of, extents) if extents else [range(wanted[0], wanted[-1] + 1)])
         self._complete_extents.update(extents)
 
     def _extents_to_complete(self, missed: int) -> Iterable[int]:
-        """Predict from the misses so far which extents will be needed."""
+        """Predict from the misses so far which extents will be needed. Some may lie outside the file."""
         # Lookups all over the file have waited about as long as its whole download takes.
         count = len(self._extents)
         if len(self._misses) > count / 2 and self._misses.total() > _FILE_MISSES_MIN + 2 * count:
             return self._extents
-        # A scan reads ahead as much as it has read, so it downloads at most twice what it needs.
+
+        # A miss beside a complete extent suggests a scan, forward or backward. It reads ahead as much as it
+        # has read, so it downloads at most twice what it needs.
         ahead = min(len(self._complete_extents), _EXTENTS_AHEAD_MAX)
         if missed - 1 in self._complete_extents:
             return range(missed, missed + ahead)
         if missed + 1 in self._complete_extents:
             return range(missed, missed - ahead, -1)
+
         return [missed] if self._misses[missed] > _EXTENT_MISSES_MAX else []
 
     def _pages_of(self, extent: int) -> range:
@@ -105,15 +119,18 @@ class RangeCache:
             read_each(self._files, self._path, self._download_run, runs)
 
     def _download_run(self, run: list[int]) -> None:
+        """Copy consecutive pages into the temporary file."""
         offset = run[0] * _PAGE_BYTES
         data = self._source.pread(len(run) * _PAGE_BYTES, offset)
         while data:
             with naming_full_tmpdir():
                 written = os.pwrite(self._copy.fileno(), data, offset)
             data, offset = data[written:], offset + written
+
         for page in run:
             self._has_page[page] = True
 
 
 def _pages_in(size: int) -> int:
+    """Return the number of pages that `size` bytes occupy, rounded up."""
     return -(-size // _PAGE_BYTES)

@@ -1,4 +1,8 @@
-"""Presents a remote object as an open file."""
+"""Presents a remote object as an open file.
+
+`RemoteFile` turns each read into a request for a range. `ReadAhead` wraps it to save requests when a file is
+read sequentially.
+"""
 
 from __future__ import annotations
 
@@ -14,16 +18,16 @@ class Ranges(Protocol):
     """Storage that reads parts of objects."""
 
     def read_range(self, key: str, offset: int, length: int) -> bytes:
-        """Up to `length` bytes; fewer only at the end."""
+        """Read `length` bytes at `offset`, or fewer if the object ends first."""
         ...
 
     def stat(self, key: str, /) -> tuple[int, *tuple[Any, ...]]:
-        """A description of the object that begins with its size."""
+        """Return a tuple whose first item is the object's size, such as an `Entry` or a `FileStat`."""
         ...
 
 
 class RemoteFile:
-    """The size is that at the time of opening. Nothing stays open."""
+    """A `ReadableFile` that requests each range. Its size is that of the object when it was opened."""
 
     def __init__(self, storage: Ranges, key: str, size: int) -> None:
         self._storage = storage
@@ -33,7 +37,8 @@ class RemoteFile:
     def pread(self, length: int, offset: int) -> bytes:
         length = min(length, self._size - offset)
         data = self._storage.read_range(self._key, offset, length) if length > 0 else b""
-        # A part that is cut short on the way would look like the end of the log.
+        # Accept a short read only if the object ends there. Otherwise, a log file that was truncated in
+        # transit would look like the end of the log.
         if len(data) < length and self._storage.stat(self._key)[0] > offset + len(data):
             raise Unavailable(f"{self._key}: received {len(data)} of {length} bytes", remedy="try again")
         return data
@@ -42,11 +47,11 @@ class RemoteFile:
         return self._size
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because no handle stays open between reads."""
 
 
 class ReadAhead:
-    """A remote file. A read that continues the last one also fetches what follows."""
+    """Buffers a remote file. A read that starts where the last one ended also fetches what follows."""
 
     def __init__(self, file: ReadableFile, ahead_bytes: int = AHEAD_BYTES) -> None:
         self._file = file
@@ -60,6 +65,7 @@ class ReadAhead:
         if begin >= 0 and begin + length <= len(self._held):
             self._end = offset + length
             return self._held[begin : begin + length]
+
         more = max(length, self._ahead_bytes) if offset == self._end else length
         self._held, self._held_from = self._file.pread(more, offset), offset
         self._end = offset + length

@@ -1,7 +1,16 @@
 """Finds the backend of a location, and reads files by their full names.
 
 Recovery and snapshot code reads through `Files` (env/interfaces.py), so it treats a local directory and a
-repository alike, and its messages name paths as the user typed them.
+repository alike, and its messages name paths as the user typed them. `Backends` implements that
+interface by routing each path:
+
+1. A path at or below a mounted location goes to the backend that is mounted there. That is how the files of
+   an encrypted repository are decrypted.
+2. Any other path goes to the backend of its root (`/`, `host:` or `s3://bucket`), created at first use.
+
+Unlike a backend, `Backends` remembers the last listing of each directory, which saves a request for each file
+that is then opened. A listing also shows which files are cold: in an archive storage class, and unreadable
+until they are thawed.
 """
 
 from __future__ import annotations
@@ -39,23 +48,29 @@ class Backends:
         self.profile = profile
         self.disk = disk
         self._retries = Retries()
+
         created = inherit_owner if isinstance(disk, RealDisk) else lambda path: None
         self._roots: dict[str, Backend] = {"/": DirectoryBackend(disk, "/", token, created)}
         self._mounted: dict[str, Backend] = {}
         self._encrypted: dict[str, tuple[str, Backend]] = {}
         """For each open encrypted repository, its key file and the storage below the encryption."""
         self._listed: dict[str, dict[str, Entry]] = {}
+        """The last listing of each directory, by its path."""
         self._repositories: set[str] = set()
+        """The locations that were opened with `repository`."""
         self._lock = threading.Lock()
 
     def backend(self, location: str) -> Backend:
-        """The backend rooted at a location. Makes no request."""
+        """Return the backend rooted at a location. Makes no request."""
         backend, key = self._route(location)
         return backend.at(key)
 
     def repository(self, location: str, key_file: str = "") -> Backend:
-        """The backend of a repository. WrongKey unless `key_file` fits it: an encrypted repository needs its
-        key, and an unencrypted one takes none. From now on, reads by path below it are decrypted too."""
+        """Open a repository, and return its backend. From now on, reads by path are decrypted too.
+
+        Raises WrongKey unless `key_file` fits: an encrypted repository needs its key, and an unencrypted one
+        takes none.
+        """
         location = normalize(location)
         try:
             self._use_key(location, key_file)
@@ -68,10 +83,12 @@ class Backends:
                     "and name the directory in it that contains snapshots/"
                 )
             raise
+
         self._repositories.add(location)
         return self.backend(location)
 
     def _use_key(self, location: str, key_file: str) -> None:
+        """Check `key_file` against the repository, and mount or remove its layer of encryption to match."""
         opened_with, storage = self._encrypted.get(location) or ("", self.backend(location))
         if not key_file:
             if storage.list(ENCRYPTED, limit=1):
@@ -88,8 +105,12 @@ class Backends:
             self._encrypted[location] = key_file, storage
 
     def archive(self, location: str, key_file: str = "", *, is_new: bool = True) -> Backend:
-        """The backend of a log directory, which may be `wal` in a repository. Without a key and `is_new`,
-        this makes no request: a segment goes only where its history file already is."""
+        """Return the backend of a log directory, which may be `wal` in a repository.
+
+        `is_new` means that the caller may start an archive there, so the repository around it is checked for
+        encryption even without a key. Otherwise, a call without a key makes no request: a segment goes only
+        where its history file already is.
+        """
         parent, _, name = normalize(location).rpartition("/")
         if name != WAL and key_file:
             raise BadInput(
@@ -98,6 +119,8 @@ class Backends:
             )
         if key_file:
             return self.repository(parent or "/", key_file).at(WAL)
+
+        # Opening the parent without a key raises WrongKey if it is an encrypted repository.
         if name == WAL and is_new and parent and not parent.endswith(":"):
             with contextlib.suppress(AccessDenied, PermissionError):  # access may be limited to wal/
                 self.repository(parent)
@@ -112,7 +135,7 @@ class Backends:
         Keyring(storage, key_file).change(new_key_file)
 
     def key_file(self, location: str) -> str:
-        """The key file with which this repository was opened, or ""."""
+        """Return the key file with which this repository was opened, or ""."""
         key_file, _ = self._encrypted.get(location, ("", None))
         return key_file
 
@@ -132,47 +155,48 @@ class Backends:
         self._listed.clear()
 
     def parallel_reads(self, *locations: str) -> int:
-        """How many threads should read from these locations; empty ones are ignored."""
+        """Return how many threads should read from these locations; empty ones are ignored."""
         return max((self.backend(one).capabilities.parallel_reads for one in locations if one), default=1)
 
     def entries(self, path: str, *, after: str = "") -> dict[str, Entry]:
-        """A listing with sizes. Until the next one, `open` and `stat` of its files cost no request."""
+        """List a directory with sizes. Until the next listing, `open` and `stat` there cost no request."""
         backend, key = self._route(path)
         entries = self._listed[backend.path(key)] = backend.list(key, after=after)
         return dict(entries)
 
     def entries_again(self, path: str, earlier: Mapping[str, Entry], after: str) -> dict[str, Entry]:
-        """Like `entries`, but the names up to `after` come from the caller's `earlier` listing. The last one
-        that is remembered here may be another thread's, and older or incomplete."""
+        """List only the names after `after`, and take the others from the caller's `earlier` listing.
+
+        The listing that is remembered here cannot serve: it may be another thread's, and older or incomplete.
+        """
         backend, key = self._route(path)
         kept = {name: entry for name, entry in earlier.items() if name <= after}
         entries = self._listed[backend.path(key)] = kept | backend.list(key, after=after)
         return dict(entries)
 
     def listed_entry(self, path: str) -> Entry:
-        """What the last listing of its directory showed of this file. Without one, this makes a request."""
+        """Return a file's entry from the last listing of its directory, or else request it."""
         backend, key = self._route(path)
         return self._entry(backend, key) or backend.stat(key)
 
     def is_listed(self, path: str) -> bool:
-        """Whether the last listing of its directory showed this file. If not, it may still exist."""
+        """Return whether the last listing of its directory showed this file. If not, it may still exist."""
         return self._entry(*self._route(path)) is not None
 
     def is_listed_cold(self, path: str) -> bool:
-        """Whether the last listing of its directory showed this file in cold storage."""
+        """Return whether the last listing of its directory showed this file in cold storage."""
         directory, _, name = path.rpartition("/")
         return (entry := self._listed.get(directory, {}).get(name)) is not None and entry.is_cold
 
     def require_warm(self, paths: Iterable[str]) -> None:
-        """Raise one ColdObject for those of these files that are cold. Their listing, if any, saves
-        requests."""
+        """Raise one ColdObject for those of these files that are cold. An earlier listing saves requests."""
         routes = [route for route in map(self._route, paths) if (self._entry(*route) or _COLD).is_cold]
         # Not every store shows in a listing that an object is thawed.
         if any(backend.stat(key).is_cold for backend, key in (*routes[:1], *routes[1:][-1:])):
             raise routes[0][0].cold_error(key for backend, key in routes if backend is routes[0][0])
 
     def open_exact(self, path: str) -> ReadableFile:
-        """See `Backend.open_exact`."""
+        """Open a file for reads at offsets, without reading ahead."""
         if self.is_on_disk(path):
             return self.open(path)
         backend, key = self._route(path)
@@ -181,7 +205,10 @@ class Backends:
         return self._open(path, partial(backend.open_exact, key, listed))
 
     def _open(self, path: str, open_file: Callable[[], ReadableFile]) -> ReadableFile:
-        """Only a repository has another backup to fall back on, so an EIO elsewhere stays an OSError."""
+        """Call `open_file`, and detect bad sectors if the file is in a repository (bad_sectors.py).
+
+        Only a repository has another backup to fall back on, so an EIO elsewhere stays an OSError.
+        """
         for location in tuple(self._repositories):
             key = path.removeprefix(f"{location}/")
             if key != path and bad_sectors.applies_to(key):
@@ -223,7 +250,7 @@ class Backends:
     # --- routing ---------------------------------------------------------------------------------
 
     def is_on_disk(self, path: str) -> bool:
-        """Whether the path is read directly from the local disk."""
+        """Return whether the path is read directly from the local disk."""
         if not path.startswith("/"):
             return ":" not in path
         return not self._mounted or self._route(path)[0] is self._roots["/"]
@@ -233,17 +260,21 @@ class Backends:
         return self._listed.get(directory, {}).get(name)
 
     def _route(self, path: str) -> tuple[Backend, str]:
+        """Return the backend that serves a path, and the path's key in that backend."""
         if self._mounted:
             normal = normalize(path)
+            # In reverse order, a nested location comes before the one that contains it.
             for location, backend in sorted(self._mounted.items(), reverse=True):
                 if f"{normal}/".startswith(f"{location}/"):
                     return backend, normal[len(location) + 1 :]
+
         module, root, key = parse(path)
         if self.profile and module not in SCHEMES.values():
             raise BadInput(
                 f"the profile {self.profile!r} does not apply to {path}",
                 remedy="name an s3:// location, or leave out the profile",
             )
+
         with self._lock:
             if root not in self._roots:
                 connect = importlib.import_module(module).connect
@@ -252,16 +283,17 @@ class Backends:
             return self._roots[root], key
 
 
-# Recovery also reads from a plain disk, which has neither latency nor cold storage.
+# The functions below accept any `Files`, because recovery also reads from a plain disk. That has neither
+# latency nor cold storage.
 
 
 def parallel_reads(files: Files, location: str) -> int:
-    """How many threads should read from a location."""
+    """Return how many threads should read from a location."""
     return files.parallel_reads(location) if isinstance(files, Backends) else 1
 
 
 def entry_of(files: Files, path: str) -> Entry:
-    """What the storage reports about a file now. A plain disk reports no version."""
+    """Return what the storage reports about a file now. A plain disk reports no version."""
     if not isinstance(files, Backends):
         return Entry(files.stat(path).size_bytes)
     directory, _, name = path.rpartition("/")
@@ -269,12 +301,12 @@ def entry_of(files: Files, path: str) -> Entry:
 
 
 def key_file_of(files: Files, location: str) -> str:
-    """See `Backends.key_file`. A plain disk has no encrypted repository."""
+    """Return the key file with which a repository was opened, or "". A plain disk has no encryption."""
     return files.key_file(location) if isinstance(files, Backends) else ""
 
 
 def is_plain_file(files: Files, path: str) -> bool:
-    """Whether this is on a local disk and not encrypted, so that reading a part of a file is cheap."""
+    """Return whether a file is local and not encrypted, so that reading a part of it is cheap."""
     return not isinstance(files, Backends) or files.is_on_disk(path)
 
 
@@ -284,22 +316,23 @@ def open_exact(files: Files, path: str) -> ReadableFile:
 
 
 def is_listed(files: Files, path: str) -> bool:
-    """See `Backends.is_listed`. A local file needs no listing, because it is cheap to look for."""
+    """Return whether the last listing showed this file. False for a local one, which is cheap to look for."""
     return isinstance(files, Backends) and not files.is_on_disk(path) and files.is_listed(path)
 
 
 def is_cold(files: Files, path: str) -> bool:
-    """Whether the last listing showed this file in cold storage."""
+    """Return whether the last listing showed this file in cold storage."""
     return isinstance(files, Backends) and files.is_listed_cold(path)
 
 
 def find_cold(files: Files, paths: Sequence[str]) -> list[str]:
-    """Those that a new listing shows in cold storage. Some tiers appear there only after a failed read."""
+    """Return the paths that a new listing shows as cold. Some tiers show only after a failed read."""
     for directory in sorted({path.rpartition("/")[0] for path in paths}):
         files.list(directory)
     return [path for path in paths if is_cold(files, path)]
 
 
 def require_warm(files: Files, paths: Iterable[str]) -> None:
+    """Raise one ColdObject for those of these files that are cold."""
     if isinstance(files, Backends):
         files.require_warm(paths)

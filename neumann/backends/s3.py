@@ -11,6 +11,10 @@ ignores them, they check first and warn once: two concurrent writers could then 
 
 A proxy may reply in place of the store. So a 404 without NoSuchKey means absent only if a listing confirms
 it, and a success counts only if it has the form of the store's.
+
+A request passes through up to three layers: `_object_request` handles an ambiguous 404 and a conflict,
+`_request` waits for the end of an outage (outages.py), and `_send` calls botocore and translates its errors.
+A `key` is relative to the backend's location; `_key` converts it to the key in the bucket.
 """
 
 from __future__ import annotations
@@ -59,7 +63,7 @@ _TRIES = 4
 _DELETES_MAX = 1000
 _ON_EXISTING = frozenset({"get_object", "head_object", "delete_object"})
 _OPTIONAL = frozenset({"abort_multipart_upload", "delete_objects", "list_multipart_uploads"})
-"""Their callers can do without them, so they do not wait for the end of an outage."""
+"""Operations that their callers can do without, and that therefore do not wait for the end of an outage."""
 _CHANGED = frozenset({"412", "PreconditionFailed"})
 _CONFLICT = frozenset({"409", "ConditionalRequestConflict", "OperationAborted"})
 _CONFLICT_PAUSE_S = 0.25
@@ -80,8 +84,9 @@ _PERMISSIONS = {
     "list_multipart_uploads": "s3:ListBucketMultipartUploads",
     "abort_multipart_upload": "s3:AbortMultipartUpload",
 }
-"""Every other operation needs s3:PutObject."""
+"""The permission that each operation needs. Every other operation needs s3:PutObject."""
 
+# A download is read in pieces that take about _PIECE_S each, within these sizes.
 _PIECE_BYTES_MIN, _PIECE_BYTES_MAX = 4 * 1024, 128 * 1024
 _PIECE_S = 0.1
 _log = logging.getLogger("neumann.s3")
@@ -123,21 +128,29 @@ class _ChangedAfterRetry(FileExistsError):
 
 @dataclass
 class _Learned:
-    """What the replies have shown about the store."""
+    """What the replies have shown about the object store. All views of a backend share it.
+
+    Attributes:
+        missing_conditions: The conditions of a put, IfMatch or IfNoneMatch, that it rejects or ignores.
+        are_conditions_checked: Whether `check_conditions` has tested them.
+        has_start_after: Whether listings honor StartAfter, or None until that could be tested.
+        tiered: The paths that were found in an archive tier of Intelligent-Tiering.
+    """
 
     missing_conditions: set[str] = field(default_factory=set)
     are_conditions_checked: bool = False
     has_start_after: bool | None = None
     tiered: set[str] = field(default_factory=set)
-    """The paths that were found in an archive tier of Intelligent-Tiering."""
 
 
 def connect(root: str, profile: str = "", retries: Retries | None = None) -> Backend:
-    """The backend of `s3://bucket`, with a profile of the `aws` command if one is named."""
+    """Return the backend of `s3://bucket`, with a profile of the `aws` command if one is named."""
     return S3Backend(root, profile, retries)
 
 
 class S3Backend(Backend):
+    """Stores objects in a bucket of Amazon S3 or a compatible store, whose quirks it detects at run time."""
+
     def __init__(self, location: str, profile: str = "", retries: Retries | None = None) -> None:
         super().__init__(location)
         self._root = parse(location).root
@@ -181,6 +194,7 @@ class S3Backend(Backend):
         )
         if page.get("IsTruncated") or page.get("CommonPrefixes"):  # it does not show every object
             return dict.fromkeys(self._entries(key, "", None))
+
         nested: dict[str, dict[str, Entry]] = {}
         for one in page.get("Contents", ()):
             name, _, file = one["Key"][len(prefix) :].partition("/")
@@ -189,7 +203,7 @@ class S3Backend(Backend):
         return dict.fromkeys(nested) if self._learned.tiered else nested  # only `list` finds out the tiers
 
     def _entries(self, key: str, after: str, limit: int | None) -> dict[str, Entry]:
-        """The entries after a name: all of them, or more than `limit`."""
+        """List the entries after the name `after`, page by page, until there are more than `limit`."""
         prefix, entries, tokens, tiered = self._prefix(key), {}, set[str](), []
         more = {"StartAfter": prefix + after} if after else {}
         options = {"OptionalObjectAttributes": ["RestoreStatus"], "MaxKeys": min(limit or 1000, 999) + 1}
@@ -202,7 +216,9 @@ class S3Backend(Backend):
                 if (name := one["Key"][len(prefix) :]) > after:
                     entries[name] = _entry(one)
                     tiered += [name] if one.get("StorageClass") == "INTELLIGENT_TIERING" else []
-            if tokens and not _keys(page) and not self._has_start_after(key):  # its token is a key too
+
+            # A store without StartAfter uses a key as its token, and loses its place if that key is deleted.
+            if tokens and not _keys(page) and not self._has_start_after(key):
                 raise _failed(self.path(key), "an object was deleted during the listing")
             if not page.get("IsTruncated") or (limit is not None and len(entries) > limit):
                 break
@@ -210,7 +226,9 @@ class S3Backend(Backend):
                 raise _failed(self.path(key), "its listing repeats a page")
             tokens.add(token)
             more = {"ContinuationToken": token}
-        if tiered and self._learned.tiered:  # only a HEAD shows the tier, so not before one was archived
+
+        # Only a HEAD shows an object's tier. Spend those requests only once an archived object was seen.
+        if tiered and self._learned.tiered:
             with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
                 for name, entry in zip(tiered, pool.map(self.at(key).stat, tiered), strict=True):
                     entries[name] = entry
@@ -218,9 +236,13 @@ class S3Backend(Backend):
         return entries
 
     def _has_start_after(self, key: str) -> bool:
-        """Whether a listing can begin at a name that does not exist. `rclone serve s3` returns nothing or
-        everything, and fills its pages in the order of time, which would hide the end of the log."""
+        """Return whether a listing can begin at a name that does not exist. Assume so until it is tested.
+
+        `rclone serve s3` returns nothing or everything, and fills its pages in the order of time, which would
+        hide the end of the log.
+        """
         prefix, learned = self._prefix(key), self._learned
+        # These sort before and after ordinary names. The test needs a directory that is not empty.
         low, high = f"{prefix}!", f"{prefix}~"
         if learned.has_start_after is None and any(one > low for one in _keys(self._page(key, MaxKeys=2))):
             first, beyond = (self._first_key(key, prefix, StartAfter=start) for start in (low, high))
@@ -264,12 +286,13 @@ class S3Backend(Backend):
     def read_range(self, key: str, offset: int, length: int) -> bytes:
         try:
             return self._get(key, range(offset, offset + length)).data if length else b""
-        except EOFError:
+        except EOFError:  # The offset is at or after the end.
             return b""
 
     def thaw_command(self, paths: Iterable[str]) -> str:
         endpoint = without_password(self._client.get()[1].meta.endpoint_url)
         option = "" if endpoint.endswith(".amazonaws.com") else f" --endpoint-url {shlex.quote(endpoint)}"
+
         requests = defaultdict(list)
         for path in paths:  # Intelligent-Tiering refuses Days
             requests["'{}'" if path in self._learned.tiered else "Days=7"].append(path)
@@ -285,7 +308,7 @@ class S3Backend(Backend):
         )
 
     def _first_key(self, key: str, prefix: str, **more: str) -> str:
-        """The first key of the bucket with this prefix, or "". Delete markers can leave a page empty."""
+        """Return the bucket's first key with this prefix, or "". Delete markers can leave a page empty."""
         while True:
             page = cast(_Page, self._request("list_objects_v2", key, Prefix=prefix, MaxKeys=1, **more))
             if (keys := _keys(page)) or not page.get("IsTruncated"):
@@ -293,10 +316,11 @@ class S3Backend(Backend):
             more = {"ContinuationToken": page["NextContinuationToken"]}
 
     def _get(self, key: str, span: range | None = None) -> Stored:
+        """Download an object, or the bytes in `span`, with retries during an outage."""
         return self._retries.run(self._root, lambda: self._download(key, span))
 
     def _download(self, key: str, span: range | None) -> Stored:
-        """botocore retries a request, but not if the connection fails within the response body."""
+        """Download an object or a range. Retry if the connection fails within the body: botocore does not."""
         errors = self._client.get()[0]
         options = {"Range": f"bytes={span[0]}-{span[-1]}"} if span else {}
         for tries_left in reversed(range(_TRIES)):
@@ -320,7 +344,7 @@ class S3Backend(Backend):
         self._read_back(key, data)
 
     def append(self, key: str, data: bytes, offset: int) -> None:
-        """Without a read-back, which would double the requests of a stream."""
+        """Create an object without reading it back, which would double the requests of a log stream."""
         assert not offset, "an object cannot grow"
         try:
             self._create(key, data)
@@ -336,12 +360,14 @@ class S3Backend(Backend):
                 is_done = self._put_if(key, data, IfMatch=old.tag)
             except FileExistsError:  # Ceph and DigitalOcean Spaces compare the ETag without its quotes
                 is_done = self._put_if(key, data, IfMatch=old.tag.strip('"'))
+            # Without conditional puts, compare first and then write.
             if not is_done:
                 if self._object_request("head_object", key).get("ETag") != old.tag:
                     raise taken(self.path(key))
                 self._put(key, data)
         except FileNotFoundError as error:  # deleted meanwhile, which is a change too
             raise taken(self.path(key)) from error
+
         self._read_back(key, data)
 
     def upload(self, key: str) -> _MultipartUpload:
@@ -377,6 +403,8 @@ class S3Backend(Backend):
     def check_conditions(self, key: str) -> None:
         if self._learned.are_conditions_checked or (stored := self.read(key)) is None:
             return
+
+        # Both conditions are false for this object, so the store must refuse both puts.
         for name, value in (("IfNoneMatch", "*"), ("IfMatch", f'"{"0" * 32}"')):
             with suppress(FileExistsError):  # the right reply
                 with suppress(_Unsupported):
@@ -391,24 +419,30 @@ class S3Backend(Backend):
         self._learned.missing_conditions.add(name)
 
     def _exercise(self, key: str) -> None:
+        """Also exercise conditional puts, a listing with a start, and a multipart upload."""
         super()._exercise(key)
         self.check_conditions(key)
+
         directory, _, name = key.rpartition("/")
         if name not in self.list(directory, after=name[:-1]):
             raise read_back_failed(self.path(key))
+
         upload = _MultipartUpload(self, key, 1)  # one part, which as the last may have any size
         upload.write(b"1")
         upload.commit(lambda file: file.close())
 
     def _create(self, key: str, data: bytes) -> None:
+        """Put an object unless it exists. Without conditional puts, check first and then write."""
         if not self._put_if(key, data, IfNoneMatch="*"):
             if self.exists(key):
                 raise taken(self.path(key))
             self._put(key, data)
 
     def _put_if(self, key: str, data: bytes, **condition: str) -> bool:
-        """Put the object if the condition holds, else FileExistsError. False if the store has no
-        conditional puts, and nothing was written."""
+        """Put the object if the one `condition` holds, and otherwise raise FileExistsError.
+
+        Returns False, and writes nothing, if the store does not support the condition.
+        """
         (name,) = condition
         if name not in self._learned.missing_conditions:
             try:
@@ -419,7 +453,7 @@ class S3Backend(Backend):
         return False
 
     def _put(self, key: str, data: bytes, **condition: str) -> None:
-        """A bucket with Object Lock rejects a put without a checksum."""
+        """Put an object with its checksum, without which a bucket with Object Lock would reject it."""
         try:
             self._object_request("put_object", key, Body=data, ContentMD5=_md5(data), **condition)
         except (_ForeignReply, _ChangedAfterRetry):  # only the object can tell whether it was stored
@@ -434,13 +468,15 @@ class S3Backend(Backend):
     # --- requests --------------------------------------------------------------------------------
 
     def _key(self, key: str) -> str:
+        """Return the full key in the bucket, which includes the prefix of the location."""
         return self.path(key)[len(self._root) + 1 :]
 
     def _prefix(self, key: str) -> str:
+        """Return the prefix of the objects in the directory `key`, which is "" for the whole bucket."""
         return f"{self._key(key)}/".lstrip("/")
 
     def _object_request(self, operation: str, key: str, **options: object) -> dict[str, Any]:
-        """A request for one object. botocore retries neither a 404 nor a 409."""
+        """Make a request for one object. Retry an unconfirmed 404 and a 409, which botocore does not."""
         for tries_left in reversed(range(_TRIES)):
             try:
                 return self._request(operation, key, Key=self._key(key), **options)
@@ -459,6 +495,7 @@ class S3Backend(Backend):
         raise AssertionError("unreachable")
 
     def _request(self, operation: str, key: str, **options: object) -> dict[str, Any]:
+        """Call the botocore method `operation`, with retries during an outage. Errors name `key`."""
         attempts = itertools.count()
         retries = Retries() if operation in _OPTIONAL else self._retries
         return retries.run(
@@ -468,6 +505,7 @@ class S3Backend(Backend):
     def _send(
         self, operation: str, key: str, options: dict[str, object], *, is_retry: bool
     ) -> dict[str, Any]:
+        """Call botocore once, and check that the reply comes from the store rather than a proxy."""
         with self._translated(operation, key, is_conditional="IfMatch" in options, is_retry=is_retry):
             reply: dict[str, Any] = getattr(self._client.get()[1], operation)(Bucket=self._bucket, **options)
         if not _is_from_store(operation, reply):
@@ -494,6 +532,8 @@ class S3Backend(Backend):
         except errors.ClientError as error:
             code = str(error.response.get("Error", {}).get("Code"))
             metadata = error.response.get("ResponseMetadata", {})
+
+            # Replies about the state of the object.
             if code == "NoSuchKey" and (operation in _ON_EXISTING or is_conditional):
                 raise missing(path) from error
             if code in _CHANGED and operation == "put_object":
@@ -508,6 +548,8 @@ class S3Backend(Backend):
                 if "ArchiveStatus" in self._object_request("head_object", key):
                     self._learned.tiered.add(path)
                 raise self.cold_error([key]) from error
+
+            # Failures of the store, or of the access to it.
             status = metadata.get("HTTPStatusCode")
             if status == 507 or code in _FULL:
                 # A running 0.4.0 or 0.5.0 loads this file, and has no `errors.repository_full`.
@@ -573,6 +615,7 @@ class _MultipartUpload:
         return held.getvalue()
 
     def _send_part(self) -> None:
+        """Upload the buffer as the next part. The first part starts the multipart upload."""
         self._id = self._id or self._backend._object_request("create_multipart_upload", self._key)["UploadId"]
         data, number = self._take_held(), len(self._parts) + 1
         sent = self._object_request("upload_part", Body=data, ContentMD5=_md5(data), PartNumber=number)
@@ -583,14 +626,17 @@ class _MultipartUpload:
 
 
 def _connection_errors(errors: Any) -> tuple[type[Exception], ...]:
-    """botocore lets the errors of lower layers escape from a body, such as that of a broken TLS record."""
+    """Return the exception classes of a failed connection. `errors` is `botocore.exceptions`.
+
+    botocore lets the errors of lower layers escape from a body, such as that of a broken TLS record.
+    """
     from urllib3.exceptions import HTTPError
 
     return errors.ConnectionError, errors.HTTPClientError, errors.IncompleteReadError, HTTPError, ssl.SSLError
 
 
 def _kind_of(operation: str, status: int, code: str) -> type[Unavailable]:
-    """The class of an error reply that has no special meaning."""
+    """Return the exception class for an error reply that has no special meaning."""
     if status == 404:  # a listing gets it from a proxy whose store is down
         return Transient if operation == "list_objects_v2" else _BareNotFound
     is_transient = status >= 500 or status in (408, 429) or code == "RequestTimeout"
@@ -598,8 +644,10 @@ def _kind_of(operation: str, status: int, code: str) -> type[Unavailable]:
 
 
 def _receive(body: Any) -> bytes:
-    """The body of a response. It is read in pieces, so that a slow download shows its progress. A read waits
-    for its whole piece, and small ones cost CPU time, so their size follows the rate."""
+    """Read the body of a response in pieces, so that a slow download shows its progress.
+
+    A read waits for its whole piece, and small pieces cost CPU time, so their size follows the transfer rate.
+    """
     received = io.BytesIO()  # Joining a list of pieces would need twice the memory.
     size, started_s = 0, time.monotonic()
     while piece := body.read(min(max(size, _PIECE_BYTES_MIN), _PIECE_BYTES_MAX)):
@@ -621,7 +669,10 @@ def _keys(page: _Page) -> list[str]:
 
 
 def _is_from_store(operation: str, reply: dict[str, Any]) -> bool:
-    """botocore takes a web page with status 200 for an object, an empty listing or a completed write."""
+    """Return whether a successful reply has the form that S3 gives to this operation.
+
+    botocore takes a web page with status 200 for an object, an empty listing or a completed write.
+    """
     status, headers = (reply["ResponseMetadata"][name] for name in ("HTTPStatusCode", "HTTPHeaders"))
     if operation == "list_objects_v2":
         return "NextContinuationToken" in reply if reply.get("IsTruncated") else "IsTruncated" in reply
@@ -631,6 +682,7 @@ def _is_from_store(operation: str, reply: dict[str, Any]) -> bool:
         return True  # the caller checks the effect
     if (operation, status) == ("delete_object", 204):
         return True
+
     is_page = headers.get("content-type", "").startswith("text/html") and headers.get("content-length") != "0"
     return not is_page and ("etag" in headers or "x-amz-request-id" in headers)
 
@@ -640,6 +692,7 @@ def _md5(data: bytes) -> str:
 
 
 def _denied(path: str, permission: str, reason: str) -> AccessDenied:
+    """Build the error for a denied request. A permission that `reason` names overrides `permission`."""
     reason = " ".join(reason.split())[:1000]
     if named := re.search(r"not authorized to perform: (\w+:\w+)", reason):  # it may be one of KMS
         permission = named[1]
@@ -651,6 +704,7 @@ def _denied(path: str, permission: str, reason: str) -> AccessDenied:
 
 
 def _failed(path: str, error: object, kind: type[Unavailable] = Unavailable) -> Unavailable:
+    """Build an error of the class `kind`, with a remedy that fits the text of `error`."""
     text = " ".join(str(error).split())
     remedy = "check the AWS_ variables of the environment; try again"
     if "CERTIFICATE_VERIFY_FAILED" in text:

@@ -1,4 +1,8 @@
-"""The botocore client of an S3 backend, and its credentials, which may be rotated or expire at any time."""
+"""Creates the botocore client of an S3 backend, and keeps its credentials current.
+
+Credentials may be rotated or expire at any time, so `Client` replaces the botocore client when they may have
+changed. botocore is an optional dependency, and is imported only when the first client is created.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +22,21 @@ from neumann.errors import ConfigError, NeumannError, Unavailable
 CONNECTIONS_MAX = 32
 _TIMEOUT_S, _DIAL_TIMEOUT_S = 60, 10
 _UNSENT_BYTES_MAX = 256 * 1024
-"""The wait for the reply begins when the kernel has the body. A slow link must send the rest well in time."""
+"""The limit on unsent data in a socket. The timeout for the reply starts when the kernel has the whole body,
+so even a slow link must be able to send this much well within it."""
 _RECONNECT_S = 5.0
-"""Creating a client is expensive, and a narrow policy denies some requests routinely."""
+"""The minimum age at which a distrusted client is replaced. Creating one is expensive, and a narrow policy
+denies some requests routinely."""
 _FILES = {"AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials", "AWS_CONFIG_FILE": "~/.aws/config"}
 _MACHINE_VENDORS = ("/sys/class/dmi/id/sys_vendor", "/sys/hypervisor/uuid")
 _log = logging.getLogger("neumann.s3")
 
 
 class Client:
-    """Created at first use, and again when the files of the `aws` command change or after `distrust`."""
+    """Holds a botocore client that makes up to `tries` attempts at each request.
+
+    It is created at first use, and again when the files of the `aws` command change or after `distrust`.
+    """
 
     def __init__(self, tries: int, profile: str = "") -> None:
         self.secrets = Secrets()
@@ -40,7 +49,7 @@ class Client:
         self._versions: list[object] = []
 
     def get(self) -> tuple[Any, Any]:
-        """botocore's errors, and the client."""
+        """Return the module `botocore.exceptions` and the client, which is created or replaced if needed."""
         with self._lock:
             versions = [_version(os.environ.get(name, default)) for name, default in _FILES.items()]
             is_due = self._is_distrusted and time.monotonic() - self._connected_at >= _RECONNECT_S
@@ -61,10 +70,11 @@ class Client:
             self._connected[1].close()
 
     def distrust(self) -> None:
-        """The credentials may be outdated."""
+        """Note that the credentials may be outdated, so that `get` soon replaces the client."""
         self._is_distrusted = True
 
     def _refresh(self, current: Callable[[], Any]) -> object:
+        """Return the credentials from botocore's `current`, and remember them for redaction."""
         try:
             credentials = current()
         except Exception as error:  # providers raise anything, even FileNotFoundError
@@ -73,11 +83,13 @@ class Client:
                 f"the credentials for S3 could not be renewed: {self.secrets.redact(error)}",
                 remedy="check their source, such as credential_process or the SSO session; try again",
             ) from None
+
         self.secrets.remember(credentials.access_key, credentials.secret_key, credentials.token)
         return credentials
 
 
 def _version(path: str) -> object:
+    """Return a value that changes when the file is modified, replaced, created or deleted."""
     try:
         stat = os.stat(os.path.expanduser(path))
     except OSError as error:
@@ -88,7 +100,7 @@ def _version(path: str) -> object:
 def _connect(
     tries: int, profile: str, secrets: Secrets, refresh: Callable[[Callable[[], object]], object]
 ) -> tuple[Any, Any]:
-    """botocore's errors, and a client with the settings of the `aws` command.
+    """Return the module `botocore.exceptions`, and a client with the settings of the `aws` command.
 
     The keys, region and endpoint of a `profile` override the variables, which describe another site.
     """
@@ -100,6 +112,7 @@ def _connect(
         # A running 0.4.0 or 0.5.0 loads this file, and has no `remedy.install_extra`.
         remedy = "in the clone of neumann, run: pip install '.[s3]'"
         raise NeumannError("botocore is not installed", remedy=remedy) from error
+
     config = Config(
         connect_timeout=_DIAL_TIMEOUT_S,
         read_timeout=_TIMEOUT_S,
@@ -109,18 +122,22 @@ def _connect(
         response_checksum_validation="when_required",
     )
     install_log_filter()
+
     session = Session(profile=profile or None)
     try:
         secrets.read_settings(session.full_config["profiles"].values())
         settings = session.get_scoped_config() if profile else {}
         if region := settings.get("region") or os.environ.get("AWS_REGION"):
             session.set_config_variable("region", region)  # the client that assumes a role needs it too
+
+        # Find the credentials, and route each use of them through `refresh`.
         if not _may_have_role():
             session.get_component("credential_provider").remove("iam-role")
         if (credentials := session.get_credentials()) is None:
             raise _no_credentials("none were found")
         current = credentials.get_frozen_credentials  # botocore calls it to sign each request
         credentials.get_frozen_credentials = lambda: refresh(current)
+
         services = session.full_config.get("services", {}).get(settings.get("services"), {})
         endpoint = services.get("s3", {}).get("endpoint_url") or settings.get("endpoint_url")
         session.register(s3_listing.EVENT, s3_listing.parse_objects)
@@ -138,8 +155,11 @@ def _connect(
 
 
 def _allow_slow_uploads(client: Any) -> None:
-    """botocore sends with the short timeout for connecting, and has no setting for that. On a slow link,
-    a full socket buffer takes longer to accept more, so every attempt at a large upload would fail."""
+    """Give the client's connections the long timeout for sending too.
+
+    botocore sends with the short timeout for connecting, and has no setting for that. On a slow link, a full
+    socket buffer takes longer to accept more, so every attempt at a large upload would fail.
+    """
     try:
         pools = client._endpoint.http_session._pool_classes_by_scheme
         pools.update({scheme: _patient_pool(pool) for scheme, pool in pools.items()})
@@ -148,7 +168,7 @@ def _allow_slow_uploads(client: Any) -> None:
 
 
 def _patient_pool(pool: Any) -> type:
-    """A subclass of botocore's pool whose connections wait as long to send as to receive."""
+    """Return a subclass of botocore's pool whose connections wait as long to send as to receive."""
 
     class Connection(pool.ConnectionCls):  # type: ignore[misc]
         def connect(self) -> None:
@@ -165,17 +185,24 @@ def _patient_pool(pool: Any) -> type:
 
 
 def _free_request(exception: BaseException | None, **_: object) -> None:
-    """The error of a broken connection forms a cycle with botocore's frames, which hold the body."""
+    """Drop the tracebacks of a failed request, so that its body is freed immediately.
+
+    The error of a broken connection forms a reference cycle with botocore's frames, which hold the body.
+    """
     while exception is not None:
         exception.__traceback__ = None
         exception = exception.__context__
 
 
 def _may_have_role() -> bool:
-    """Whether this may be an EC2 instance. Elsewhere the metadata service does not respond, and missing
-    credentials would be reported only after a timeout."""
+    """Return whether this may be an EC2 instance, which can get credentials from its IAM role.
+
+    Elsewhere the metadata service does not respond, and missing credentials would be reported only after a
+    timeout.
+    """
     if "AWS_EC2_METADATA_SERVICE_ENDPOINT" in os.environ:
         return True
+
     for path in _MACHINE_VENDORS:
         try:
             with open(path, encoding="ascii", errors="replace") as file:

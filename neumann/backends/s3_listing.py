@@ -35,6 +35,8 @@ def parse_objects(
         objects = [_object(element, namespace) for element in page if element.tag.endswith("Contents")]
     except (ElementTree.ParseError, ValueError):
         return  # botocore gets the unchanged body, and either understands it or reports it
+
+    # botocore parses the remaining body, and merges `customized_response_dict` into its result.
     if objects:
         page[:] = [element for element in page if not element.tag.endswith("Contents")]
         response_dict["body"] = ElementTree.tostring(page)

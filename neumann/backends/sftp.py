@@ -1,5 +1,8 @@
 """Reads and appends with SFTP version 3 (draft-ietf-secsh-filexfer-02), over the pipes of an ssh process.
 
+A packet consists of its length, its type, a request id and a body. To hide the latency, requests are sent in
+batches, and the responses are matched to them by id. Strings and data in a body are preceded by their length.
+
 Paths are `host:path`. A lost connection raises EOFError.
 """
 
@@ -34,7 +37,7 @@ _ATTRIBUTES = struct.Struct(">IQIII")
 _READ_BYTES = 32 * 1024
 """The largest read that every server must support."""
 _WINDOW = 256
-"""Reads in flight. Their requests must fit into a pipe, or both sides would wait."""
+"""The size of a batch. The requests of that many reads must fit into a pipe, or both sides would wait."""
 
 
 class Sftp:
@@ -46,15 +49,17 @@ class Sftp:
         self._exchange([(_INIT, b"")], first_id=3)  # the version takes the position of the id
 
     def stat(self, path: str, *, follow: bool = True) -> FileStat:
+        """Return the size and the kind of a file. SFTP reports neither its hard links nor its inode."""
         (attributes,) = self._call(path, [(_STAT if follow else _LSTAT, _name(path))])
         _, size, _, _, mode = _ATTRIBUTES.unpack_from(attributes)
         return FileStat(size, 1, 0, KINDS[stat.filemode(mode)[0]], 0)
 
     def read(self, path: str, offset: int, length: int) -> bytes:
-        """Up to `length` bytes; fewer only at the end."""
+        """Read `length` bytes at `offset`, or fewer if the file ends first."""
         stat = self.stat(path)
         if stat.kind != "file":  # opening a FIFO would block the server
             raise no_file(path, stat.kind)
+
         (handle,) = self._call(path, [(_OPEN, _name(path) + _FOR_READING)])
         end, data = min(offset + length, stat.size_bytes), bytearray()
         try:
@@ -84,7 +89,10 @@ class Sftp:
         return max(0, self.stat(path).size_bytes - offset) if any(failures) else len(data)
 
     def _call(self, path: str, requests: list[tuple[int, bytes]]) -> list[bytes]:
-        """The body of each response; empty at the end of a file."""
+        """Send requests of one type, and return the body of each response, or b"" at the end of a file.
+
+        Any other status response raises an OSError for `path`.
+        """
         bodies = []
         for kind, body in self._exchange(requests):
             code = int.from_bytes(body[:4])
@@ -95,12 +103,14 @@ class Sftp:
         return bodies
 
     def _exchange(self, requests: list[tuple[int, bytes]], first_id: int = 0) -> list[tuple[int, bytes]]:
+        """Send a batch of requests, and return their responses in the same order."""
         try:
             for number, (kind, body) in enumerate(requests, first_id):
                 self._requests.write(struct.pack(">IBI", 5 + len(body), kind, number) + body)
             self._requests.flush()
         except OSError as error:
             raise EOFError from error
+
         responses = {}
         for _ in requests:
             size, kind, number = struct.unpack(">IBI", self._receive(9))
@@ -116,5 +126,6 @@ class Sftp:
 
 
 def _name(path: str) -> bytes:
+    """Encode the part of `host:path` after the colon as an SFTP string."""
     name = os.fsencode(path.partition(":")[2] or ".")
     return struct.pack(">I", len(name)) + name

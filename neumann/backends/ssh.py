@@ -55,7 +55,7 @@ _OPTIONS = (
     *("-o", "SessionType=default", "-o", "StdinNull=no", "-o", "ForkAfterAuthentication=no"),
 )
 _SHELL = 'exec env -i PATH="$PATH" LC_ALL=C sh'
-"""Without the variables of that account: some change what `ls` prints."""
+"""Starts the remote shell without the account's variables, because some change what `ls` prints."""
 
 _FILE_SYNCS = {"file": "sync", "uutils": "sync -d"}
 """The commands that sync one file. Without -d, uutils ignores the name and syncs every disk of the host."""
@@ -67,7 +67,7 @@ _SYNC_KINDS = (
     "(*FILE*) echo file;; "
     "(*) uname -s;; esac"
 )
-"""Prints a key of _FILE_SYNCS if `sync` can sync one file, or else the system."""
+"""A script that prints a key of _FILE_SYNCS if `sync` can sync one file, or else the system's name."""
 _UNKNOWN_FILE = re.compile(r"^ *\S+ +.\?{9}[ ?]*(?P<name>.*)", re.MULTILINE)
 """The line of uutils' `ls -lni` for a file that was just deleted or is unreadable. It still exits with 0."""
 
@@ -78,11 +78,12 @@ _HANDSHAKES_MAX = 4
 _CHUNK_BYTES = 1024 * 1024
 _STDERR_BYTES_MAX = 1000
 _PRINTED_BYTES_MAX = 16 * 1024
-"""A command may be so long on every system, with four characters for each byte."""
+"""The largest write that is sent inside a command. At four characters a byte, it fits on every system."""
 _PRINTED = tuple("%%" if byte == ord("%") else f"\\{byte:03o}" for byte in range(256))
-"""Each byte as printf of every shell takes it."""
+"""The escape for each byte value, in a form that the printf of every shell accepts."""
 _HAS_MOVED, _NOT_RUN, _SSH_FAILED = 99, 126, 255
 """Exit statuses: that of our append, the lowest for a program that did not start or was killed, and ssh's."""
+# The errno for each text that a command may print when it fails.
 _ERRORS = {
     text: number
     for number in (
@@ -101,11 +102,13 @@ T = TypeVar("T")
 
 
 def connect(root: str) -> Backend:
-    """The backend of `host:`."""
+    """Return the backend of `host:`."""
     return SshBackend(root)
 
 
 class SshBackend(DirectoryBackend):
+    """A `DirectoryBackend` on `SshFiles`, whose reads are adapted to need fewer round trips."""
+
     capabilities = DirectoryBackend.capabilities._replace(parallel_reads=16)
 
     def __init__(self, location: str) -> None:
@@ -124,6 +127,7 @@ class SshBackend(DirectoryBackend):
         return self._host.read_range(self.path(key), offset, length)
 
     def open(self, key: str, entry: Entry | None = None) -> ReadableFile:
+        """Open a file with read-ahead, as for an object store, rather than as a local file."""
         return Backend.open(self, key, entry)
 
     def may_be_writable(self) -> bool:
@@ -135,7 +139,10 @@ class _Lost(Exception):
 
 
 class _Shell:
-    """One connection: it runs one command after the other, and returns the result of each."""
+    """One ssh process with a remote shell, which runs one command after the other.
+
+    If `start_sftp` has set `sftp`, the shell is gone, and only that session can be used.
+    """
 
     def __init__(self, command: Sequence[str], host: str) -> None:
         self.sftp: Sftp | None = None
@@ -150,9 +157,16 @@ class _Shell:
             raise
 
     def run(self, script: str) -> tuple[bytes, str, int]:
-        """(output, end of standard error, exit status); _Lost if the connection ends before that."""
+        """Run a script, and return its output, the end of its standard error, and its exit status.
+
+        Raises _Lost if the connection ends before that.
+        """
         process, end = self._process, self._token.decode()
         assert process.stdin is not None and process.stdout is not None
+
+        # All three results share one stream, in which a random token separates them: "OUTPUT\nTOKEN STDERR
+        # TOKEN=STATUS\n". The output passes through descriptor 3, while `e` collects the rest, which is then
+        # printed as one line, the trailer.
         line = (
             f'{{ e=$({{ {{ {script} ; }} 2>&1 >&3 3>&- </dev/null; echo " {end}=$?"; }} '
             f"| tail -c {_STDERR_BYTES_MAX}); }} 3>&1; "
@@ -163,15 +177,17 @@ class _Shell:
             process.stdin.flush()
         except OSError as error:
             raise _Lost(self._last_error()) from error
+
         output, trailer = self._read_response(process.stdout.fileno())
         message, _, status = trailer.partition(f"{end}=")  # a shell that is killed prints no status
         return output, message.strip(), int(status) if status.isdigit() else _NOT_RUN
 
     def log_in(self) -> None:
-        """Skip what a login prints."""
+        """Wait until the shell responds, and skip what the login prints."""
         try:
             self.run(":")
         except _Lost as lost:
+            # A lower exit status than ssh's own is that of the remote side, so the login itself worked.
             if self._process.poll() not in range(_SSH_FAILED):
                 raise
             raise _Lost(
@@ -183,6 +199,7 @@ class _Shell:
         script = f'for p in {" ".join(SERVERS)}; do if [ -x "$p" ]; then echo "$p"; break; fi; done'
         if not (server := self.run(script)[0].strip()):
             return
+
         requests, responses = self._process.stdin, self._process.stdout
         assert requests is not None and responses is not None
         try:
@@ -194,6 +211,7 @@ class _Shell:
             raise _Lost(self._last_error()) from error
 
     def _read_response(self, fd: int) -> tuple[bytes, str]:
+        """Read up to the trailer that `run` describes. Return the output and the trailer's text."""
         mark = b"\n" + self._token + b" "
         data = bytearray()
         while True:
@@ -202,6 +220,7 @@ class _Shell:
                 raise _Lost(self._last_error())
             data += chunk
             note_received()
+
             if data.endswith(b"\n"):
                 at = data.rfind(mark, -len(mark) - 2 * _STDERR_BYTES_MAX)
                 if at >= 0:
@@ -210,6 +229,7 @@ class _Shell:
                     return bytes(data), trailer
 
     def _last_error(self) -> str:
+        """Return the last line of ssh's own standard error, after giving it a moment to exit."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(timeout=1)
         self._stderr.seek(0)
@@ -230,7 +250,7 @@ _Pool = PerProcess[list[_Shell]]
 
 
 class SshFiles:
-    """Files on a host; every path begins with `host:`. Calls use a connection pool."""
+    """The `WritableFiles` of one host, through shell commands and SFTP. Every path begins with `host:`."""
 
     def __init__(self, host: str) -> None:
         assert not host.startswith("-")
@@ -239,6 +259,7 @@ class SshFiles:
         self._shells: _Pool = PerProcess(list)
         self._readers: _Pool = PerProcess(list)
         self._handshakes = PerProcess(lambda: threading.Semaphore(_HANDSHAKES_MAX))
+        # What _SYNC_KINDS has printed on this host, or "" before the first sync.
         self._sync_kind = ""
 
     def close(self) -> None:
@@ -251,6 +272,7 @@ class SshFiles:
 
     def open(self, path: str, *, write: bool = False, create: bool = False) -> SshFile:
         if create:
+            # With `set -C`, the redirection fails if the file exists.
             self._change(f"(set -C; : > {self._quoted(path)})", path)
             return SshFile(self, path, 0)
         stat = self.stat(path)
@@ -281,7 +303,7 @@ class SshFiles:
         return self._using(self._readers, request, _PAUSES_S)
 
     def listing(self, path: str) -> dict[str, FileStat]:
-        """The files in a directory, from one command."""
+        """Return the files in a directory from one `ls`, which is repeated if a deletion disturbs it."""
         for _ in range(_LISTINGS):
             try:
                 output = self._query(f"ls -lnA -i -- {self._quoted(path + '/')}", path)
@@ -290,6 +312,7 @@ class SshFiles:
                     return {}
                 problem, remedy = "files were deleted meanwhile", "try again when less is written there"
                 continue
+
             text = output.decode(errors="surrogateescape")
             if unknown := _UNKNOWN_FILE.search(text):  # skipping the line could hide a file that exists
                 problem = f"{unknown['name']!r} is unreadable, or was deleted meanwhile"
@@ -308,7 +331,7 @@ class SshFiles:
         return output.rstrip("\n").partition(" -> ")[2]
 
     def read_range(self, key: str, offset: int, length: int) -> bytes:
-        """Up to `length` bytes of the file with the path `key`; fewer only at the end."""
+        """Read `length` bytes of the file with the path `key`, or fewer if it ends first."""
 
         def read(shell: _Shell) -> bytes:
             if shell.sftp is not None:
@@ -352,7 +375,7 @@ class SshFiles:
             raise _os_error(message, status, path)
 
     def _pipe(self, script: str, data: bytes) -> tuple[str, int]:
-        """Run a command with this input, in an ssh of its own. Returns its standard error and exit status."""
+        """Run a script with this input in a new ssh process. Return its standard error and exit status."""
         process = _start(
             [*self._command, *_OPTIONS, "--", self._host, f"{_SHELL} -c {shlex.quote(script)}"],
             stdout=subprocess.DEVNULL,
@@ -364,13 +387,14 @@ class SshFiles:
             except BaseException:
                 process.kill()
                 raise
+
         text = stderr.decode(errors="replace").strip()
         if process.returncode == _SSH_FAILED:
             raise self._unreachable(text)
         return text, process.returncode
 
     def sync(self, path: str) -> None:
-        """fsync of a file or directory on that host."""
+        """Make a file or directory durable, as far as the host's `sync` can."""
         if not self._sync_kind:
             self._sync_kind = self._query(_SYNC_KINDS, path).decode().strip()
             if self._sync_kind not in (*_FILE_SYNCS, "Linux"):
@@ -378,6 +402,7 @@ class SshFiles:
                     "%s can't say when a file is on its disk: a power loss there may lose the newest files",
                     self._host,
                 )
+
         command = _FILE_SYNCS.get(self._sync_kind)
         self._change(f"{command} -- {self._quoted(path)}" if command else "sync", path)
 
@@ -392,6 +417,7 @@ class SshFiles:
         _, message, status = self._using(self._shells, lambda shell: shell.run(script), ())
         if not message and not status:
             return
+
         error = _os_error(message, status, target)
         # Each `ln` has its own words for a name that is taken.
         is_unknown_refusal = bool(message) and 0 < status < _NOT_RUN and error.errno == errno.EIO
@@ -403,8 +429,11 @@ class SshFiles:
         self._change(f"rm -- {self._quoted(path)}", path)
 
     def make_dirs(self, path: str) -> None:
+        """Create a directory and its missing ancestors, and sync the parent of each."""
         if self.exists(path):
             return
+
+        # `dirname` gives "" for `host:name`, which is in the home directory, and `host:` for `host:/name`.
         above, host = posixpath.dirname(path), f"{self._host}:"
         parent = {"": f"{host}.", host: f"{host}/"}.get(above, above)
         self.make_dirs(parent)
@@ -417,16 +446,17 @@ class SshFiles:
     # --- the connection --------------------------------------------------------------------------
 
     def _quoted(self, path: str) -> str:
+        """Return the path without `host:`, quoted for the remote shell."""
         host, _, name = path.partition(":")
         assert host == self._host, f"{path} is not on {self._host}"
         return shlex.quote(name or ".")
 
     def _query(self, script: str, path: str) -> bytes:
-        """The output of a command that only reads. It is retried if the connection was lost."""
+        """Return the output of a command that only reads. It is retried if the connection was lost."""
         return self._using(self._shells, lambda shell: _run(shell, script, path), _PAUSES_S)
 
     def _change(self, script: str, path: str) -> bytes:
-        """The output of a command that changes something. It is not retried."""
+        """Return the output of a command that changes something. It is not retried."""
         return self._using(self._shells, lambda shell: _run(shell, script, path), ())
 
     def _using(self, pool: _Pool, work: Callable[[_Shell], T], pauses_s: Sequence[float]) -> T:
@@ -469,7 +499,7 @@ class SshFiles:
 
 
 class SshFile(RemoteFile):
-    """Writes only append."""
+    """An open file on another host. It can be written only at its end."""
 
     _storage: SshFiles
 
@@ -489,6 +519,7 @@ def _take(pool: _Pool) -> _Shell | None:
 
 
 def _run(shell: _Shell, script: str, path: str) -> bytes:
+    """Return the output of a script. Raises an OSError for `path` if it fails or prints an error."""
     output, message, status = shell.run(script)
     if message or status:
         raise _os_error(message, status, path)
@@ -510,7 +541,11 @@ def _environment() -> dict[str, str] | None:
 
 
 def _parse(line: str, path: str) -> tuple[str, FileStat]:
-    """Parse a line of `ls -lni`. `links` is 0 for a symbolic link, about which the line says nothing else."""
+    """Parse a line of `ls -lni` into the file's name and status.
+
+    The columns are inode, mode, links, user, group, size, three for the date, and the name. `links` is 0 for
+    a symbolic link, about whose target the line says nothing else.
+    """
     try:
         inode, rest = line.rstrip("\n").split(maxsplit=1)
         kind = KINDS[rest[:1]]
@@ -525,10 +560,11 @@ def _parse(line: str, path: str) -> tuple[str, FileStat]:
 
 
 def _os_error(message: str, status: int, path: str) -> OSError:
-    """The error that a command reported, found by its text. If the program did not run, "No such file" is
-    about the program."""
+    """Build the OSError for a failed command from the text of its message. An unknown text gives EIO."""
     number = next((number for text, number in _ERRORS.items() if text in message), 0)
+    # If the program did not run, "No such file" is about the program, not about `path`.
     if number and status < _NOT_RUN:
         return OSError(number, os.strerror(number), path)
+
     silent = f"a command on that host failed with exit status {status} and no message; its disk may be full"
     return OSError(errno.EIO, message or silent, path)
