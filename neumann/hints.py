@@ -24,10 +24,12 @@ def hint(
 
     `synonyms` maps other words to the known names that they stand for.
     """
-    spellings = {**(synonyms or {}), **{one: one for one in known}}
-    given = _normal(name)
-    meant = [one for spelling, one in spellings.items() if _normal(spelling) == given]
-    meant = meant or [one for spelling, one in spellings.items() if _is_typo(given, _normal(spelling))]
+    spellings = {**(synonyms or {}), **{known_name: known_name for known_name in known}}
+    given = _normalize(name)
+    meant = [known_name for spelling, known_name in spellings.items() if _normalize(spelling) == given]
+    meant = meant or [
+        known_name for spelling, known_name in spellings.items() if _is_typo(given, _normalize(spelling))
+    ]
     if meant:
         return f"did you mean {' or '.join(dict.fromkeys(meant))}?"
 
@@ -37,7 +39,7 @@ def hint(
     return f"choose from {', '.join(list(known)[:_LISTED_MAX])}{more}" if known else "none is accepted here"
 
 
-def _normal(name: str) -> str:
+def _normalize(name: str) -> str:
     """Return the name in lower snake case, without the punctuation of `--option`, `[section]` or quotes."""
     return name.strip("-[]'").lower().replace("-", "_")
 
@@ -57,15 +59,15 @@ def _is_typo(given: str, name: str) -> bool:
 
 def _is_one_edit(given: str, name: str) -> bool:
     """Return whether one character was added, left out, swapped with the next one, or replaced."""
-    at = 0
-    while at < min(len(given), len(name)) and given[at] == name[at]:
-        at += 1
+    common = 0
+    while common < min(len(given), len(name)) and given[common] == name[common]:
+        common += 1
 
     # Compare what follows the common prefix.
-    typed, right = given[at:], name[at:]
+    typed, expected = given[common:], name[common:]
     return (
-        typed[1:] == right
-        or typed == right[1:]
-        or typed == right[:2][::-1] + right[2:]
-        or (typed[1:] == right[1:] and len(name) >= _REPLACED_CHARS_MIN)
+        typed[1:] == expected
+        or typed == expected[1:]
+        or typed == expected[:2][::-1] + expected[2:]
+        or (typed[1:] == expected[1:] and len(name) >= _REPLACED_CHARS_MIN)
     )

@@ -15,16 +15,16 @@ if TYPE_CHECKING:
     from neumann.env.owner import PathLike
 
 
-class _Default(float):
+class _DefaultFloat(float):
     """A default argument that `is` can distinguish from the same number passed by the caller."""
 
 
-class _DefaultName(str):
+class _DefaultStr(str):
     """A default argument that `is` can distinguish from the same string passed by the caller."""
 
 
-NODE_ID = _DefaultName("embedded")
-TIMEOUT_S = _Default(10.0)
+NODE_ID = _DefaultStr("embedded")
+TIMEOUT_S = _DefaultFloat(10.0)
 ROW_CACHE_BYTES = 32 * 1024 * 1024
 
 
@@ -110,7 +110,7 @@ def open(
         raise BadInput("neumann has no in-memory store", remedy="pass a directory, such as a temporary one")
 
     is_script = shared is None and not options.settings
-    return _store(options, is_script=is_script, has_timeout=timeout_s is not TIMEOUT_S)
+    return _create_store(options, is_script=is_script, has_timeout=timeout_s is not TIMEOUT_S)
 
 
 def _refuse_windows() -> None:
@@ -122,7 +122,7 @@ def _refuse_windows() -> None:
         )
 
 
-def _store(options: Options, *, is_script: bool, has_timeout: bool) -> EmbeddedStore | SharedStore:
+def _create_store(options: Options, *, is_script: bool, has_timeout: bool) -> EmbeddedStore | SharedStore:
     """Create the store, with its node either in this process or in a process of its own.
 
     Args:

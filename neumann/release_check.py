@@ -41,7 +41,7 @@ class _ReleaseCheck:
         self._package = package
         self._path = path
         self._version: str = package.__version__
-        self._backends: dict[str, ModuleSpec] = {}
+        self._kept_backends: dict[str, ModuleSpec] = {}
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Return None to allow a normal import. After an upgrade, serve a kept backend or raise Upgraded."""
@@ -54,8 +54,8 @@ class _ReleaseCheck:
                 self._keep_backends()
             return None
 
-        if name in self._backends:
-            return self._backends[name]
+        if name in self._kept_backends:
+            return self._kept_backends[name]
         raise Upgraded(
             f"neumann was upgraded or removed while this process was running {self._version}, "
             f"so {name} can't be loaded; restart the process",
@@ -77,7 +77,7 @@ class _ReleaseCheck:
             stem, extension = os.path.splitext(file)
             if extension == ".py" and stem.isidentifier():
                 name, path = f"{_BACKENDS}.{stem}", os.path.join(directory, file)
-                self._backends[name] = ModuleSpec(name, _KeptSource(name, path), origin=path)
+                self._kept_backends[name] = ModuleSpec(name, _KeptSource(name, path), origin=path)
 
 
 class _KeptSource(SourceFileLoader):

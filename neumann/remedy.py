@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 # One command in a remedy. It extends to the next "; ", the next command, or the end of the text.
 _COMMAND = re.compile(r"neumann-admin (?P<name>[a-z][a-z-]*)(?P<rest>.*?)(?=; |neumann-admin |$)")
-_CREATE_A_MEMBER = "init-cluster", "restore"
-_USE_THE_DIRECTORY = *_CREATE_A_MEMBER, "rejoin", "aside-list", "aside-return"
+_MEMBER_CREATING_COMMANDS = "init-cluster", "restore"
+_DATA_DIR_COMMANDS = *_MEMBER_CREATING_COMMANDS, "rejoin", "aside-list", "aside-return"
 
 
 class NodeFlags(NamedTuple):
@@ -37,9 +37,9 @@ class NodeFlags(NamedTuple):
         """Return one matched command, with the missing options inserted after its name."""
         name, rest = command["name"], command["rest"]
         options = {"--admin": self.admin}
-        if name in _USE_THE_DIRECTORY:
+        if name in _DATA_DIR_COMMANDS:
             options["--data-dir"] = self.data_dir
-        if name in _CREATE_A_MEMBER:
+        if name in _MEMBER_CREATING_COMMANDS:
             options |= {"--node-id": self.node_id, "--advertise": self.advertise}
 
         words = [name]
@@ -71,6 +71,7 @@ def shell_word(word: str) -> str:
 
 
 def _escaped(character: str) -> str:
+    """Return a character for the shell's ANSI-C quoting: unchanged, or as octal escapes of its bytes."""
     if character.isprintable() and character not in "'\\!":
         return character
     return "".join(f"\\{byte:03o}" for byte in character.encode(errors="surrogateescape"))

@@ -63,7 +63,7 @@ class DirectoryBackend(Backend):
     ) -> None:
         super().__init__(location)
         self._files = files
-        self._created = created
+        self._on_created = created
         self._token = (token or os.urandom(8)).hex()
         self._serials = itertools.count()
         self._leftovers: dict[str, set[str]] = {}
@@ -80,7 +80,7 @@ class DirectoryBackend(Backend):
 
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
         path, entries = self.path(key), dict[str, Entry]()
-        for name in self._names(path):
+        for name in self._list_names(path):
             if name > after and len(entries) != limit:
                 try:
                     entries[name] = as_entry(self._files.stat(f"{path}/{name}"))
@@ -159,7 +159,7 @@ class DirectoryBackend(Backend):
         try:
             with contextlib.closing(self._files.open(path, write=True, create=not offset)) as file:
                 if not offset:
-                    self._created(path)
+                    self._on_created(path)
                 if file.size() != offset:
                     raise concurrent_writer(path)
                 file.pwrite(data, offset)
@@ -171,9 +171,9 @@ class DirectoryBackend(Backend):
 
     def upload(self, key: str) -> _FileUpload:
         self._make_parent(key)
-        temporary = self._temporary(key)
+        temporary = self._temporary_path(key)
         upload = _FileUpload(self._files, temporary, self.path(key))
-        self._created(temporary)
+        self._on_created(temporary)
         return upload
 
     def link(self, source: str, key: str) -> None:
@@ -182,7 +182,7 @@ class DirectoryBackend(Backend):
 
     def link_over(self, source: str, key: str) -> None:
         self._remove_leftovers(key)
-        path, temporary = self.path(key), self._temporary(key)
+        path, temporary = self.path(key), self._temporary_path(key)
         self._files.link(self.path(source), temporary)
         try:
             self._files.rename(temporary, path)
@@ -237,16 +237,16 @@ class DirectoryBackend(Backend):
 
     def _make_dirs(self, path: str) -> None:
         """Create a directory with its missing ancestors, and report each new one, outermost first."""
-        new, below = list[str](), path
-        while posixpath.dirname(below) not in ("", below) and not self._files.exists(below):
-            new.insert(0, below)
-            below = posixpath.dirname(below)
+        absent, ancestor = list[str](), path
+        while posixpath.dirname(ancestor) not in ("", ancestor) and not self._files.exists(ancestor):
+            absent.insert(0, ancestor)
+            ancestor = posixpath.dirname(ancestor)
 
         self._files.make_dirs(path)
-        for directory in new:
-            self._created(directory)
+        for directory in absent:
+            self._on_created(directory)
 
-    def _temporary(self, key: str) -> str:
+    def _temporary_path(self, key: str) -> str:
         """Return a new temporary path for `key`: its path, a dot, a unique id and the suffix TEMPORARY."""
         return f"{self.path(key)}.{self._token}{next(self._serials):x}{TEMPORARY}"
 
@@ -255,11 +255,11 @@ class DirectoryBackend(Backend):
         self._make_parent(key)
         self._remove_leftovers(key)
 
-        temporary = self._temporary(key)
+        temporary = self._temporary_path(key)
         try:
             with _under_final_name(self.path(key)):
                 write_new(self._files, temporary, data)
-            self._created(temporary)
+            self._on_created(temporary)
             if read_file(self._files, temporary) != data:
                 raise read_back_failed(self.path(key))
         except FileNotFoundError as error:  # another writer took it for a leftover
@@ -270,7 +270,7 @@ class DirectoryBackend(Backend):
             raise
         return temporary
 
-    def _names(self, directory: str) -> Iterable[str]:
+    def _list_names(self, directory: str) -> Iterable[str]:
         """List a directory, and remember its temporary files."""
         names = self._files.list(directory)
         self._note_leftovers(directory, names)
@@ -283,11 +283,11 @@ class DirectoryBackend(Backend):
         """Delete the temporary files of `key` that the last listing of its directory showed."""
         directory, name = posixpath.split(self.path(key))
         if directory not in self._leftovers:
-            self._names(directory)
+            self._list_names(directory)
 
-        for other in sorted(self._leftovers.get(directory, ())):
-            if other.removesuffix(TEMPORARY).rpartition(".")[0] == name:
-                self._unlink(f"{directory}/{other}")
+        for leftover in sorted(self._leftovers.get(directory, ())):
+            if leftover.removesuffix(TEMPORARY).rpartition(".")[0] == name:
+                self._unlink(f"{directory}/{leftover}")
 
     def _unlink(self, path: str) -> None:
         """Delete a file if it exists, and keep `_leftovers` up to date."""
@@ -307,12 +307,12 @@ class _FileUpload:
 
     def __init__(self, files: WritableFiles, temporary: str, path: str) -> None:
         self._files = files
-        self._temporary = temporary
+        self._temporary_path = temporary
         self._path = path
         self._file = files.open(temporary, write=True, create=True)
         # The stack closes the file only once, even if `abort` follows a failed `commit`.
-        self._opened = contextlib.ExitStack()
-        self._opened.callback(self._file.close)
+        self._closer = contextlib.ExitStack()
+        self._closer.callback(self._file.close)
         self._end = 0
 
     def write(self, data: bytes) -> None:
@@ -321,20 +321,20 @@ class _FileUpload:
         self._end += len(data)
 
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
-        with _under_final_name(self._path), self._opened:
+        with _under_final_name(self._path), self._closer:
             self._file.sync()
 
         try:
-            verify(self._files.open(self._temporary))
-            self._files.rename(self._temporary, self._path)
+            verify(self._files.open(self._temporary_path))
+            self._files.rename(self._temporary_path, self._path)
         except FileNotFoundError:  # another writer of this file was faster, and took ours for a leftover
             verify(self._files.open(self._path))
         self._files.sync_dir(posixpath.dirname(self._path))
 
     def abort(self) -> None:
-        self._opened.close()
+        self._closer.close()
         with contextlib.suppress(FileNotFoundError):
-            self._files.unlink(self._temporary)
+            self._files.unlink(self._temporary_path)
 
 
 @contextlib.contextmanager

@@ -61,21 +61,21 @@ class EncryptedBackend(Backend):
         self.keyring.check(repair=True)
 
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
-        if self._name(key):
-            return self._storage.list(self._stored(key), after=after, limit=limit)
+        if self._repository_key(key):
+            return self._storage.list(self._storage_key(key), after=after, limit=limit)
 
         # The top directory also holds the copies of the data key, which callers must not see.
         entries = self._storage.list(names.ENCRYPTED, after=after)
         return dict([item for item in entries.items() if not item[0].startswith("key.")][:limit])
 
     def list_nested(self, key: str) -> Mapping[str, Mapping[str, Entry] | None]:
-        return self._storage.list_nested(self._stored(key))
+        return self._storage.list_nested(self._storage_key(key))
 
     def stat(self, key: str) -> Entry:
-        return self._storage.stat(self._stored(key) if self._name(key) else "")
+        return self._storage.stat(self._storage_key(key) if self._repository_key(key) else "")
 
     def read(self, key: str) -> Stored | None:
-        stored = self._storage.read(self._stored(key))
+        stored = self._storage.read(self._storage_key(key))
         if stored is None:
             return None
         file = self._reader(key, _Bytes(stored.data))
@@ -89,48 +89,48 @@ class EncryptedBackend(Backend):
             file.close()
 
     def open(self, key: str, entry: Entry | None = None) -> ReadableFile:
-        return self._reader(key, self._storage.open(self._stored(key), entry))
+        return self._reader(key, self._storage.open(self._storage_key(key), entry))
 
     def open_exact(self, key: str, entry: Entry | None = None) -> ReadableFile:
-        return self._reader(key, self._storage.open_exact(self._stored(key), entry))
+        return self._reader(key, self._storage.open_exact(self._storage_key(key), entry))
 
     def cold_error(self, keys: Iterable[str]) -> ColdObject:
-        return self._storage.cold_error(map(self._stored, keys))
+        return self._storage.cold_error(map(self._storage_key, keys))
 
     # --- writing ---------------------------------------------------------------------------------
 
     def create(self, key: str, data: bytes) -> None:
-        self._storage.create(self._stored(key), self._seal(key, data))
+        self._storage.create(self._storage_key(key), self._seal(key, data))
 
     def write(self, key: str, data: bytes) -> None:
-        self._storage.write(self._stored(key), self._seal(key, data))
+        self._storage.write(self._storage_key(key), self._seal(key, data))
 
     def replace(self, key: str, data: bytes, old: Stored) -> None:
-        self._storage.replace(self._stored(key), self._seal(key, data), old)
+        self._storage.replace(self._storage_key(key), self._seal(key, data), old)
 
     def append(self, key: str, data: bytes, offset: int) -> None:
         """Create an object. An encrypted object cannot grow, so `offset` must be 0."""
         if self._storage.capabilities.append:  # Create it atomically: a torn append looks like tampering.
             super().append(key, data, offset)
         else:
-            self._storage.append(self._stored(key), self._seal(key, data), offset)
+            self._storage.append(self._storage_key(key), self._seal(key, data), offset)
 
     def stored_size(self, key: str, data: bytes) -> int:
-        size = len(self._packed(key, data))
+        size = len(self._compress_if_log(key, data))
         return _HEADER_BYTES + size + (size // CHUNK_BYTES + 1) * _TAG_BYTES
 
     def upload(self, key: str) -> Upload:
         assert not self._is_compressed(key), "the log is written in one piece"
         sealer = _Sealer(self.keyring.for_writing(), self._identity(key))
-        return _SealedUpload(self._storage.upload(self._stored(key)), sealer, partial(self._reader, key))
+        return _SealedUpload(self._storage.upload(self._storage_key(key)), sealer, partial(self._reader, key))
 
     def link(self, source: str, key: str) -> None:
         assert self._identity(source) == self._identity(key)
-        self._storage.link(self._stored(source), self._stored(key))
+        self._storage.link(self._storage_key(source), self._storage_key(key))
 
     def link_over(self, source: str, key: str) -> None:
         assert self._identity(source) == self._identity(key)
-        self._storage.link_over(self._stored(source), self._stored(key))
+        self._storage.link_over(self._storage_key(source), self._storage_key(key))
 
     def check_links(self) -> None:
         # No file may precede the data key, whose creation needs a hard link anyway.
@@ -138,28 +138,28 @@ class EncryptedBackend(Backend):
             self._storage.at(names.ENCRYPTED).check_links()
 
     def sync(self, key: str) -> bool:
-        return self._storage.sync(self._stored(key))
+        return self._storage.sync(self._storage_key(key))
 
     def remove(self, key: str) -> None:
-        self._storage.remove(self._stored(key))
+        self._storage.remove(self._storage_key(key))
 
     def remove_all(self, keys: Iterable[str]) -> None:
-        self._storage.remove_all(map(self._stored, keys))
+        self._storage.remove_all(map(self._storage_key, keys))
 
     def make_directory(self, key: str = "") -> None:
         if not key:
             self._storage.make_directory()
-        if self._name(key):
-            self._storage.make_directory(self._stored(key))
+        if self._repository_key(key):
+            self._storage.make_directory(self._storage_key(key))
 
     def remove_directory(self, key: str) -> None:
-        self._storage.remove_directory(self._stored(key))
+        self._storage.remove_directory(self._storage_key(key))
 
     def abort_uploads(self, begun_before_ns: int) -> None:
         self._storage.abort_uploads(begun_before_ns)
 
     def check_conditions(self, key: str) -> None:
-        self._storage.check_conditions(self._stored(key))
+        self._storage.check_conditions(self._storage_key(key))
 
     def may_be_writable(self) -> bool:
         return self._storage.may_be_writable()
@@ -171,33 +171,33 @@ class EncryptedBackend(Backend):
 
     # --- names -----------------------------------------------------------------------------------
 
-    def _name(self, key: str) -> str:
+    def _repository_key(self, key: str) -> str:
         """Return the key relative to the repository, whichever directory this view is rooted at."""
         return self.path(key)[len(self._storage.location) :].lstrip("/")
 
-    def _stored(self, key: str) -> str:
+    def _storage_key(self, key: str) -> str:
         """Return the key under which the wrapped storage holds this object."""
-        return f"{names.ENCRYPTED}/{self._name(key)}"
+        return f"{names.ENCRYPTED}/{self._repository_key(key)}"
 
     def _identity(self, key: str) -> str:
         """Return the name to which an object's encryption is bound: normally its key in the repository.
 
         A table file is named by its digest, and may be linked into any backup, so its directory is left out.
         """
-        name = self._name(key)
+        name = self._repository_key(key)
         return posixpath.basename(name) if names.parse_table(posixpath.basename(name)) else name
 
     def _is_compressed(self, key: str) -> bool:
         """Return whether the object belongs to the log. The blocks of table files are compressed already."""
-        return self._name(key).startswith(f"{names.WAL}/")
+        return self._repository_key(key).startswith(f"{names.WAL}/")
 
-    def _packed(self, key: str, data: bytes) -> bytes:
+    def _compress_if_log(self, key: str, data: bytes) -> bytes:
         return bytes(lz4.frame.compress(data)) if self._is_compressed(key) else data
 
     def _seal(self, key: str, data: bytes) -> bytes:
         """Return the bytes to store for an object with this content."""
         sealer = _Sealer(self.keyring.for_writing(), self._identity(key))
-        return sealer.seal(self._packed(key, data), is_last=True)
+        return sealer.seal(self._compress_if_log(key, data), is_last=True)
 
     def _reader(self, key: str, stored: ReadableFile) -> ReadableFile:
         """Wrap an open stored object in a reader of its clear text, which takes over closing it."""
@@ -207,7 +207,7 @@ class EncryptedBackend(Backend):
             stored.close()
             raise
 
-        file = _Decrypted(stored, data_key, self._identity(key), self._storage.path(self._stored(key)))
+        file = _Decrypted(stored, data_key, self._identity(key), self._storage.path(self._storage_key(key)))
         return _Decompressed(file) if self._is_compressed(key) else file
 
 
@@ -227,29 +227,29 @@ class _Sealer:
     def __init__(self, data_key: bytes, identity: str) -> None:
         self._header = _MAGIC + os.urandom(_HEADER_BYTES - len(_MAGIC))
         self._cipher = _cipher(data_key, self._header, identity)
-        self._held = b""
-        self._count = 0
+        self._partial_chunk = b""
+        self._chunk_count = 0
 
     def seal(self, data: bytes, *, is_last: bool = False) -> bytes:
         """Encrypt more content, and return the next bytes of the stored object.
 
         An incomplete chunk is held back until more data arrives, or until `is_last` ends the object.
         """
-        data = self._held + data
+        data = self._partial_chunk + data
         end = len(data) - len(data) % CHUNK_BYTES
-        self._held = data[end:]
+        self._partial_chunk = data[end:]
 
         sealed = io.BytesIO()  # Joining a list of chunks would need twice the memory.
         sealed.writelines(self._seal_chunk(data[at : at + CHUNK_BYTES]) for at in range(0, end, CHUNK_BYTES))
         if is_last:
-            sealed.write(self._seal_chunk(self._held))
+            sealed.write(self._seal_chunk(self._partial_chunk))
         return sealed.getvalue()
 
     def _seal_chunk(self, chunk: bytes) -> bytes:
         """Encrypt the next chunk. The first one is preceded by the object's header."""
-        sealed = self._cipher.encrypt(_nonce(self._count, len(chunk) < CHUNK_BYTES), chunk, None)
-        self._count += 1
-        return self._header + sealed if self._count == 1 else sealed
+        sealed = self._cipher.encrypt(_nonce(self._chunk_count, len(chunk) < CHUNK_BYTES), chunk, None)
+        self._chunk_count += 1
+        return self._header + sealed if self._chunk_count == 1 else sealed
 
 
 class _SealedUpload:
@@ -280,32 +280,32 @@ class _Decrypted:
         self._data_key = data_key
         self._identity = identity
         self._path = path
-        self._last, self._last_bytes = divmod(stored.size() - _HEADER_BYTES, _SEALED_BYTES)
+        self._last_chunk, self._last_sealed_bytes = divmod(stored.size() - _HEADER_BYTES, _SEALED_BYTES)
         # The cipher depends on the header, so it is None until the first read.
         self._cipher: AESGCM | None = None
         # Recently decrypted chunks, by number.
-        self._held: dict[int, bytes] = {}
+        self._cache: dict[int, bytes] = {}
 
     def size(self) -> int:
-        if self._last < 0 or self._last_bytes < _TAG_BYTES:
+        if self._last_chunk < 0 or self._last_sealed_bytes < _TAG_BYTES:
             raise self._corrupt()
-        return self._last * CHUNK_BYTES + self._last_bytes - _TAG_BYTES
+        return self._last_chunk * CHUNK_BYTES + self._last_sealed_bytes - _TAG_BYTES
 
     def pread(self, length: int, offset: int) -> bytes:
         """Read a range. One that reaches the end includes the last chunk, which authenticates the length."""
         end = min(offset + length, self.size())
         first = min(offset, end) // CHUNK_BYTES
-        last = self._last if end == self.size() else max(first, (end - 1) // CHUNK_BYTES)
+        last = self._last_chunk if end == self.size() else max(first, (end - 1) // CHUNK_BYTES)
 
         # The first request must start at the header. It covers the whole range if that starts there too.
         if self._cipher is None:
             self._fetch(0, _FIRST_READ_CHUNKS - 1 if first else max(last, _FIRST_READ_CHUNKS - 1))
         chunks = []
         for number in range(first, last + 1):
-            if number not in self._held:
+            if number not in self._cache:
                 self._fetch(number, last)
-            chunks.append(self._held[number])
-        self._held = self._held if len(self._held) <= _FIRST_READ_CHUNKS else {last: chunks[-1]}
+            chunks.append(self._cache[number])
+        self._cache = self._cache if len(self._cache) <= _FIRST_READ_CHUNKS else {last: chunks[-1]}
 
         # Trim the outer chunks to the range.
         chunks[-1] = chunks[-1][: end - last * CHUNK_BYTES]  # A slice of the result would copy all of it.
@@ -320,18 +320,20 @@ class _Decrypted:
 
         The first call also reads the header, so it must start at chunk 0.
         """
-        last = min(last, self._last)
+        last = min(last, self._last_chunk)
         begin = 0 if self._cipher is None else _HEADER_BYTES + first * _SEALED_BYTES
         data = memoryview(self._stored.pread(_HEADER_BYTES + (last + 1) * _SEALED_BYTES - begin, begin))
         if self._cipher is None:
             self._cipher = _cipher(self._data_key, bytes(data[:_HEADER_BYTES]), self._identity)
             data = data[_HEADER_BYTES:]
 
-        self._held = {}
+        self._cache = {}
         for number in range(first, last + 1):
             sealed = bytes(data[(number - first) * _SEALED_BYTES :][:_SEALED_BYTES])
             try:
-                self._held[number] = self._cipher.decrypt(_nonce(number, number == self._last), sealed, None)
+                self._cache[number] = self._cipher.decrypt(
+                    _nonce(number, number == self._last_chunk), sealed, None
+                )
             except InvalidTag:
                 raise self._corrupt() from None
 

@@ -123,22 +123,22 @@ class Keyring:
         self._storage = storage
         self._key_file = key_file
         self._creating = threading.Lock()
-        self._known = self._load()
+        self._data_key = self._load()
         """The data key and its wrapped form; None while the repository is empty."""
 
     def for_reading(self) -> bytes:
         """Return the data key to read an existing object. Raises Corrupt if the repository has no key."""
-        self._known = self._known or self._load()
-        if self._known is None:
-            raise self._lost()
-        return self._known[0]
+        self._data_key = self._data_key or self._load()
+        if self._data_key is None:
+            raise self._lost_key_error()
+        return self._data_key[0]
 
     def for_writing(self) -> bytes:
         """Return the data key. The first write to an empty repository creates it."""
         with self._creating:
             for tries_left in reversed(range(_CREATE_TRIES)):
-                self._known = self._known or self._load()
-                if self._known is not None:
+                self._data_key = self._data_key or self._load()
+                if self._data_key is not None:
                     break
 
                 wrapped = _wrap(read_key_file(self._key_file)[0], os.urandom(_KEY_BYTES))
@@ -157,14 +157,14 @@ class Keyring:
         With `repair`, rewrite a copy that is missing or corrupt. If both are, the key in memory is used.
         Without it, such a copy raises Corrupt, and an unfinished key change raises RefusedByState.
         """
-        copies = {name: self._read(name) for name in COPIES}
+        copies = {name: self._read_copy(name) for name in COPIES}
         intact = [copy for copy in copies.values() if copy]
-        before = self._known
-        self._known = self._unwrap(intact) if intact else before or self._load()
-        if self._known is None:
+        before = self._data_key
+        self._data_key = self._unwrap(intact) if intact else before or self._load()
+        if self._data_key is None:
             return
 
-        if before is not None and before[0] != self._known[0]:
+        if before is not None and before[0] != self._data_key[0]:
             raise Corrupt(
                 f"the data key of {self._storage.location} was replaced, so earlier objects cannot be read",
                 remedy="take a new backup",
@@ -182,19 +182,19 @@ class Keyring:
                     remedy=f"the next backup repairs it; or copy the other one of {' and '.join(COPIES)}",
                     detail={"path": self._storage.path(name)},
                 )
-            self._storage.write(name, self._known[1])
+            self._storage.write(name, self._data_key[1])
 
     def change(self, new_key_file: str) -> None:
         """Wrap the data key with another key. If this is interrupted, either key opens the repository."""
         new, *others = set(read_key_file(new_key_file))
         if others:  # one of them is usually the old key, which the operator discards next
             raise BadInput(f"{new_key_file} holds several keys", remedy="name a file with only the new key")
-        if self._known is None:
+        if self._data_key is None:
             raise NotFound(f"{self._storage.location} is empty", remedy="use the new key from the start")
 
         for name in COPIES:
-            self._storage.write(name, _wrap(new, self._known[0]))
-            if self._read(name) != _wrap(new, self._known[0]):
+            self._storage.write(name, _wrap(new, self._data_key[0]))
+            if self._read_copy(name) != _wrap(new, self._data_key[0]):
                 raise Corrupt(
                     f"{self._storage.path(name)} was not stored", remedy="keep both keys; try again"
                 )
@@ -205,7 +205,7 @@ class Keyring:
         Raises Corrupt if the key is lost, and WrongKey if the key file does not fit or the repository holds
         clear text.
         """
-        if intact := self._intact():
+        if intact := self._intact_copies():
             return self._unwrap(intact)
         entries = self._storage.list(names.ENCRYPTED)
         is_used = any(f"{names.ENCRYPTED}/{name}" in COPIES for name in entries) or any(
@@ -213,10 +213,10 @@ class Keyring:
             for name, entry in entries.items()
             if entry.kind == "directory" and not is_system_file(name)
         )
-        if is_used and (intact := self._intact()):  # another writer has just created it
+        if is_used and (intact := self._intact_copies()):  # another writer has just created it
             return self._unwrap(intact)
         if is_used:
-            raise self._lost()
+            raise self._lost_key_error()
 
         # A running 0.4.0 may load this module after an upgrade, and it does not have `names.CLAIM`.
         clear_text = names.WAL, names.SNAPSHOTS, names.TABLES, "records/claim"
@@ -233,10 +233,10 @@ class Keyring:
         first = self._storage.list(directory, limit=1)
         return bool(first) and (has_content(first) or has_content(self._storage.list(directory)))
 
-    def _intact(self) -> list[bytes]:
-        return [copy for name in COPIES if (copy := self._read(name))]
+    def _intact_copies(self) -> list[bytes]:
+        return [copy for name in COPIES if (copy := self._read_copy(name))]
 
-    def _read(self, name: str) -> bytes:
+    def _read_copy(self, name: str) -> bytes:
         """Return one stored copy of the data key, or b"" if it is missing or corrupt."""
         stored = self._storage.read(name)
         data = stored.data if stored is not None else b""
@@ -257,7 +257,7 @@ class Keyring:
             remedy="use the key file with which the repository was created, or to which it was changed",
         )
 
-    def _lost(self) -> Corrupt:
+    def _lost_key_error(self) -> Corrupt:
         return Corrupt(
             f"both copies of the wrapped data key of {self._storage.location} are missing or corrupt",
             remedy="a leader that has the key in memory rewrites them within a minute. If they stay missing, "

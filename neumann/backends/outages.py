@@ -36,7 +36,7 @@ class Retries:
     def __init__(self) -> None:
         self.limit_s = 0.0
         # The stores that have responded, and have not used up the time limit since.
-        self._answering: set[str] = set()
+        self._responsive_stores: set[str] = set()
         self._next_log_s = 0.0
 
     def run(self, store: str, request: Callable[[], T]) -> T:
@@ -51,17 +51,17 @@ class Retries:
                 result = request()
             except Transient as error:
                 deadline_s = deadline_s or time.monotonic() + self.limit_s
-                left_s = deadline_s - time.monotonic()
-                if left_s <= 0:  # the queued requests must not each wait as long again
-                    self._answering.discard(store)
-                if store not in self._answering or not self._pause(error, pause_s, left_s):
+                remaining_s = deadline_s - time.monotonic()
+                if remaining_s <= 0:  # the queued requests must not each wait as long again
+                    self._responsive_stores.discard(store)
+                if store not in self._responsive_stores or not self._pause(error, pause_s, remaining_s):
                     raise Unavailable(error.message, remedy=error.remedy) from None
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX)
             else:
-                self._answering.add(store)
+                self._responsive_stores.add(store)
                 return result
 
-    def _pause(self, error: Transient, pause_s: float, left_s: float) -> bool:
+    def _pause(self, error: Transient, pause_s: float, remaining_s: float) -> bool:
         """Wait for the next attempt. Return False if the request is abandoned before or during the wait."""
         stop = abandoned.get(threading.Event())
         if stop.is_set():
@@ -69,6 +69,6 @@ class Retries:
 
         if (now_s := time.monotonic()) >= self._next_log_s:
             self._next_log_s = now_s + _LOG_INTERVAL_S
-            _log.warning("%s; retrying for up to %.0f s", error.message, left_s)
+            _log.warning("%s; retrying for up to %.0f s", error.message, remaining_s)
         note_retry()  # an application that waits for this restore must not give up before it does
-        return not stop.wait(min(pause_s, left_s))
+        return not stop.wait(min(pause_s, remaining_s))

@@ -4,7 +4,7 @@ A `Prefetcher` with `jobs` threads can be used in two ways:
 
 - For whole files, the caller names them with `announce`, and takes them in that order with `read`. At most
   `jobs` files, and about BYTES_MAX, are in memory or being read at a time.
-- For small reads, `each` maps a function over many items. At most _RESULTS_A_JOB results for each job are
+- For small reads, `each` maps a function over many items. At most _RESULTS_PER_JOB results for each job are
   pending.
 
 An error is raised when the caller reaches the file that it belongs to. With one job there is no thread: each
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future, ThreadPoolExecutor
 
 BYTES_MAX = 64 * 1024 * 1024
-_RESULTS_A_JOB = 16
+_RESULTS_PER_JOB = 16
 """More than one, so that the first connected threads have work while the others still connect."""
 T = TypeVar("T")
 Item = TypeVar("Item")
@@ -48,11 +48,11 @@ def _bytes_max() -> int:
     return BYTES_MAX // 2 if priority.is_lowered() else BYTES_MAX
 
 
-class _NoMemory(Exception):
+class _OverBudget(Exception):
     """The file does not fit beside the others, so it is read when the caller wants it."""
 
 
-class _Allowance:
+class _MemoryBudget:
     """Opens files only while their sizes add up to at most the memory limit. A single file always fits.
 
     The announced sizes can't ensure that, because a listing shows the compressed size of an encrypted file.
@@ -64,13 +64,13 @@ class _Allowance:
         self._lock = threading.Lock()
 
     def open(self, path: str) -> ReadableFile:
-        """Open a file and reserve its size until `release`. Raises _NoMemory if it does not fit."""
+        """Open a file and reserve its size until `release`. Raises _OverBudget if it does not fit."""
         with contextlib.ExitStack() as on_error:
             file = on_error.enter_context(contextlib.closing(self._files.open(path)))
             size = file.size()
             with self._lock:
                 if self._sizes and sum(self._sizes.values()) + size > _bytes_max():
-                    raise _NoMemory
+                    raise _OverBudget
                 self._sizes[path] = size
             on_error.pop_all()
         return file
@@ -87,7 +87,7 @@ class Prefetcher:
         assert jobs > 0
         self._files = files
         self._jobs = jobs
-        self._allowance = _Allowance(files)
+        self._budget = _MemoryBudget(files)
         self._threads: ThreadPoolExecutor | None = None
         # Set during `close`, so that the threads stop retrying (outages.py).
         self._closing = threading.Event()
@@ -95,7 +95,7 @@ class Prefetcher:
         # An announced file first waits, and then moves to the downloads, where it stays until the caller has
         # read or skipped it. Both collections are in the announced order, and hold its rough size.
         self._waiting: deque[tuple[str, int]] = deque()
-        self._fetched: dict[str, tuple[Future[bytes], int]] = {}
+        self._downloads: dict[str, tuple[Future[bytes], int]] = {}
 
     def each(self, work: Callable[[Files, Item], T], paths: Iterable[Item]) -> Iterator[T]:
         """Yield the result of `work` for each path, in order. An error is raised instead of its result."""
@@ -105,8 +105,8 @@ class Prefetcher:
 
         in_flight: deque[Future[T]] = deque()
         for path in paths:
-            in_flight.append(self._begin(work, path))
-            if len(in_flight) >= self._jobs * _RESULTS_A_JOB:
+            in_flight.append(self._submit(work, path))
+            if len(in_flight) >= self._jobs * _RESULTS_PER_JOB:
                 yield in_flight.popleft().result()
         while in_flight:
             yield in_flight.popleft().result()
@@ -119,79 +119,79 @@ class Prefetcher:
         """
         if self._jobs == 1:
             return
-        self._forget()
+        self._drop_all()
         self._waiting.extend(wanted)
-        self._fill()
+        self._start_downloads()
 
     def read(self, path: str) -> bytes:
         """Return the content of a file. Files that were announced before it are dropped."""
-        if path not in self._fetched and all(path != later for later, _ in self._waiting):
+        if path not in self._downloads and all(path != later for later, _ in self._waiting):
             data = read_file(self._files, path)
             note_received()  # a local disk reports nothing itself
             return data
 
         # Skip ahead until this file's download has started, and is the first one.
-        while path not in self._fetched:
+        while path not in self._downloads:
             self._drop_first()
-            self._fill()
-        while next(iter(self._fetched)) != path:
+            self._start_downloads()
+        while next(iter(self._downloads)) != path:
             self._drop_first()
 
-        fetched, _ = self._fetched[path]
+        download, _ = self._downloads[path]
         try:
-            # Raising _NoMemory here would make a reference cycle that keeps the callers' buffers.
-            is_postponed = isinstance(fetched.exception(), _NoMemory)
-            return read_file(self._files, path) if is_postponed else fetched.result()
+            # Raising _OverBudget here would make a reference cycle that keeps the callers' buffers.
+            is_postponed = isinstance(download.exception(), _OverBudget)
+            return read_file(self._files, path) if is_postponed else download.result()
         finally:
             self._drop_first()
-            self._fill()
+            self._start_downloads()
 
     def detach(self, path: str) -> Callable[[], bytes]:
         """Return a function with which any thread can read this file. It uses a download that has begun."""
-        fetched, _ = self._fetched.get(path, (None, 0))
+        download, _ = self._downloads.get(path, (None, 0))
 
         def read() -> bytes:
-            if fetched is None or isinstance(fetched.exception(), _NoMemory):
+            if download is None or isinstance(download.exception(), _OverBudget):
                 return read_file(self._files, path)
-            return fetched.result()
+            return download.result()
 
         return read
 
     def close(self) -> None:
         """Forget what was announced, and end the threads."""
-        self._forget()
+        self._drop_all()
         if self._threads is not None:
             self._closing.set()
             self._threads.shutdown(wait=True, cancel_futures=True)
             self._closing.clear()
             self._threads = None
 
-    def _fill(self) -> None:
+    def _start_downloads(self) -> None:
         """Start as many reads as the limits allow."""
-        while self._waiting and len(self._fetched) < self._jobs:
+        while self._waiting and len(self._downloads) < self._jobs:
             path, size = self._waiting[0]
-            held = sum(bytes_ for _, bytes_ in self._fetched.values())
-            if self._fetched and held + size > _bytes_max():
+            held_bytes = sum(rough_size for _, rough_size in self._downloads.values())
+            if self._downloads and held_bytes + size > _bytes_max():
                 return
             self._waiting.popleft()
-            self._fetched[path] = self._begin(lambda _, one: read_file(self._allowance, one), path), size
+            self._downloads[path] = self._submit(lambda _, name: read_file(self._budget, name), path), size
 
     def _drop_first(self) -> None:
         """Drop the first announced file, because the caller has it or does not want it."""
-        if self._fetched:
-            path = next(iter(self._fetched))
-            fetched, _ = self._fetched.pop(path)
-            fetched.cancel()
-            fetched.add_done_callback(lambda _: self._allowance.release(path))
+        if self._downloads:
+            path = next(iter(self._downloads))
+            download, _ = self._downloads.pop(path)
+            download.cancel()
+            download.add_done_callback(lambda _: self._budget.release(path))
         else:
             self._waiting.popleft()
 
-    def _forget(self) -> None:
+    def _drop_all(self) -> None:
         self._waiting.clear()
-        while self._fetched:
+        while self._downloads:
             self._drop_first()
 
-    def _begin(self, work: Callable[[Files, Item], T], path: Item) -> Future[T]:
+    def _submit(self, work: Callable[[Files, Item], T], path: Item) -> Future[T]:
         """Start `work` in a thread. If no thread can take it, run it now and return a finished future."""
         from concurrent import futures  # a local restore has one job, and no thread
 

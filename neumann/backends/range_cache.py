@@ -52,7 +52,7 @@ class RangeCache:
         self._misses = Counter[int]()  # by extent
         self._complete_extents = set[int]()
 
-        self._copy = scratch_file()
+        self._local_copy = scratch_file()
         self._lock = PerProcess(threading.Lock)
 
     def pread(self, length: int, offset: int) -> bytes:
@@ -64,23 +64,23 @@ class RangeCache:
             pages = range(offset // _PAGE_BYTES, _pages_in(end))
             missing = [page for page in pages if not self._has_page[page]]
             for extent, wanted in groupby(missing, lambda page: page // _EXTENT_PAGES):
-                self._fetch(extent, list(wanted))
-        return os.pread(self._copy.fileno(), end - offset, offset)
+                self._handle_miss(extent, list(wanted))
+        return os.pread(self._local_copy.fileno(), end - offset, offset)
 
     def size(self) -> int:
         return self._size
 
     def close(self) -> None:
-        self._copy.close()
+        self._local_copy.close()
         self._source.close()
 
-    def _fetch(self, extent: int, wanted: list[int]) -> None:
+    def _handle_miss(self, extent: int, wanted: list[int]) -> None:
         """Handle a miss: download the `wanted` pages of an extent, or the extents that seem worthwhile."""
         if extent in self._complete_extents:  # An earlier miss of the same read has fetched it.
             return
 
         self._misses[extent] += 1
-        extents = [one for one in self._extents_to_complete(extent) if one in self._extents]
+        extents = [number for number in self._extents_to_complete(extent) if number in self._extents]
         self._download(map(self._pages_of, extents) if extents else [range(wanted[0], wanted[-1] + 1)])
         self._complete_extents.update(extents)
 
@@ -124,7 +124,7 @@ class RangeCache:
         data = self._source.pread(len(run) * _PAGE_BYTES, offset)
         while data:
             with naming_full_tmpdir():
-                written = os.pwrite(self._copy.fileno(), data, offset)
+                written = os.pwrite(self._local_copy.fileno(), data, offset)
             data, offset = data[written:], offset + written
 
         for page in run:

@@ -56,24 +56,24 @@ class ReadAhead:
     def __init__(self, file: ReadableFile, ahead_bytes: int = AHEAD_BYTES) -> None:
         self._file = file
         self._ahead_bytes = ahead_bytes
-        self._end = -1
-        self._held = b""
-        self._held_from = 0
+        self._last_read_end = -1
+        self._buffer = b""
+        self._buffer_offset = 0
 
     def pread(self, length: int, offset: int) -> bytes:
-        begin = offset - self._held_from
-        if begin >= 0 and begin + length <= len(self._held):
-            self._end = offset + length
-            return self._held[begin : begin + length]
+        start = offset - self._buffer_offset
+        if start >= 0 and start + length <= len(self._buffer):
+            self._last_read_end = offset + length
+            return self._buffer[start : start + length]
 
-        more = max(length, self._ahead_bytes) if offset == self._end else length
-        self._held, self._held_from = self._file.pread(more, offset), offset
-        self._end = offset + length
-        return self._held[:length]
+        fetch_bytes = max(length, self._ahead_bytes) if offset == self._last_read_end else length
+        self._buffer, self._buffer_offset = self._file.pread(fetch_bytes, offset), offset
+        self._last_read_end = offset + length
+        return self._buffer[:length]
 
     def size(self) -> int:
         return self._file.size()
 
     def close(self) -> None:
-        self._held = b""
+        self._buffer = b""
         self._file.close()

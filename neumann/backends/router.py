@@ -54,7 +54,7 @@ class Backends:
         self._mounted: dict[str, Backend] = {}
         self._encrypted: dict[str, tuple[str, Backend]] = {}
         """For each open encrypted repository, its key file and the storage below the encryption."""
-        self._listed: dict[str, dict[str, Entry]] = {}
+        self._listings: dict[str, dict[str, Entry]] = {}
         """The last listing of each directory, by its path."""
         self._repositories: set[str] = set()
         """The locations that were opened with `repository`."""
@@ -146,22 +146,25 @@ class Backends:
     def mount(self, backend: Backend) -> None:
         """Serve everything at and below the backend's location from it."""
         self._mounted = {**self._mounted, backend.location: backend}
-        self._listed.clear()
+        self._listings.clear()
 
     def close(self) -> None:
         """End the connections. They open again when they are needed."""
         for backend in list(self._roots.values()):
             backend.close()
-        self._listed.clear()
+        self._listings.clear()
 
     def parallel_reads(self, *locations: str) -> int:
         """Return how many threads should read from these locations; empty ones are ignored."""
-        return max((self.backend(one).capabilities.parallel_reads for one in locations if one), default=1)
+        return max(
+            (self.backend(location).capabilities.parallel_reads for location in locations if location),
+            default=1,
+        )
 
     def entries(self, path: str, *, after: str = "") -> dict[str, Entry]:
         """List a directory with sizes. Until the next listing, `open` and `stat` there cost no request."""
         backend, key = self._route(path)
-        entries = self._listed[backend.path(key)] = backend.list(key, after=after)
+        entries = self._listings[backend.path(key)] = backend.list(key, after=after)
         return dict(entries)
 
     def entries_again(self, path: str, earlier: Mapping[str, Entry], after: str) -> dict[str, Entry]:
@@ -171,26 +174,26 @@ class Backends:
         """
         backend, key = self._route(path)
         kept = {name: entry for name, entry in earlier.items() if name <= after}
-        entries = self._listed[backend.path(key)] = kept | backend.list(key, after=after)
+        entries = self._listings[backend.path(key)] = kept | backend.list(key, after=after)
         return dict(entries)
 
     def listed_entry(self, path: str) -> Entry:
         """Return a file's entry from the last listing of its directory, or else request it."""
         backend, key = self._route(path)
-        return self._entry(backend, key) or backend.stat(key)
+        return self._cached_entry(backend, key) or backend.stat(key)
 
     def is_listed(self, path: str) -> bool:
         """Return whether the last listing of its directory showed this file. If not, it may still exist."""
-        return self._entry(*self._route(path)) is not None
+        return self._cached_entry(*self._route(path)) is not None
 
     def is_listed_cold(self, path: str) -> bool:
         """Return whether the last listing of its directory showed this file in cold storage."""
         directory, _, name = path.rpartition("/")
-        return (entry := self._listed.get(directory, {}).get(name)) is not None and entry.is_cold
+        return (entry := self._listings.get(directory, {}).get(name)) is not None and entry.is_cold
 
     def require_warm(self, paths: Iterable[str]) -> None:
         """Raise one ColdObject for those of these files that are cold. An earlier listing saves requests."""
-        routes = [route for route in map(self._route, paths) if (self._entry(*route) or _COLD).is_cold]
+        routes = [route for route in map(self._route, paths) if (self._cached_entry(*route) or _COLD).is_cold]
         # Not every store shows in a listing that an object is thawed.
         if any(backend.stat(key).is_cold for backend, key in (*routes[:1], *routes[1:][-1:])):
             raise routes[0][0].cold_error(key for backend, key in routes if backend is routes[0][0])
@@ -200,11 +203,11 @@ class Backends:
         if self.is_on_disk(path):
             return self.open(path)
         backend, key = self._route(path)
-        entry = self._entry(backend, key)
+        entry = self._cached_entry(backend, key)
         listed = entry if entry is not None and entry.kind == "file" else None
-        return self._open(path, partial(backend.open_exact, key, listed))
+        return self._open_checked(path, partial(backend.open_exact, key, listed))
 
-    def _open(self, path: str, open_file: Callable[[], ReadableFile]) -> ReadableFile:
+    def _open_checked(self, path: str, open_file: Callable[[], ReadableFile]) -> ReadableFile:
         """Call `open_file`, and detect bad sectors if the file is in a repository (bad_sectors.py).
 
         Only a repository has another backup to fall back on, so an EIO elsewhere stays an OSError.
@@ -219,11 +222,11 @@ class Backends:
 
     def open(self, path: str) -> ReadableFile:
         if self.is_on_disk(path):
-            return self._open(path, partial(self.disk.open, path))
+            return self._open_checked(path, partial(self.disk.open, path))
         backend, key = self._route(path)
-        entry = self._entry(backend, key)
+        entry = self._cached_entry(backend, key)
         listed = entry if entry is not None and entry.kind == "file" else None
-        return self._open(path, partial(backend.open, key, listed))
+        return self._open_checked(path, partial(backend.open, key, listed))
 
     def exists(self, path: str) -> bool:
         if self.is_on_disk(path):
@@ -235,7 +238,7 @@ class Backends:
         if self.is_on_disk(path):
             return self.disk.stat(path)
         backend, key = self._route(path)
-        entry = self._entry(backend, key)
+        entry = self._cached_entry(backend, key)
         if entry is None or entry.kind != "file":
             entry = backend.stat(key)
         return FileStat(entry.size, entry.links, 0, entry.kind, entry.inode)
@@ -255,9 +258,9 @@ class Backends:
             return ":" not in path
         return not self._mounted or self._route(path)[0] is self._roots["/"]
 
-    def _entry(self, backend: Backend, key: str) -> Entry | None:
+    def _cached_entry(self, backend: Backend, key: str) -> Entry | None:
         directory, _, name = backend.path(key).rpartition("/")
-        return self._listed.get(directory, {}).get(name)
+        return self._listings.get(directory, {}).get(name)
 
     def _route(self, path: str) -> tuple[Backend, str]:
         """Return the backend that serves a path, and the path's key in that backend."""

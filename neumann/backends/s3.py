@@ -61,7 +61,7 @@ PART_BYTES = 16 * 1024 * 1024
 
 _TRIES = 4
 _DELETES_MAX = 1000
-_ON_EXISTING = frozenset({"get_object", "head_object", "delete_object"})
+_ON_EXISTING_OBJECT = frozenset({"get_object", "head_object", "delete_object"})
 _OPTIONAL = frozenset({"abort_multipart_upload", "delete_objects", "list_multipart_uploads"})
 """Operations that their callers can do without, and that therefore do not wait for the end of an outage."""
 _CHANGED = frozenset({"412", "PreconditionFailed"})
@@ -173,9 +173,9 @@ class S3Backend(Backend):
 
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
         if (after or (limit or 0) > 1) and not self._has_start_after(key):
-            entries = {name: entry for name, entry in self._entries(key, "", None).items() if name > after}
+            entries = {name: entry for name, entry in self._list_pages(key, "", None).items() if name > after}
         else:
-            entries = self._entries(key, after, limit)
+            entries = self._list_pages(key, after, limit)
         prefix = self._prefix(key)
         if directories := {name for name, entry in entries.items() if entry is DIRECTORY}:
             # A versioned bucket may still list a prefix whose objects are all deleted.
@@ -193,16 +193,16 @@ class S3Backend(Backend):
             "list_objects_v2", key, Prefix=prefix, OptionalObjectAttributes=["RestoreStatus"]
         )
         if page.get("IsTruncated") or page.get("CommonPrefixes"):  # it does not show every object
-            return dict.fromkeys(self._entries(key, "", None))
+            return dict.fromkeys(self._list_pages(key, "", None))
 
         nested: dict[str, dict[str, Entry]] = {}
-        for one in page.get("Contents", ()):
-            name, _, file = one["Key"][len(prefix) :].partition("/")
+        for listed in page.get("Contents", ()):
+            name, _, file = listed["Key"][len(prefix) :].partition("/")
             if name:
-                nested.setdefault(name, {}).update({file: _entry(one)} if file else {})
+                nested.setdefault(name, {}).update({file: _entry(listed)} if file else {})
         return dict.fromkeys(nested) if self._learned.tiered else nested  # only `list` finds out the tiers
 
-    def _entries(self, key: str, after: str, limit: int | None) -> dict[str, Entry]:
+    def _list_pages(self, key: str, after: str, limit: int | None) -> dict[str, Entry]:
         """List the entries after the name `after`, page by page, until there are more than `limit`."""
         prefix, entries, tokens, tiered = self._prefix(key), {}, set[str](), []
         more = {"StartAfter": prefix + after} if after else {}
@@ -244,7 +244,7 @@ class S3Backend(Backend):
         prefix, learned = self._prefix(key), self._learned
         # These sort before and after ordinary names. The test needs a directory that is not empty.
         low, high = f"{prefix}!", f"{prefix}~"
-        if learned.has_start_after is None and any(one > low for one in _keys(self._page(key, MaxKeys=2))):
+        if learned.has_start_after is None and any(name > low for name in _keys(self._page(key, MaxKeys=2))):
             first, beyond = (self._first_key(key, prefix, StartAfter=start) for start in (low, high))
             learned.has_start_after = bool(first) and (not beyond or beyond > high)
             if not learned.has_start_after:
@@ -394,9 +394,11 @@ class S3Backend(Backend):
     def abort_uploads(self, begun_before_ns: int) -> None:
         try:
             response = self._request("list_multipart_uploads", "", Prefix=self._prefix(""))
-            for one in response.get("Uploads", ()):
-                if one["Initiated"].timestamp() * 1e9 <= begun_before_ns:
-                    self._request("abort_multipart_upload", "", Key=one["Key"], UploadId=one["UploadId"])
+            for upload in response.get("Uploads", ()):
+                if upload["Initiated"].timestamp() * 1e9 <= begun_before_ns:
+                    self._request(
+                        "abort_multipart_upload", "", Key=upload["Key"], UploadId=upload["UploadId"]
+                    )
         except Unavailable as error:
             _log.info("abandoned uploads are left to the bucket's lifecycle rule: %s", error)
 
@@ -410,10 +412,10 @@ class S3Backend(Backend):
                 with suppress(_Unsupported):
                     body = {"Body": stored.data, "ContentMD5": _md5(stored.data)}
                     self._object_request("put_object", key, **body, **{name: value})
-                self._lacks_condition(name)
+                self._note_missing_condition(name)
         self._learned.are_conditions_checked = True
 
-    def _lacks_condition(self, name: str) -> None:
+    def _note_missing_condition(self, name: str) -> None:
         if not self._learned.missing_conditions:
             _log.warning("%s has no conditional puts: let only one program write there", self._root)
         self._learned.missing_conditions.add(name)
@@ -449,7 +451,7 @@ class S3Backend(Backend):
                 self._put(key, data, **condition)
                 return True
             except _Unsupported:
-                self._lacks_condition(name)
+                self._note_missing_condition(name)
         return False
 
     def _put(self, key: str, data: bytes, **condition: str) -> None:
@@ -485,7 +487,7 @@ class S3Backend(Backend):
                     raise _ChangedAfterRetry(*error.args, error.filename) from error
                 raise
             except (_BareNotFound, ConcurrentWriter) as error:
-                may_be_missing = isinstance(error, _BareNotFound) and operation in _ON_EXISTING
+                may_be_missing = isinstance(error, _BareNotFound) and operation in _ON_EXISTING_OBJECT
                 if may_be_missing and self._first_key(key, self._key(key)) != self._key(key):
                     raise missing(self.path(key)) from error
                 if not tries_left:
@@ -534,7 +536,7 @@ class S3Backend(Backend):
             metadata = error.response.get("ResponseMetadata", {})
 
             # Replies about the state of the object.
-            if code == "NoSuchKey" and (operation in _ON_EXISTING or is_conditional):
+            if code == "NoSuchKey" and (operation in _ON_EXISTING_OBJECT or is_conditional):
                 raise missing(path) from error
             if code in _CHANGED and operation == "put_object":
                 if is_retry or metadata.get("RetryAttempts"):
@@ -581,48 +583,50 @@ class _MultipartUpload:
         self._backend = backend
         self._key = key
         self._part_bytes = part_bytes
-        self._held = io.BytesIO()  # Unlike a bytearray, it becomes bytes without a copy.
-        self._id = ""
+        self._buffer = io.BytesIO()  # Unlike a bytearray, it becomes bytes without a copy.
+        self._upload_id = ""
         self._parts: list[_UploadedPart] = []
 
     def write(self, data: bytes) -> None:
         rest = memoryview(data)
         while rest:
-            taken = self._held.write(rest[: self._part_bytes - self._held.tell()])
-            rest = rest[taken:]
-            if self._held.tell() == self._part_bytes:
+            written = self._buffer.write(rest[: self._part_bytes - self._buffer.tell()])
+            rest = rest[written:]
+            if self._buffer.tell() == self._part_bytes:
                 self._send_part()
 
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
-        if self._id:
-            if self._held.tell():
+        if self._upload_id:
+            if self._buffer.tell():
                 self._send_part()
             self._object_request("complete_multipart_upload", MultipartUpload={"Parts": self._parts})
-            self._id = ""
+            self._upload_id = ""
         else:
-            self._backend.write(self._key, self._take_held())
+            self._backend.write(self._key, self._take_buffer())
         try:
             verify(self._backend.open(self._key))
         except FileNotFoundError as error:
             raise _failed(self._backend.path(self._key), "the upload was not stored") from error
 
     def abort(self) -> None:
-        if self._id:
+        if self._upload_id:
             self._object_request("abort_multipart_upload")
 
-    def _take_held(self) -> bytes:
-        held, self._held = self._held, io.BytesIO()
-        return held.getvalue()
+    def _take_buffer(self) -> bytes:
+        buffer, self._buffer = self._buffer, io.BytesIO()
+        return buffer.getvalue()
 
     def _send_part(self) -> None:
         """Upload the buffer as the next part. The first part starts the multipart upload."""
-        self._id = self._id or self._backend._object_request("create_multipart_upload", self._key)["UploadId"]
-        data, number = self._take_held(), len(self._parts) + 1
+        self._upload_id = (
+            self._upload_id or self._backend._object_request("create_multipart_upload", self._key)["UploadId"]
+        )
+        data, number = self._take_buffer(), len(self._parts) + 1
         sent = self._object_request("upload_part", Body=data, ContentMD5=_md5(data), PartNumber=number)
         self._parts.append({"PartNumber": number, "ETag": sent["ETag"]})
 
     def _object_request(self, operation: str, **options: object) -> dict[str, Any]:
-        return self._backend._object_request(operation, self._key, UploadId=self._id, **options)
+        return self._backend._object_request(operation, self._key, UploadId=self._upload_id, **options)
 
 
 def _connection_errors(errors: Any) -> tuple[type[Exception], ...]:
@@ -678,7 +682,7 @@ def _is_from_store(operation: str, reply: dict[str, Any]) -> bool:
         return "NextContinuationToken" in reply if reply.get("IsTruncated") else "IsTruncated" in reply
     if operation == "create_multipart_upload":
         return "UploadId" in reply
-    if operation not in (*_ON_EXISTING, "put_object", "upload_part"):
+    if operation not in (*_ON_EXISTING_OBJECT, "put_object", "upload_part"):
         return True  # the caller checks the effect
     if (operation, status) == ("delete_object", 204):
         return True

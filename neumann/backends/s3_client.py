@@ -46,14 +46,14 @@ class Client:
         self._connected: tuple[Any, Any] | None = None
         self._connected_at = 0.0
         self._is_distrusted = False
-        self._versions: list[object] = []
+        self._file_versions: list[object] = []
 
     def get(self) -> tuple[Any, Any]:
         """Return the module `botocore.exceptions` and the client, which is created or replaced if needed."""
         with self._lock:
-            versions = [_version(os.environ.get(name, default)) for name, default in _FILES.items()]
+            versions = [_file_version(os.environ.get(name, default)) for name, default in _FILES.items()]
             is_due = self._is_distrusted and time.monotonic() - self._connected_at >= _RECONNECT_S
-            if self._connected is None or is_due or versions != self._versions:
+            if self._connected is None or is_due or versions != self._file_versions:
                 try:
                     with self.secrets.kept_out_of_logs():
                         self._connected = _connect(self._tries, self._profile, self.secrets, self._refresh)
@@ -61,7 +61,11 @@ class Client:
                     if self._connected is None:
                         raise
                     raise Unavailable(error.message, remedy=error.remedy) from error  # a rotation in progress
-                self._connected_at, self._is_distrusted, self._versions = time.monotonic(), False, versions
+                self._connected_at, self._is_distrusted, self._file_versions = (
+                    time.monotonic(),
+                    False,
+                    versions,
+                )
             return self._connected
 
     def close(self) -> None:
@@ -88,7 +92,7 @@ class Client:
         return credentials
 
 
-def _version(path: str) -> object:
+def _file_version(path: str) -> object:
     """Return a value that changes when the file is modified, replaced, created or deleted."""
     try:
         stat = os.stat(os.path.expanduser(path))
@@ -162,12 +166,12 @@ def _allow_slow_uploads(client: Any) -> None:
     """
     try:
         pools = client._endpoint.http_session._pool_classes_by_scheme
-        pools.update({scheme: _patient_pool(pool) for scheme, pool in pools.items()})
+        pools.update({scheme: _with_long_send_timeout(pool) for scheme, pool in pools.items()})
     except AttributeError as error:
         _log.warning("with this release of botocore, uploads may time out on a slow link: %s", error)
 
 
-def _patient_pool(pool: Any) -> type:
+def _with_long_send_timeout(pool: Any) -> type:
     """Return a subclass of botocore's pool whose connections wait as long to send as to receive."""
 
     class Connection(pool.ConnectionCls):  # type: ignore[misc]

@@ -50,7 +50,7 @@ class Sftp:
 
     def stat(self, path: str, *, follow: bool = True) -> FileStat:
         """Return the size and the kind of a file. SFTP reports neither its hard links nor its inode."""
-        (attributes,) = self._call(path, [(_STAT if follow else _LSTAT, _name(path))])
+        (attributes,) = self._call(path, [(_STAT if follow else _LSTAT, _encode_path(path))])
         _, size, _, _, mode = _ATTRIBUTES.unpack_from(attributes)
         return FileStat(size, 1, 0, KINDS[stat.filemode(mode)[0]], 0)
 
@@ -60,7 +60,7 @@ class Sftp:
         if stat.kind != "file":  # opening a FIFO would block the server
             raise no_file(path, stat.kind)
 
-        (handle,) = self._call(path, [(_OPEN, _name(path) + _FOR_READING)])
+        (handle,) = self._call(path, [(_OPEN, _encode_path(path) + _FOR_READING)])
         end, data = min(offset + length, stat.size_bytes), bytearray()
         try:
             while offsets := range(offset + len(data), end, _READ_BYTES)[:_WINDOW]:
@@ -77,7 +77,7 @@ class Sftp:
 
     def append(self, path: str, data: bytes, offset: int) -> int:
         """Write at `offset`, the end of a file that has no other writer. Returns by how much it has grown."""
-        (handle,) = self._call(path, [(_OPEN, _name(path) + _FOR_WRITING)])
+        (handle,) = self._call(path, [(_OPEN, _encode_path(path) + _FOR_WRITING)])
         pieces = ((at, data[at : at + _READ_BYTES]) for at in range(0, len(data), _READ_BYTES))
         writes = ((_WRITE, handle + struct.pack(">QI", offset + at, len(one)) + one) for at, one in pieces)
         failures: list[bool] = []
@@ -125,7 +125,7 @@ class Sftp:
         return data
 
 
-def _name(path: str) -> bytes:
+def _encode_path(path: str) -> bytes:
     """Encode the part of `host:path` after the colon as an SFTP string."""
     name = os.fsencode(path.partition(":")[2] or ".")
     return struct.pack(">I", len(name)) + name

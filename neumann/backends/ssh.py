@@ -72,14 +72,14 @@ _UNKNOWN_FILE = re.compile(r"^ *\S+ +.\?{9}[ ?]*(?P<name>.*)", re.MULTILINE)
 """The line of uutils' `ls -lni` for a file that was just deleted or is unreadable. It still exits with 0."""
 
 _PAUSES_S = (0.5, 2.0)
-_LISTINGS = 8
+_LISTING_TRIES = 8
 _HANDSHAKES_MAX = 4
 """By default, sshd begins to drop new connections when 10 are not yet authenticated."""
 _CHUNK_BYTES = 1024 * 1024
 _STDERR_BYTES_MAX = 1000
 _PRINTED_BYTES_MAX = 16 * 1024
 """The largest write that is sent inside a command. At four characters a byte, it fits on every system."""
-_PRINTED = tuple("%%" if byte == ord("%") else f"\\{byte:03o}" for byte in range(256))
+_PRINTF_ESCAPES = tuple("%%" if byte == ord("%") else f"\\{byte:03o}" for byte in range(256))
 """The escape for each byte value, in a form that the printf of every shell accepts."""
 _HAS_MOVED, _NOT_RUN, _SSH_FAILED = 99, 126, 255
 """Exit statuses: that of our append, the lowest for a program that did not start or was killed, and ssh's."""
@@ -112,26 +112,28 @@ class SshBackend(DirectoryBackend):
     capabilities = DirectoryBackend.capabilities._replace(parallel_reads=16)
 
     def __init__(self, location: str) -> None:
-        self._host = SshFiles(location.partition(":")[0])
-        super().__init__(self._host, location)
+        self._ssh_files = SshFiles(location.partition(":")[0])
+        super().__init__(self._ssh_files, location)
 
     def close(self) -> None:
-        self._host.close()
+        self._ssh_files.close()
 
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
-        stats = self._host.listing(self.path(key))
+        stats = self._ssh_files.listing(self.path(key))
         self._note_leftovers(self.path(key), stats)
-        return {name: as_entry(stats[name]) for name in sorted(one for one in stats if one > after)[:limit]}
+        return {
+            name: as_entry(stats[name]) for name in sorted(name for name in stats if name > after)[:limit]
+        }
 
     def read_range(self, key: str, offset: int, length: int) -> bytes:
-        return self._host.read_range(self.path(key), offset, length)
+        return self._ssh_files.read_range(self.path(key), offset, length)
 
     def open(self, key: str, entry: Entry | None = None) -> ReadableFile:
         """Open a file with read-ahead, as for an object store, rather than as a local file."""
         return Backend.open(self, key, entry)
 
     def may_be_writable(self) -> bool:
-        return self._host.is_writable(self.location)
+        return self._ssh_files.is_writable(self.location)
 
 
 class _Lost(Exception):
@@ -161,16 +163,16 @@ class _Shell:
 
         Raises _Lost if the connection ends before that.
         """
-        process, end = self._process, self._token.decode()
+        process, token = self._process, self._token.decode()
         assert process.stdin is not None and process.stdout is not None
 
         # All three results share one stream, in which a random token separates them: "OUTPUT\nTOKEN STDERR
         # TOKEN=STATUS\n". The output passes through descriptor 3, while `e` collects the rest, which is then
         # printed as one line, the trailer.
         line = (
-            f'{{ e=$({{ {{ {script} ; }} 2>&1 >&3 3>&- </dev/null; echo " {end}=$?"; }} '
+            f'{{ e=$({{ {{ {script} ; }} 2>&1 >&3 3>&- </dev/null; echo " {token}=$?"; }} '
             f"| tail -c {_STDERR_BYTES_MAX}); }} 3>&1; "
-            f"printf '\\n{end} '; printf '%s' \"$e\" | tr '\\n' ' '; echo\n"
+            f"printf '\\n{token} '; printf '%s' \"$e\" | tr '\\n' ' '; echo\n"
         )
         try:
             process.stdin.write(line.encode())
@@ -179,7 +181,7 @@ class _Shell:
             raise _Lost(self._last_error()) from error
 
         output, trailer = self._read_response(process.stdout.fileno())
-        message, _, status = trailer.partition(f"{end}=")  # a shell that is killed prints no status
+        message, _, status = trailer.partition(f"{token}=")  # a shell that is killed prints no status
         return output, message.strip(), int(status) if status.isdigit() else _NOT_RUN
 
     def log_in(self) -> None:
@@ -297,14 +299,14 @@ class SshFiles:
         def request(shell: _Shell) -> FileStat:
             if shell.sftp is not None:
                 return shell.sftp.stat(path, follow=follow)
-            output = _run(shell, f"ls -lndi{'L' if follow else ''} -- {self._quoted(path)}", path)
-            return _parse(output.decode(errors="surrogateescape"), path)[1]
+            output = _run_checked(shell, f"ls -lndi{'L' if follow else ''} -- {self._quoted(path)}", path)
+            return _parse_ls_line(output.decode(errors="surrogateescape"), path)[1]
 
         return self._using(self._readers, request, _PAUSES_S)
 
     def listing(self, path: str) -> dict[str, FileStat]:
         """Return the files in a directory from one `ls`, which is repeated if a deletion disturbs it."""
-        for _ in range(_LISTINGS):
+        for _ in range(_LISTING_TRIES):
             try:
                 output = self._query(f"ls -lnA -i -- {self._quoted(path + '/')}", path)
             except FileNotFoundError:  # of the directory, or of a file that was deleted meanwhile
@@ -318,8 +320,12 @@ class SshFiles:
                 problem = f"{unknown['name']!r} is unreadable, or was deleted meanwhile"
                 remedy = "run `stat` on that file on its host, and try again"
                 continue
-            return dict(_parse(line, path) for line in text.splitlines() if not line.startswith("total "))
-        raise Unavailable(f"{path} could not be listed in {_LISTINGS} attempts: {problem}", remedy=remedy)
+            return dict(
+                _parse_ls_line(line, path) for line in text.splitlines() if not line.startswith("total ")
+            )
+        raise Unavailable(
+            f"{path} could not be listed in {_LISTING_TRIES} attempts: {problem}", remedy=remedy
+        )
 
     def list(self, path: str) -> list[str]:
         return sorted(self.listing(path))
@@ -338,7 +344,9 @@ class SshFiles:
                 return shell.sftp.read(key, offset, length)
             output = shell.run(f"tail -c +{offset + 1} -- {self._quoted(key)} | head -c {length}")[0]
             if len(output) < length:  # the end of the file, or a failure whose status the pipeline hides
-                output += _run(shell, f"tail -c +{offset + len(output) + 1} -- {self._quoted(key)}", key)
+                output += _run_checked(
+                    shell, f"tail -c +{offset + len(output) + 1} -- {self._quoted(key)}", key
+                )
             return output[:length]
 
         return self._using(self._readers, read, _PAUSES_S)
@@ -358,7 +366,7 @@ class SshFiles:
             data, offset = data[done:], offset + done
         is_growing = bool(offset or path.endswith(PART))
         is_short = len(data) <= _PRINTED_BYTES_MAX  # printf is ten times as fast as another ssh
-        source = f"printf '{''.join(map(_PRINTED.__getitem__, data))}'" if is_short else "cat"
+        source = f"printf '{''.join(map(_PRINTF_ESCAPES.__getitem__, data))}'" if is_short else "cat"
         if is_short and not is_growing:
             source += " | cat"  # printf has no clear message for a full disk
         write, measure = f"{source} >> {name}", f"n=$(wc -c < {name})"
@@ -453,11 +461,11 @@ class SshFiles:
 
     def _query(self, script: str, path: str) -> bytes:
         """Return the output of a command that only reads. It is retried if the connection was lost."""
-        return self._using(self._shells, lambda shell: _run(shell, script, path), _PAUSES_S)
+        return self._using(self._shells, lambda shell: _run_checked(shell, script, path), _PAUSES_S)
 
     def _change(self, script: str, path: str) -> bytes:
         """Return the output of a command that changes something. It is not retried."""
-        return self._using(self._shells, lambda shell: _run(shell, script, path), ())
+        return self._using(self._shells, lambda shell: _run_checked(shell, script, path), ())
 
     def _using(self, pool: _Pool, work: Callable[[_Shell], T], pauses_s: Sequence[float]) -> T:
         for pause_s in (*pauses_s, None):
@@ -518,7 +526,7 @@ def _take(pool: _Pool) -> _Shell | None:
         return None
 
 
-def _run(shell: _Shell, script: str, path: str) -> bytes:
+def _run_checked(shell: _Shell, script: str, path: str) -> bytes:
     """Return the output of a script. Raises an OSError for `path` if it fails or prints an error."""
     output, message, status = shell.run(script)
     if message or status:
@@ -540,7 +548,7 @@ def _environment() -> dict[str, str] | None:
     return {**os.environ, "LD_LIBRARY_PATH": os.environ.get("LD_LIBRARY_PATH_ORIG", "")}
 
 
-def _parse(line: str, path: str) -> tuple[str, FileStat]:
+def _parse_ls_line(line: str, path: str) -> tuple[str, FileStat]:
     """Parse a line of `ls -lni` into the file's name and status.
 
     The columns are inode, mode, links, user, group, size, three for the date, and the name. `links` is 0 for
