@@ -50,24 +50,19 @@ def _is_typo(given: str, name: str) -> bool:
         return False
 
     stem, _, suffix = name.rpartition("_")
-    if suffix in _SUFFIXES and (
-        given == stem or (len(stem) >= _STEM_CHARS_MIN and _is_one_edit(given, stem))
-    ):
-        return True
-    return _is_one_edit(given, name)
+    matches_stem = given == stem or (len(stem) >= _STEM_CHARS_MIN and _is_one_edit(given, stem))
+    return (suffix in _SUFFIXES and matches_stem) or _is_one_edit(given, name)
 
 
 def _is_one_edit(given: str, name: str) -> bool:
     """Return whether one character was added, left out, swapped with the next one, or replaced."""
-    common = 0
-    while common < min(len(given), len(name)) and given[common] == name[common]:
-        common += 1
+    prefix_length = 0
+    while prefix_length < min(len(given), len(name)) and given[prefix_length] == name[prefix_length]:
+        prefix_length += 1
+    typed, expected = given[prefix_length:], name[prefix_length:]
 
-    # Compare what follows the common prefix.
-    typed, expected = given[common:], name[common:]
-    return (
-        typed[1:] == expected
-        or typed == expected[1:]
-        or typed == expected[:2][::-1] + expected[2:]
-        or (typed[1:] == expected[1:] and len(name) >= _REPLACED_CHARS_MIN)
-    )
+    is_added = typed[1:] == expected
+    is_left_out = typed == expected[1:]
+    is_swapped = typed == expected[:2][::-1] + expected[2:]
+    is_replaced = typed[1:] == expected[1:] and len(name) >= _REPLACED_CHARS_MIN
+    return is_added or is_left_out or is_swapped or is_replaced

@@ -91,11 +91,17 @@ def open(
 
     if node_id is NODE_ID:
         node_id = str(NODE_ID) if peers else default_node_id(path)
-    named = {"listen": listen, "advertise": advertise, "peers": peers, "admin_listen": admin_listen}
+    named = {
+        "listen": listen,
+        "advertise": advertise,
+        "peers": peers,
+        "admin_listen": admin_listen,
+        "protect": protect,
+    }
     options = options_of(
         path,
         node_id,
-        {name: value for name, value in (*named.items(), ("protect", protect)) if value} | settings,
+        {name: value for name, value in named.items() if value} | settings,
         shared=shared,
         restore_if_missing=restore_if_missing,
         wait_s=wait_s,

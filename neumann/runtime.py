@@ -71,8 +71,18 @@ def file_env(backends: Backends | None = None) -> Env:
 
 
 def _file_env(backends: Backends | None = None) -> Env:
-    disk, absent = RealDisk(), cast(Any, _Missing())
-    return Env(RealClock(), RealEntropy(), disk, absent, absent, absent, absent, backends or Backends(disk))
+    disk = RealDisk()
+    absent = cast(Any, _Missing())
+    return Env(
+        clock=RealClock(),
+        entropy=RealEntropy(),
+        disk=disk,
+        net=absent,
+        jobs=absent,
+        io_thread=absent,
+        run_command=absent,
+        backends=backends or Backends(disk),
+    )
 
 
 class EnvJob(Generic[RequestT, ResultT]):

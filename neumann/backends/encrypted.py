@@ -66,7 +66,8 @@ class EncryptedBackend(Backend):
 
         # The top directory also holds the copies of the data key, which callers must not see.
         entries = self._storage.list(names.ENCRYPTED, after=after)
-        return dict([item for item in entries.items() if not item[0].startswith("key.")][:limit])
+        visible = [name for name in entries if not name.startswith("key.")]
+        return {name: entries[name] for name in visible[:limit]}
 
     def list_nested(self, key: str) -> Mapping[str, Mapping[str, Entry] | None]:
         return self._storage.list_nested(self._storage_key(key))
@@ -305,7 +306,8 @@ class _Decrypted:
             if number not in self._cache:
                 self._fetch(number, last)
             chunks.append(self._cache[number])
-        self._cache = self._cache if len(self._cache) <= _FIRST_READ_CHUNKS else {last: chunks[-1]}
+        if len(self._cache) > _FIRST_READ_CHUNKS:  # Keep only the chunk in which the next read may start.
+            self._cache = {last: chunks[-1]}
 
         # Trim the outer chunks to the range.
         chunks[-1] = chunks[-1][: end - last * CHUNK_BYTES]  # A slice of the result would copy all of it.

@@ -15,6 +15,7 @@ import os
 import re
 import stat
 import threading
+from typing import NamedTuple
 
 from neumann.backends.base import Backend, ConcurrentWriter
 from neumann.errors import (
@@ -41,6 +42,7 @@ except ModuleNotFoundError as error:
 COPIES = f"{names.ENCRYPTED}/key.1", f"{names.ENCRYPTED}/key.2"
 _MAGIC = b"NMNKEY01"
 _KEY_BYTES = 32
+_CHECKSUM_BYTES = 4
 _CREATE_TRIES = 3
 _KEY_LINE = re.compile(r"neumann-key-([0-9a-f]{64})")
 _FILE_BYTES_MAX = 64 * 1024
@@ -113,6 +115,13 @@ def _read_file(path: str) -> bytes:
         return _piped[pipe]
 
 
+class _DataKey(NamedTuple):
+    """A data key, and the stored copy from which it was unwrapped."""
+
+    secret: bytes
+    wrapped: bytes
+
+
 class Keyring:
     """Loads, creates, repairs and rewraps the data key of the repository in `storage`.
 
@@ -124,14 +133,14 @@ class Keyring:
         self._key_file = key_file
         self._creating = threading.Lock()
         self._data_key = self._load()
-        """The data key and its wrapped form; None while the repository is empty."""
+        """None while the repository is empty."""
 
     def for_reading(self) -> bytes:
         """Return the data key to read an existing object. Raises Corrupt if the repository has no key."""
         self._data_key = self._data_key or self._load()
         if self._data_key is None:
             raise self._lost_key_error()
-        return self._data_key[0]
+        return self._data_key.secret
 
     def for_writing(self) -> bytes:
         """Return the data key. The first write to an empty repository creates it."""
@@ -160,11 +169,14 @@ class Keyring:
         copies = {name: self._read_copy(name) for name in COPIES}
         intact = [copy for copy in copies.values() if copy]
         before = self._data_key
-        self._data_key = self._unwrap(intact) if intact else before or self._load()
+        if intact:
+            self._data_key = self._unwrap(intact)
+        else:
+            self._data_key = before or self._load()
         if self._data_key is None:
             return
 
-        if before is not None and before[0] != self._data_key[0]:
+        if before is not None and before.secret != self._data_key.secret:
             raise Corrupt(
                 f"the data key of {self._storage.location} was replaced, so earlier objects cannot be read",
                 remedy="take a new backup",
@@ -182,7 +194,7 @@ class Keyring:
                     remedy=f"the next backup repairs it; or copy the other one of {' and '.join(COPIES)}",
                     detail={"path": self._storage.path(name)},
                 )
-            self._storage.write(name, self._data_key[1])
+            self._storage.write(name, self._data_key.wrapped)
 
     def change(self, new_key_file: str) -> None:
         """Wrap the data key with another key. If this is interrupted, either key opens the repository."""
@@ -193,13 +205,13 @@ class Keyring:
             raise NotFound(f"{self._storage.location} is empty", remedy="use the new key from the start")
 
         for name in COPIES:
-            self._storage.write(name, _wrap(new, self._data_key[0]))
-            if self._read_copy(name) != _wrap(new, self._data_key[0]):
+            self._storage.write(name, _wrap(new, self._data_key.secret))
+            if self._read_copy(name) != _wrap(new, self._data_key.secret):
                 raise Corrupt(
                     f"{self._storage.path(name)} was not stored", remedy="keep both keys; try again"
                 )
 
-    def _load(self) -> tuple[bytes, bytes] | None:
+    def _load(self) -> _DataKey | None:
         """Read the data key, or return None if the repository is empty.
 
         Raises Corrupt if the key is lost, and WrongKey if the key file does not fit or the repository holds
@@ -207,15 +219,10 @@ class Keyring:
         """
         if intact := self._intact_copies():
             return self._unwrap(intact)
-        entries = self._storage.list(names.ENCRYPTED)
-        is_used = any(f"{names.ENCRYPTED}/{name}" in COPIES for name in entries) or any(
-            self._has_content(f"{names.ENCRYPTED}/{name}")
-            for name, entry in entries.items()
-            if entry.kind == "directory" and not is_system_file(name)
-        )
-        if is_used and (intact := self._intact_copies()):  # another writer has just created it
-            return self._unwrap(intact)
-        if is_used:
+
+        if self._has_encrypted_files():
+            if intact := self._intact_copies():  # Another writer has just created the key.
+                return self._unwrap(intact)
             raise self._lost_key_error()
 
         # A running 0.4.0 may load this module after an upgrade, and it does not have `names.CLAIM`.
@@ -226,6 +233,17 @@ class Keyring:
                 remedy="give --encryption-key-file ''; backup-copy --target-key-file makes an encrypted copy",
             )
         return None
+
+    def _has_encrypted_files(self) -> bool:
+        """Return whether the repository has a copy of the key, even a corrupt one, or encrypted objects."""
+        entries = self._storage.list(names.ENCRYPTED)
+        if any(f"{names.ENCRYPTED}/{name}" in COPIES for name in entries):
+            return True
+        return any(
+            self._has_content(f"{names.ENCRYPTED}/{name}")
+            for name, entry in entries.items()
+            if entry.kind == "directory" and not is_system_file(name)
+        )
 
     def _has_content(self, directory: str) -> bool:
         """Return whether a directory holds anything but system files, such as `.DS_Store`."""
@@ -240,18 +258,18 @@ class Keyring:
         """Return one stored copy of the data key, or b"" if it is missing or corrupt."""
         stored = self._storage.read(name)
         data = stored.data if stored is not None else b""
-        if len(data) <= len(_MAGIC) or _with_checksum(data[:-4]) != data:
+        if len(data) <= len(_MAGIC) or _with_checksum(data[:-_CHECKSUM_BYTES]) != data:
             return b""
         if not data.startswith(_MAGIC):
             raise FormatTooNew(f"{self._storage.path(name)} has an unknown format", remedy="upgrade neumann")
         return data
 
-    def _unwrap(self, copies: list[bytes]) -> tuple[bytes, bytes]:
+    def _unwrap(self, copies: list[bytes]) -> _DataKey:
         """Unwrap any of these copies with any key in the key file. Raises WrongKey if no pair fits."""
         for key in read_key_file(self._key_file):  # read each time, so that a key change needs no restart
             for copy in copies:
                 with contextlib.suppress(InvalidUnwrap):
-                    return aes_key_unwrap(key, copy[len(_MAGIC) : -4]), copy
+                    return _DataKey(aes_key_unwrap(key, copy[len(_MAGIC) : -_CHECKSUM_BYTES]), copy)
         raise WrongKey(
             f"{self._key_file} is the wrong encryption key for {self._storage.location}",
             remedy="use the key file with which the repository was created, or to which it was changed",
@@ -272,4 +290,4 @@ def _wrap(key: bytes, data_key: bytes) -> bytes:
 
 def _with_checksum(data: bytes) -> bytes:
     """Append the checksum, which distinguishes a corrupt copy from a wrong key."""
-    return data + crc32c(data).to_bytes(4, "little")
+    return data + crc32c(data).to_bytes(_CHECKSUM_BYTES, "little")

@@ -35,8 +35,6 @@ from neumann.format.names import ENCRYPTED, WAL
 if TYPE_CHECKING:  # PyInstaller bundles only the modules that an import statement names.
     from neumann.backends import s3, ssh  # noqa: F401
 
-_COLD = Entry(0, is_cold=True)
-
 
 class Backends:
     """The open backends of one process or command. Any number of threads may share it.
@@ -193,10 +191,17 @@ class Backends:
 
     def require_warm(self, paths: Iterable[str]) -> None:
         """Raise one ColdObject for those of these files that are cold. An earlier listing saves requests."""
-        routes = [route for route in map(self._route, paths) if (self._cached_entry(*route) or _COLD).is_cold]
-        # Not every store shows in a listing that an object is thawed.
-        if any(backend.stat(key).is_cold for backend, key in (*routes[:1], *routes[1:][-1:])):
-            raise routes[0][0].cold_error(key for backend, key in routes if backend is routes[0][0])
+        suspects = []
+        for backend, key in map(self._route, paths):
+            entry = self._cached_entry(backend, key)
+            if entry is None or entry.is_cold:
+                suspects.append((backend, key))
+
+        # Not every store shows in a listing that an object is thawed, so check the first and the last.
+        samples = [suspects[0], suspects[-1]] if len(suspects) > 1 else suspects
+        if any(backend.stat(key).is_cold for backend, key in samples):
+            first_backend, _ = suspects[0]
+            raise first_backend.cold_error(key for backend, key in suspects if backend is first_backend)
 
     def open_exact(self, path: str) -> ReadableFile:
         """Open a file for reads at offsets, without reading ahead."""

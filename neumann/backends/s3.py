@@ -172,20 +172,26 @@ class S3Backend(Backend):
         self._page("", MaxKeys=1)
 
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
-        if (after or (limit or 0) > 1) and not self._has_start_after(key):
+        depends_on_order = bool(after) or (limit or 0) > 1
+        if depends_on_order and not self._has_start_after(key):
             entries = {name: entry for name, entry in self._list_pages(key, "", None).items() if name > after}
         else:
             entries = self._list_pages(key, after, limit)
-        prefix = self._prefix(key)
-        if directories := {name for name, entry in entries.items() if entry is DIRECTORY}:
-            # A versioned bucket may still list a prefix whose objects are all deleted.
-            below = self._request("list_objects_v2", key, Prefix=prefix)
-            if not below.get("IsTruncated") and not below.get("CommonPrefixes"):  # it shows every object
-                directories -= {
-                    one["Key"][len(prefix) :].partition("/")[0] for one in below.get("Contents", ())
-                }
-                entries = {name: entry for name, entry in entries.items() if name not in directories}
+
+        entries = self._without_empty_directories(key, entries)
         return {name: entries[name] for name in sorted(entries)[:limit]}
+
+    def _without_empty_directories(self, key: str, entries: dict[str, Entry]) -> dict[str, Entry]:
+        """Drop the prefixes whose objects are all deleted, which a versioned bucket may still list."""
+        if not any(entry is DIRECTORY for entry in entries.values()):
+            return entries
+
+        prefix = self._prefix(key)
+        page = self._request("list_objects_v2", key, Prefix=prefix)
+        if page.get("IsTruncated") or page.get("CommonPrefixes"):  # it does not show every object
+            return entries
+        in_use = {listed["Key"][len(prefix) :].partition("/")[0] for listed in page.get("Contents", ())}
+        return {name: entry for name, entry in entries.items() if entry is not DIRECTORY or name in in_use}
 
     def list_nested(self, key: str) -> Mapping[str, Mapping[str, Entry] | None]:
         prefix = self._prefix(key)
@@ -199,12 +205,17 @@ class S3Backend(Backend):
         for listed in page.get("Contents", ()):
             name, _, file = listed["Key"][len(prefix) :].partition("/")
             if name:
-                nested.setdefault(name, {}).update({file: _entry(listed)} if file else {})
+                files = nested.setdefault(name, {})
+                if file:
+                    files[file] = _entry(listed)
         return dict.fromkeys(nested) if self._learned.tiered else nested  # only `list` finds out the tiers
 
     def _list_pages(self, key: str, after: str, limit: int | None) -> dict[str, Entry]:
         """List the entries after the name `after`, page by page, until there are more than `limit`."""
-        prefix, entries, tokens, tiered = self._prefix(key), {}, set[str](), []
+        prefix = self._prefix(key)
+        entries = {}
+        tokens: set[str] = set()  # the continuation tokens so far
+        tiered = []  # the names of the objects in Intelligent-Tiering
         more = {"StartAfter": prefix + after} if after else {}
         options = {"OptionalObjectAttributes": ["RestoreStatus"], "MaxKeys": min(limit or 1000, 999) + 1}
         while True:
@@ -215,7 +226,8 @@ class S3Backend(Backend):
             for one in page.get("Contents", ()):
                 if (name := one["Key"][len(prefix) :]) > after:
                     entries[name] = _entry(one)
-                    tiered += [name] if one.get("StorageClass") == "INTELLIGENT_TIERING" else []
+                    if one.get("StorageClass") == "INTELLIGENT_TIERING":
+                        tiered.append(name)
 
             # A store without StartAfter uses a key as its token, and loses its place if that key is deleted.
             if tokens and not _keys(page) and not self._has_start_after(key):
@@ -255,27 +267,42 @@ class S3Backend(Backend):
         if not self._key(key):
             self.probe()
             return DIRECTORY
+
         try:
             head = self._request("head_object", key, Key=self._key(key))
         except (_BareNotFound, AccessDenied) as error:
-            try:
-                first = self._first_key(key, self._key(key))
-            except AccessDenied:  # a policy for PREFIX/* does not cover PREFIX
-                if not (first := self._first_key(key, self._prefix(key))):
-                    raise
-            if first != self._key(key):
-                if first.startswith(self._prefix(key)) or (first and self._first_key(key, self._prefix(key))):
-                    return DIRECTORY
+            kind = self._listed_kind(key)
+            if kind is None:
                 raise missing(self.path(key)) from error
+            if kind == "directory":
+                return DIRECTORY
             if isinstance(error, AccessDenied):
                 with suppress(ColdObject):
-                    self.read_range(key, 0, 1)  # unlike a HEAD, its denial has a reason
+                    self.read_range(key, 0, 1)  # Unlike a denied HEAD, a denied GET states its reason.
             head = self._object_request("head_object", key)
+
         if "ArchiveStatus" in head:
             self._learned.tiered.add(self.path(key))
         is_archived = head.get("StorageClass") in _COLD_CLASSES or "ArchiveStatus" in head
         is_cold = is_archived and 'ongoing-request="false"' not in head.get("Restore", "")
         return Entry(head["ContentLength"], "file", is_cold, head.get("ETag", ""))
+
+    def _listed_kind(self, key: str) -> str | None:
+        """Find out from listings whether `key` is a "file" or a "directory". Return None if it is missing."""
+        bucket_key, prefix = self._key(key), self._prefix(key)
+        try:
+            first = self._first_key(key, bucket_key)
+        except AccessDenied:  # a policy for PREFIX/* does not cover PREFIX
+            first = self._first_key(key, prefix)
+            if not first:
+                raise
+
+        if first == bucket_key:
+            return "file"
+        # A sibling such as `wal.old` sorts before `wal/`, so the directory may need a listing of its own.
+        if first.startswith(prefix) or (first and self._first_key(key, prefix)):
+            return "directory"
+        return None
 
     def read(self, key: str) -> Stored | None:
         try:
@@ -326,7 +353,8 @@ class S3Backend(Backend):
         for tries_left in reversed(range(_TRIES)):
             response = self._object_request("get_object", key, **options)
             try:
-                data, size = _receive(response["Body"]), response.get("ContentRange", "").partition("/")[2]
+                data = _receive(response["Body"])
+                size = response.get("ContentRange", "").partition("/")[2]  # "bytes FIRST-LAST/SIZE"
                 if span and size.isdigit() and len(data) != min(span.stop, int(size)) - span.start:
                     raise errors.IncompleteReadError(actual_bytes=len(data), expected_bytes=len(span))
                 if span and not size and response["ResponseMetadata"]["HTTPStatusCode"] == 200:

@@ -28,12 +28,34 @@ SERVERS = (
 )
 """Where systems install the server. The shell starts it, so sshd need not have the subsystem enabled."""
 
-_INIT, _OPEN, _CLOSE, _READ, _WRITE, _LSTAT, _STAT, _STATUS = 1, 3, 4, 5, 6, 7, 17, 101
+_VERSION = 3
+
+# Packet types.
+_INIT = 1
+_OPEN = 3
+_CLOSE = 4
+_READ = 5
+_WRITE = 6
+_LSTAT = 7
+_STAT = 17
+_STATUS = 101
+
+# The codes of a status response.
+_OK = 0
 _END_OF_FILE = 1
 _ERRORS = {2: errno.ENOENT, 3: errno.EACCES}
+
+# The end of an OPEN request: its flags, and an empty set of attributes.
 _FOR_READING, _FOR_WRITING = struct.pack(">II", 1, 0), struct.pack(">II", 2, 0)
+_HEADER = struct.Struct(">IBI")
+"""Length, type and request id. The length counts everything after itself."""
+_LENGTH_BYTES = 4
+_TYPE_AND_ID_BYTES = _HEADER.size - _LENGTH_BYTES
+_RANGE = struct.Struct(">QI")
+"""The offset and the length of a read or a write."""
 _ATTRIBUTES = struct.Struct(">IQIII")
 """Flags, size, user, group and mode. OpenSSH always sends all of them."""
+
 _READ_BYTES = 32 * 1024
 """The largest read that every server must support."""
 _WINDOW = 256
@@ -46,7 +68,7 @@ class Sftp:
     def __init__(self, requests: IO[bytes], responses: IO[bytes]) -> None:
         self._requests = requests
         self._responses = responses
-        self._exchange([(_INIT, b"")], first_id=3)  # the version takes the position of the id
+        self._exchange([(_INIT, b"")], first_id=_VERSION)  # the version takes the position of the id
 
     def stat(self, path: str, *, follow: bool = True) -> FileStat:
         """Return the size and the kind of a file. SFTP reports neither its hard links nor its inode."""
@@ -64,29 +86,37 @@ class Sftp:
         end, data = min(offset + length, stat.size_bytes), bytearray()
         try:
             while offsets := range(offset + len(data), end, _READ_BYTES)[:_WINDOW]:
-                ranges = (struct.pack(">QI", at, min(_READ_BYTES, end - at)) for at in offsets)
-                for response in self._call(path, [(_READ, handle + one) for one in ranges]):
+                ranges = (_RANGE.pack(at, min(_READ_BYTES, end - at)) for at in offsets)
+                for response in self._call(path, [(_READ, handle + span) for span in ranges]):
                     if not response:  # the file was truncated meanwhile
                         return bytes(data)
-                    data += response[4:]
-                    if len(response) - 4 < _READ_BYTES:  # a short read: request the rest again
+                    data += response[_LENGTH_BYTES:]
+                    if len(response) - _LENGTH_BYTES < _READ_BYTES:  # a short read: request the rest again
                         break
             return bytes(data)
         finally:
             self._exchange([(_CLOSE, handle)])
 
     def append(self, path: str, data: bytes, offset: int) -> int:
-        """Write at `offset`, the end of a file that has no other writer. Returns by how much it has grown."""
+        """Write at `offset`, the end of a file that has no other writer. Return by how much it has grown.
+
+        After a failed write, that may be less than `len(data)`. Raises OSError if the file may have a hole.
+        """
         (handle,) = self._call(path, [(_OPEN, _encode_path(path) + _FOR_WRITING)])
         pieces = ((at, data[at : at + _READ_BYTES]) for at in range(0, len(data), _READ_BYTES))
-        writes = ((_WRITE, handle + struct.pack(">QI", offset + at, len(one)) + one) for at, one in pieces)
-        failures: list[bool] = []
-        while not any(failures) and (window := [*islice(writes, _WINDOW)]):
-            failures += [any(status[:4]) for _, status in self._exchange(window)]
-        [(_, closed)] = self._exchange([(_CLOSE, handle)])
-        if any(closed[:4]) or failures != sorted(failures):  # the file may have a hole
+        writes = ((_WRITE, handle + _RANGE.pack(offset + at, len(piece)) + piece) for at, piece in pieces)
+
+        has_failed: list[bool] = []  # for each write, in order
+        while not any(has_failed) and (batch := [*islice(writes, _WINDOW)]):
+            has_failed += [_status_code(status) != _OK for _, status in self._exchange(batch)]
+        [(_, close_status)] = self._exchange([(_CLOSE, handle)])
+
+        has_success_after_failure = has_failed != sorted(has_failed)
+        if _status_code(close_status) != _OK or has_success_after_failure:
             raise OSError(errno.EIO, "a write failed on that host; its disk may be full", path)
-        return max(0, self.stat(path).size_bytes - offset) if any(failures) else len(data)
+        if any(has_failed):
+            return max(0, self.stat(path).size_bytes - offset)
+        return len(data)
 
     def _call(self, path: str, requests: list[tuple[int, bytes]]) -> list[bytes]:
         """Send requests of one type, and return the body of each response, or b"" at the end of a file.
@@ -95,7 +125,7 @@ class Sftp:
         """
         bodies = []
         for kind, body in self._exchange(requests):
-            code = int.from_bytes(body[:4])
+            code = _status_code(body)
             if kind == _STATUS and (requests[0][0], code) != (_READ, _END_OF_FILE):
                 number = _ERRORS.get(code, errno.EIO)
                 raise OSError(number, os.strerror(number), path)
@@ -106,15 +136,15 @@ class Sftp:
         """Send a batch of requests, and return their responses in the same order."""
         try:
             for number, (kind, body) in enumerate(requests, first_id):
-                self._requests.write(struct.pack(">IBI", 5 + len(body), kind, number) + body)
+                self._requests.write(_HEADER.pack(_TYPE_AND_ID_BYTES + len(body), kind, number) + body)
             self._requests.flush()
         except OSError as error:
             raise EOFError from error
 
         responses = {}
         for _ in requests:
-            size, kind, number = struct.unpack(">IBI", self._receive(9))
-            responses[number] = kind, self._receive(size - 5)
+            size, kind, number = _HEADER.unpack(self._receive(_HEADER.size))
+            responses[number] = kind, self._receive(size - _TYPE_AND_ID_BYTES)
         return [responses[number] for number in sorted(responses)]
 
     def _receive(self, size: int) -> bytes:
@@ -123,6 +153,10 @@ class Sftp:
             raise EOFError
         note_received()
         return data
+
+
+def _status_code(body: bytes) -> int:
+    return int.from_bytes(body[:4])
 
 
 def _encode_path(path: str) -> bytes:

@@ -354,33 +354,44 @@ class SshFiles:
     # --- writing ---------------------------------------------------------------------------------
 
     def append(self, path: str, data: bytes, offset: int) -> None:
-        """Write at the end of a file. The end must be at `offset`; Unavailable if it is elsewhere."""
-        name, is_new = self._quoted(path), path.endswith(TEMPORARY)
-        if is_new and len(data) > _PRINTED_BYTES_MAX:
-            # sftp does not tell why a write failed, so `cat` gets the rest.
-            done = self._using(
-                self._readers, lambda one: one.sftp.append(path, data, offset) if one.sftp else 0, ()
+        """Write at the end of a file. Raises Unavailable if the end is not at `offset`."""
+        if path.endswith(TEMPORARY) and len(data) > _PRINTED_BYTES_MAX:
+            written = self._using(
+                self._readers, lambda shell: shell.sftp.append(path, data, offset) if shell.sftp else 0, ()
             )
-            if done == len(data):
+            if written == len(data):
                 return
-            data, offset = data[done:], offset + done
-        is_growing = bool(offset or path.endswith(PART))
-        is_short = len(data) <= _PRINTED_BYTES_MAX  # printf is ten times as fast as another ssh
-        source = f"printf '{''.join(map(_PRINTF_ESCAPES.__getitem__, data))}'" if is_short else "cat"
-        if is_short and not is_growing:
-            source += " | cat"  # printf has no clear message for a full disk
-        write, measure = f"{source} >> {name}", f"n=$(wc -c < {name})"
-        if is_growing:  # other files are read back
-            write += f" && {measure} && [ $n -eq {offset + len(data)} ]"
-        script = f"{measure} && if [ $n -eq {offset} ]; then {write}; else (exit {_HAS_MOVED}); fi"
-        if is_short:
+            # SFTP is missing, or has failed without telling why. So the shell gets the rest.
+            data, offset = data[written:], offset + written
+
+        is_inline = len(data) <= _PRINTED_BYTES_MAX  # printf is ten times as fast as another ssh
+        script = self._append_script(path, data, offset, is_inline=is_inline)
+        if is_inline:
             _, message, status = self._using(self._shells, lambda shell: shell.run(script), ())
         else:
             message, status = self._pipe(script, data)
+
         if status == _HAS_MOVED:
             raise Unavailable(f"{path} does not end at byte {offset} any more", remedy="try again")
         if status:
             raise _os_error(message, status, path)
+
+    def _append_script(self, path: str, data: bytes, offset: int, *, is_inline: bool) -> str:
+        """Build a script that appends if the file ends at `offset`, and otherwise exits with _HAS_MOVED.
+
+        With `is_inline`, the script contains the data. Otherwise it reads the data from its input.
+        """
+        name = self._quoted(path)
+        is_growing = bool(offset or path.endswith(PART))
+        source = f"printf '{''.join(map(_PRINTF_ESCAPES.__getitem__, data))}'" if is_inline else "cat"
+        if is_inline and not is_growing:
+            source += " | cat"  # printf has no clear message for a full disk
+
+        measure = f"n=$(wc -c < {name})"
+        write = f"{source} >> {name}"
+        if is_growing:  # Check the new size. Other files are read back instead.
+            write += f" && {measure} && [ $n -eq {offset + len(data)} ]"
+        return f"{measure} && if [ $n -eq {offset} ]; then {write}; else (exit {_HAS_MOVED}); fi"
 
     def _pipe(self, script: str, data: bytes) -> tuple[str, int]:
         """Run a script with this input in a new ssh process. Return its standard error and exit status."""
@@ -468,6 +479,7 @@ class SshFiles:
         return self._using(self._shells, lambda shell: _run_checked(shell, script, path), ())
 
     def _using(self, pool: _Pool, work: Callable[[_Shell], T], pauses_s: Sequence[float]) -> T:
+        """Run `work` on a connection. If that is lost, try again after each of the pauses."""
         for pause_s in (*pauses_s, None):
             try:
                 return self._attempt(pool, work)
@@ -479,18 +491,21 @@ class SshFiles:
         raise AssertionError("unreachable")
 
     def _attempt(self, pool: _Pool, work: Callable[[_Shell], T]) -> T:
+        """Run `work` on an idle connection or a new one, and keep the connection if it is still usable."""
         shell = _take(pool)
         try:
             if shell is None:
                 with self._handshakes.get():
+                    # Another thread may have returned a connection while this one waited.
                     if (shell := _take(pool)) is None:
                         shell = _Shell(self._command, self._host)
                         shell.log_in()
                         if pool is self._readers:
                             shell.start_sftp()
             result = work(shell)
-        except (OSError, Corrupt):  # a complete response, so the connection is still in step
-            pool.get().extend([shell] if shell is not None else [])
+        except (OSError, Corrupt):  # The response was complete, so the connection can be reused.
+            if shell is not None:
+                pool.get().append(shell)
             raise
         except BaseException:
             if shell is not None:
