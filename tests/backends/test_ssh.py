@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from neumann.backends import ssh
+from neumann.backends import ssh_connections
 from neumann.backends.prefetch import Prefetcher
 
 pytestmark = pytest.mark.integration
@@ -15,9 +15,11 @@ pytestmark = pytest.mark.integration
 @pytest.fixture
 def commands(host, monkeypatch):
     """The commands that are sent to the host's shell. Each starts processes there."""
-    sent, run = [], ssh._Shell.run
+    sent, run = [], ssh_connections.Shell.run
     monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
-    monkeypatch.setattr(ssh._Shell, "run", lambda shell, script: sent.append(script) or run(shell, script))
+    monkeypatch.setattr(
+        ssh_connections.Shell, "run", lambda shell, script: sent.append(script) or run(shell, script)
+    )
     return sent
 
 
@@ -36,7 +38,7 @@ def test_reading_starts_no_process_for_each_file(backends, commands, tmp_path):
 
 
 def test_a_host_without_an_sftp_server_is_read_through_its_shell(backends, commands, tmp_path, monkeypatch):
-    monkeypatch.setattr(ssh, "SERVERS", ("/nonexistent/sftp-server",))
+    monkeypatch.setattr(ssh_connections, "SERVERS", ("/nonexistent/sftp-server",))
     data = random.Random(1).randbytes(100_000)
     (tmp_path / "file").write_bytes(data)
     backend = backends.backend(f"backup:{tmp_path}")

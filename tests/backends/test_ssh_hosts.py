@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from neumann.backends import ssh
+from neumann.backends import ssh, ssh_connections
 from neumann.errors import Unavailable
 
 pytestmark = pytest.mark.integration
@@ -52,7 +52,7 @@ def test_a_write_that_sftp_cannot_finish_keeps_its_cause(tmp_path, monkeypatch):
 
 
 def test_an_sftp_only_account_is_named(host, tmp_path, monkeypatch):
-    monkeypatch.setattr(ssh, "_PAUSES_S", ())
+    monkeypatch.setattr(ssh_connections, "_PAUSES_S", ())
     monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
     keys = host.config.parent / "authorized_keys"
     before = keys.read_text()

@@ -75,7 +75,7 @@ def ground(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Ground]:
     """A place of each kind, with an empty `wal`."""
-    monkeypatch.setattr("neumann.backends.ssh._PAUSES_S", (0.01,))
+    monkeypatch.setattr("neumann.backends.ssh_connections._PAUSES_S", (0.01,))
     monkeypatch.setattr("neumann.backends.s3._TRIES", 1)
     places = Backends(DISK)
     kind = request.param
@@ -259,7 +259,7 @@ def test_a_directory_that_is_missing_is_no_archive(ground: Ground) -> None:
 def test_a_host_that_does_not_respond_has_failed_and_is_not_empty(
     host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("neumann.backends.ssh._PAUSES_S", (0.01,))
+    monkeypatch.setattr("neumann.backends.ssh_connections._PAUSES_S", (0.01,))
     monkeypatch.setenv("NEUMANN_SSH", f"{host.environ['NEUMANN_SSH']} -p 1")
     places = Backends(DISK)
     for ask in (places.list, places.exists, places.stat, places.open):
@@ -402,7 +402,9 @@ def test_a_connection_that_ends_in_the_middle_of_a_file(
     host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other side accepts the early end. The read-back does not, and no file gets the name."""
-    monkeypatch.setattr("neumann.backends.ssh.SERVERS", ("/nonexistent",))  # so it gets an ssh of its own
+    monkeypatch.setattr(
+        "neumann.backends.ssh_connections.SERVERS", ("/nonexistent",)
+    )  # so it gets an ssh of its own
     monkeypatch.setattr("neumann.backends.ssh._PRINTED_BYTES_MAX", 0)
     cut = tmp_path / "cut"
     ssh = host.environ["NEUMANN_SSH"]
@@ -443,7 +445,7 @@ def test_a_connection_that_is_lost_is_made_again(
     host: remotes.SshHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Reading continues by itself. A lasting failure is reported, and does not look like an empty file."""
-    monkeypatch.setattr("neumann.backends.ssh._PAUSES_S", (0.01,))
+    monkeypatch.setattr("neumann.backends.ssh_connections._PAUSES_S", (0.01,))
     monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
     (tmp_path / "file").write_bytes(b"x" * 1000)
     places = Backends(DISK)
