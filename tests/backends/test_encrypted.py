@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.keywrap import aes_key_unwrap
 
-from neumann.backends.encrypted import CHUNK_BYTES
 from neumann.backends.keys import COPIES, create_key_file
 from neumann.backends.router import Backends
+from neumann.backends.sealing import CHUNK_BYTES
 from neumann.env.disk import RealDisk
 from neumann.env.files import read_file
 from neumann.errors import BadInput, ColdObject, ConfigError, Corrupt, RefusedByState, Unavailable, WrongKey
