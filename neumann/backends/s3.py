@@ -24,9 +24,7 @@ import hashlib
 import io
 import itertools
 import logging
-import re
 import shlex
-import ssl
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -51,6 +49,16 @@ from neumann.backends.location import parse
 from neumann.backends.outages import Retries, Transient
 from neumann.backends.per_process import PerProcess
 from neumann.backends.s3_client import CONNECTIONS_MAX, Client
+from neumann.backends.s3_errors import (
+    BareNotFound,
+    ChangedAfterRetry,
+    ForeignReply,
+    Unsupported,
+    access_denied,
+    connection_errors,
+    error_class,
+    store_failed,
+)
 from neumann.backends.s3_listing import ListedObject
 from neumann.backends.s3_secrets import without_password
 from neumann.env.interfaces import ReadableFile
@@ -64,16 +72,17 @@ _DELETES_MAX = 1000
 _ON_EXISTING_OBJECT = frozenset({"get_object", "head_object", "delete_object"})
 _OPTIONAL = frozenset({"abort_multipart_upload", "delete_objects", "list_multipart_uploads"})
 """Operations that their callers can do without, and that therefore do not wait for the end of an outage."""
+
+# The error codes of replies, by meaning. For a reply without a body, botocore uses its HTTP status.
 _CHANGED = frozenset({"412", "PreconditionFailed"})
 _CONFLICT = frozenset({"409", "ConditionalRequestConflict", "OperationAborted"})
 _CONFLICT_PAUSE_S = 0.25
 """The time that a conflicting operation gets to finish before a request is repeated."""
 _UNSUPPORTED = frozenset({"501", "NotImplemented"})
-_BAD_CREDENTIALS = ("ExpiredToken", "InvalidAccessKeyId", "SignatureDoesNotMatch")
-_NEEDS_RESTART = "a running node needs a restart to see a change of its environment"
 _DENIED = frozenset({"403", "AccessDenied"})
 _FULL = frozenset({"QuotaExceeded", "XMinioAdminBucketQuotaExceeded"})
 """The codes of Ceph and MinIO for a bucket at its quota. A store whose disks are full replies with 507."""
+
 _COLD_CLASSES = frozenset({"GLACIER", "DEEP_ARCHIVE"})
 _PERMISSIONS = {
     "get_object": "s3:GetObject",
@@ -108,22 +117,6 @@ class _Page(TypedDict):
     NextContinuationToken: NotRequired[str]
     Contents: NotRequired[list[ListedObject]]
     CommonPrefixes: NotRequired[list[_CommonPrefix]]
-
-
-class _Unsupported(Unavailable):
-    """The store does not implement this request."""
-
-
-class _BareNotFound(Unavailable):
-    """A 404 without NoSuchKey. That is every 404 to a HEAD, which has no body."""
-
-
-class _ForeignReply(Unavailable):
-    """A success that may not come from the store."""
-
-
-class _ChangedAfterRetry(FileExistsError):
-    """The condition of a repeated put failed, perhaps only because an earlier attempt was stored."""
 
 
 @dataclass
@@ -216,28 +209,28 @@ class S3Backend(Backend):
         entries = {}
         tokens: set[str] = set()  # the continuation tokens so far
         tiered = []  # the names of the objects in Intelligent-Tiering
-        more = {"StartAfter": prefix + after} if after else {}
+        position = {"StartAfter": prefix + after} if after else {}
         options = {"OptionalObjectAttributes": ["RestoreStatus"], "MaxKeys": min(limit or 1000, 999) + 1}
         while True:
-            page = self._page(key, **options, **more)
+            page = self._page(key, **options, **position)
             for directory in page.get("CommonPrefixes", ()):
                 if (name := directory["Prefix"][len(prefix) : -1]) > after:
                     entries[name] = DIRECTORY
-            for one in page.get("Contents", ()):
-                if (name := one["Key"][len(prefix) :]) > after:
-                    entries[name] = _entry(one)
-                    if one.get("StorageClass") == "INTELLIGENT_TIERING":
+            for listed in page.get("Contents", ()):
+                if (name := listed["Key"][len(prefix) :]) > after:
+                    entries[name] = _entry(listed)
+                    if listed.get("StorageClass") == "INTELLIGENT_TIERING":
                         tiered.append(name)
 
             # A store without StartAfter uses a key as its token, and loses its place if that key is deleted.
             if tokens and not _keys(page) and not self._has_start_after(key):
-                raise _failed(self.path(key), "an object was deleted during the listing")
+                raise store_failed(self.path(key), "an object was deleted during the listing")
             if not page.get("IsTruncated") or (limit is not None and len(entries) > limit):
                 break
             if (token := page["NextContinuationToken"]) in tokens:
-                raise _failed(self.path(key), "its listing repeats a page")
+                raise store_failed(self.path(key), "its listing repeats a page")
             tokens.add(token)
-            more = {"ContinuationToken": token}
+            position = {"ContinuationToken": token}
 
         # Only a HEAD shows an object's tier. Spend those requests only once an archived object was seen.
         if tiered and self._learned.tiered:
@@ -270,7 +263,7 @@ class S3Backend(Backend):
 
         try:
             head = self._request("head_object", key, Key=self._key(key))
-        except (_BareNotFound, AccessDenied) as error:
+        except (BareNotFound, AccessDenied) as error:
             kind = self._listed_kind(key)
             if kind is None:
                 raise missing(self.path(key)) from error
@@ -360,9 +353,11 @@ class S3Backend(Backend):
                 if span and not size and response["ResponseMetadata"]["HTTPStatusCode"] == 200:
                     data = data[span.start : span.stop]  # HTTP allows a proxy to ignore the range
                 return Stored(data, response.get("ETag", ""))
-            except _connection_errors(errors) as error:
+            except connection_errors(errors) as error:
                 if not tries_left:
-                    raise _failed(self.path(key), self._client.secrets.redact(error), Transient) from None
+                    raise store_failed(
+                        self.path(key), self._client.secrets.redact(error), Transient
+                    ) from None
         raise AssertionError("unreachable")
 
     # --- writing ---------------------------------------------------------------------------------
@@ -437,7 +432,7 @@ class S3Backend(Backend):
         # Both conditions are false for this object, so the store must refuse both puts.
         for name, value in (("IfNoneMatch", "*"), ("IfMatch", f'"{"0" * 32}"')):
             with suppress(FileExistsError):  # the right reply
-                with suppress(_Unsupported):
+                with suppress(Unsupported):
                     body = {"Body": stored.data, "ContentMD5": _md5(stored.data)}
                     self._object_request("put_object", key, **body, **{name: value})
                 self._note_missing_condition(name)
@@ -478,7 +473,7 @@ class S3Backend(Backend):
             try:
                 self._put(key, data, **condition)
                 return True
-            except _Unsupported:
+            except Unsupported:
                 self._note_missing_condition(name)
         return False
 
@@ -486,7 +481,7 @@ class S3Backend(Backend):
         """Put an object with its checksum, without which a bucket with Object Lock would reject it."""
         try:
             self._object_request("put_object", key, Body=data, ContentMD5=_md5(data), **condition)
-        except (_ForeignReply, _ChangedAfterRetry):  # only the object can tell whether it was stored
+        except (ForeignReply, ChangedAfterRetry):  # only the object can tell whether it was stored
             if (stored := self.read(key)) is None or stored.data != data:
                 raise
 
@@ -512,10 +507,10 @@ class S3Backend(Backend):
                 return self._request(operation, key, Key=self._key(key), **options)
             except FileExistsError as error:
                 if tries_left < _TRIES - 1:
-                    raise _ChangedAfterRetry(*error.args, error.filename) from error
+                    raise ChangedAfterRetry(*error.args, error.filename) from error
                 raise
-            except (_BareNotFound, ConcurrentWriter) as error:
-                may_be_missing = isinstance(error, _BareNotFound) and operation in _ON_EXISTING_OBJECT
+            except (BareNotFound, ConcurrentWriter) as error:
+                may_be_missing = isinstance(error, BareNotFound) and operation in _ON_EXISTING_OBJECT
                 if may_be_missing and self._first_key(key, self._key(key)) != self._key(key):
                     raise missing(self.path(key)) from error
                 if not tries_left:
@@ -541,7 +536,7 @@ class S3Backend(Backend):
         if not _is_from_store(operation, reply):
             if "Body" in reply:
                 reply["Body"].close()
-            raise _failed(self.path(key), f"the reply to {operation} is not that of S3", _ForeignReply)
+            raise store_failed(self.path(key), f"the reply to {operation} is not that of S3", ForeignReply)
         note_received()
         return reply
 
@@ -568,7 +563,7 @@ class S3Backend(Backend):
                 raise missing(path) from error
             if code in _CHANGED and operation == "put_object":
                 if is_retry or metadata.get("RetryAttempts"):
-                    raise _ChangedAfterRetry(*taken(path).args, path) from error
+                    raise ChangedAfterRetry(*taken(path).args, path) from error
                 raise taken(path) from error
             if code in _CONFLICT:  # the other write may fail too, so the name need not be taken
                 raise concurrent_writer(path) from error
@@ -588,20 +583,22 @@ class S3Backend(Backend):
             if status in (400, 401, 403):  # an expired token is a 400
                 self._client.distrust()
             if code in _UNSUPPORTED:
-                raise _Unsupported(f"{path}: the object store does not support {operation}") from None
+                raise Unsupported(f"{path}: the object store does not support {operation}") from None
             if code in _DENIED:
                 reason = secrets.redact(error.response["Error"].get("Message") or code)
-                raise _denied(path, _PERMISSIONS.get(operation, "s3:PutObject"), reason) from None
+                raise access_denied(path, _PERMISSIONS.get(operation, "s3:PutObject"), reason) from None
             if code == "NoSuchBucket":
                 remedy = "check its name and the endpoint"
                 raise NotFound(f"{self._root} does not exist", remedy=remedy) from error
-            raise _failed(path, secrets.redact(error), _kind_of(operation, status or 0, code)) from None
-        except _connection_errors(errors) as error:
-            raise _failed(path, secrets.redact(error), Transient) from None
+            raise store_failed(
+                path, secrets.redact(error), error_class(operation, status or 0, code)
+            ) from None
+        except connection_errors(errors) as error:
+            raise store_failed(path, secrets.redact(error), Transient) from None
         except errors.BotoCoreError as error:
-            raise _failed(path, secrets.redact(error)) from None
+            raise store_failed(path, secrets.redact(error)) from None
         except (ResponseParserError, RecursionError):  # botocore recurses on endless redirects
-            raise _failed(path, f"the reply to {operation} is not that of S3") from None
+            raise store_failed(path, f"the reply to {operation} is not that of S3") from None
 
 
 class _MultipartUpload:
@@ -634,7 +631,7 @@ class _MultipartUpload:
         try:
             verify(self._backend.open(self._key))
         except FileNotFoundError as error:
-            raise _failed(self._backend.path(self._key), "the upload was not stored") from error
+            raise store_failed(self._backend.path(self._key), "the upload was not stored") from error
 
     def abort(self) -> None:
         if self._upload_id:
@@ -655,24 +652,6 @@ class _MultipartUpload:
 
     def _object_request(self, operation: str, **options: object) -> dict[str, Any]:
         return self._backend._object_request(operation, self._key, UploadId=self._upload_id, **options)
-
-
-def _connection_errors(errors: Any) -> tuple[type[Exception], ...]:
-    """Return the exception classes of a failed connection. `errors` is `botocore.exceptions`.
-
-    botocore lets the errors of lower layers escape from a body, such as that of a broken TLS record.
-    """
-    from urllib3.exceptions import HTTPError
-
-    return errors.ConnectionError, errors.HTTPClientError, errors.IncompleteReadError, HTTPError, ssl.SSLError
-
-
-def _kind_of(operation: str, status: int, code: str) -> type[Unavailable]:
-    """Return the exception class for an error reply that has no special meaning."""
-    if status == 404:  # a listing gets it from a proxy whose store is down
-        return Transient if operation == "list_objects_v2" else _BareNotFound
-    is_transient = status >= 500 or status in (408, 429) or code == "RequestTimeout"
-    return Transient if is_transient else Unavailable
 
 
 def _receive(body: Any) -> bytes:
@@ -721,29 +700,3 @@ def _is_from_store(operation: str, reply: dict[str, Any]) -> bool:
 
 def _md5(data: bytes) -> str:
     return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
-
-
-def _denied(path: str, permission: str, reason: str) -> AccessDenied:
-    """Build the error for a denied request. A permission that `reason` names overrides `permission`."""
-    reason = " ".join(reason.split())[:1000]
-    if named := re.search(r"not authorized to perform: (\w+:\w+)", reason):  # it may be one of KMS
-        permission = named[1]
-    return AccessDenied(
-        f"{path}: access denied ({reason}): the credentials are invalid or lack the permission {permission}",
-        remedy=f"check the AWS_ variables of the environment, and grant {permission}; {_NEEDS_RESTART}",
-        detail={"path": path, "permission": permission, "reason": reason},
-    )
-
-
-def _failed(path: str, error: object, kind: type[Unavailable] = Unavailable) -> Unavailable:
-    """Build an error of the class `kind`, with a remedy that fits the text of `error`."""
-    text = " ".join(str(error).split())
-    remedy = "check the AWS_ variables of the environment; try again"
-    if "CERTIFICATE_VERIFY_FAILED" in text:
-        remedy = (
-            "check the endpoint and its certificate; for a private authority, set AWS_CA_BUNDLE to that "
-            f"authority's PEM file, even if the system trusts it; {_NEEDS_RESTART}"
-        )
-    elif any(f"({code})" in text for code in _BAD_CREDENTIALS):
-        remedy = f"check the credentials, such as the AWS_ variables of the environment; {_NEEDS_RESTART}"
-    return kind(f"{path}: the object store failed: {text[:500]}", remedy=remedy)

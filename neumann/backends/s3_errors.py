@@ -1,0 +1,78 @@
+"""Classifies the failed requests of s3.py, and builds the errors that an operator sees.
+
+The exception classes mark replies that the backend tries to resolve with further requests. If it cannot,
+its callers handle them as their base classes. Text from the store or from botocore must be redacted
+(s3_secrets.py) before it is passed to a function here.
+"""
+
+from __future__ import annotations
+
+import re
+import ssl
+from typing import Any
+
+from neumann.backends.outages import Transient
+from neumann.errors import AccessDenied, Unavailable
+
+_BAD_CREDENTIALS = ("ExpiredToken", "InvalidAccessKeyId", "SignatureDoesNotMatch")
+_NEEDS_RESTART = "a running node needs a restart to see a change of its environment"
+
+
+class Unsupported(Unavailable):
+    """The store does not implement this request."""
+
+
+class BareNotFound(Unavailable):
+    """A 404 without NoSuchKey. That is every 404 to a HEAD, which has no body."""
+
+
+class ForeignReply(Unavailable):
+    """A success that may not come from the store."""
+
+
+class ChangedAfterRetry(FileExistsError):
+    """The condition of a repeated put failed, perhaps only because an earlier attempt was stored."""
+
+
+def connection_errors(errors: Any) -> tuple[type[Exception], ...]:
+    """Return the exception classes of a failed connection. `errors` is `botocore.exceptions`.
+
+    botocore lets the errors of lower layers escape from a body, such as that of a broken TLS record.
+    """
+    from urllib3.exceptions import HTTPError
+
+    return errors.ConnectionError, errors.HTTPClientError, errors.IncompleteReadError, HTTPError, ssl.SSLError
+
+
+def error_class(operation: str, status: int, code: str) -> type[Unavailable]:
+    """Return the exception class for an error reply that has no special meaning."""
+    if status == 404:  # a listing gets it from a proxy whose store is down
+        return Transient if operation == "list_objects_v2" else BareNotFound
+    is_transient = status >= 500 or status in (408, 429) or code == "RequestTimeout"
+    return Transient if is_transient else Unavailable
+
+
+def access_denied(path: str, permission: str, reason: str) -> AccessDenied:
+    """Build the error for a denied request. A permission that `reason` names overrides `permission`."""
+    reason = " ".join(reason.split())[:1000]
+    if named := re.search(r"not authorized to perform: (\w+:\w+)", reason):  # it may be one of KMS
+        permission = named[1]
+    return AccessDenied(
+        f"{path}: access denied ({reason}): the credentials are invalid or lack the permission {permission}",
+        remedy=f"check the AWS_ variables of the environment, and grant {permission}; {_NEEDS_RESTART}",
+        detail={"path": path, "permission": permission, "reason": reason},
+    )
+
+
+def store_failed(path: str, error: object, kind: type[Unavailable] = Unavailable) -> Unavailable:
+    """Build an error of the class `kind`, with a remedy that fits the text of `error`."""
+    text = " ".join(str(error).split())
+    remedy = "check the AWS_ variables of the environment; try again"
+    if "CERTIFICATE_VERIFY_FAILED" in text:
+        remedy = (
+            "check the endpoint and its certificate; for a private authority, set AWS_CA_BUNDLE to that "
+            f"authority's PEM file, even if the system trusts it; {_NEEDS_RESTART}"
+        )
+    elif any(f"({code})" in text for code in _BAD_CREDENTIALS):
+        remedy = f"check the credentials, such as the AWS_ variables of the environment; {_NEEDS_RESTART}"
+    return kind(f"{path}: the object store failed: {text[:500]}", remedy=remedy)
