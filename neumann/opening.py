@@ -91,17 +91,11 @@ def open(
 
     if node_id is NODE_ID:
         node_id = str(NODE_ID) if peers else default_node_id(path)
-    named = {
-        "listen": listen,
-        "advertise": advertise,
-        "peers": peers,
-        "admin_listen": admin_listen,
-        "protect": protect,
-    }
+    named = {"listen": listen, "advertise": advertise, "peers": peers, "admin_listen": admin_listen}
     options = options_of(
         path,
         node_id,
-        {name: value for name, value in named.items() if value} | settings,
+        {name: value for name, value in (*named.items(), ("protect", protect)) if value} | settings,
         shared=shared,
         restore_if_missing=restore_if_missing,
         wait_s=wait_s,
@@ -109,12 +103,9 @@ def open(
         row_cache_bytes=row_cache_bytes,
         writer=writer,
     )
-
-    # SQLite's name for an in-memory database would otherwise create a directory called ":memory:".
     data_dir = options.config.node.data_dir
     if owner.path_text(path) == ":memory:" and not sharing.file_ids(data_dir):
         raise BadInput("neumann has no in-memory store", remedy="pass a directory, such as a temporary one")
-
     is_script = shared is None and not options.settings
     return _create_store(options, is_script=is_script, has_timeout=timeout_s is not TIMEOUT_S)
 
@@ -133,8 +124,8 @@ def _create_store(options: Options, *, is_script: bool, has_timeout: bool) -> Em
 
     Args:
         options: The validated arguments of `open`.
-        is_script: The caller passed neither `shared` nor any setting. It then follows the application that
-            owns the directory, and uses a node process if the store needs one.
+        is_script: The caller passed neither `shared` nor any setting. It then uses a node process if a node
+            in this process would lock an application out.
         has_timeout: The caller passed `timeout_s`.
     """
     from neumann.embedded import sharing
