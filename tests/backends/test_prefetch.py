@@ -39,7 +39,7 @@ class SlowDisk(RealDisk):
 
 def ended(fetching: Prefetcher) -> None:
     """Wait for everything that was begun."""
-    wait([fetched for fetched, _ in fetching._fetched.values()])
+    wait([fetched for fetched, _ in fetching._downloads.values()])
 
 
 @pytest.fixture

@@ -449,12 +449,12 @@ def test_a_connection_that_is_lost_is_made_again(
     monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
     (tmp_path / "file").write_bytes(b"x" * 1000)
     places = Backends(DISK)
-    files = places.backend("backup:")._host
+    connections = places.backend("backup:")._ssh_files._connections
     assert places.open(f"backup:{tmp_path}/file").size() == 1000
-    files._readers.get()[0]._process.kill()
+    connections._sftp_pool.get()[0]._process.kill()
     assert places.open(f"backup:{tmp_path}/file").pread(1000, 0) == b"x" * 1000
-    monkeypatch.setattr(files, "_command", ("false",))
-    files._readers.get()[0]._process.kill()
+    monkeypatch.setattr(connections, "_command", ("false",))
+    connections._sftp_pool.get()[0]._process.kill()
     with pytest.raises(Unavailable):
         places.open(f"backup:{tmp_path}/file").pread(10, 0)
     places.close()
