@@ -83,7 +83,9 @@ OS_CALLS = re.compile(
     r"open|(datetime\.)?(datetime|date)\.(now|utcnow|today)"
     r"|asyncio\.(open_(unix_)?connection|start_(unix_)?server|create_subprocess_\w+|to_thread)"
 )
-BACKEND_KINDS = re.compile(r"neumann\.backends\.(directory|ssh|sftp|s3|encrypted)(\..+)?|botocore.*")
+BACKEND_KINDS = re.compile(
+    r"neumann\.backends\.(directory|ssh|ssh_connections|sftp|s3|encrypted|sealing)(\..+)?|botocore.*"
+)
 # What lies inside a host or a replica, by the names that the code gives them and their shared parts.
 NODE_STATE = re.compile(r"(.+[._])?(host|replica|peers|reports)(\(\))?\..+")
 
