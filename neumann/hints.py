@@ -45,7 +45,7 @@ def _normalize(name: str) -> str:
 
 
 def _is_typo(given: str, name: str) -> bool:
-    """Return whether `given` is `name` with one wrong character, without its suffix, or both."""
+    """Return whether `given` is `name` with one edit, without its suffix, or both."""
     if len(given) <= 1:  # `-o` does not mean `--to`
         return False
 

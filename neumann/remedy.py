@@ -1,4 +1,4 @@
-"""Builds the shell commands in remedies: the advice with which errors and the status tell what to do.
+"""Builds the shell commands in remedies. A remedy is the advice in an error or in the status.
 
 An operator should be able to paste each command as it is. So arguments are quoted, and `NodeFlags` adds the
 options that a particular node needs.

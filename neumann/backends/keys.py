@@ -164,7 +164,7 @@ class Keyring:
         """Check both stored copies of the data key.
 
         With `repair`, rewrite a copy that is missing or corrupt. If both are, the key in memory is used.
-        Without it, such a copy raises Corrupt, and an unfinished key change raises RefusedByState.
+        Without `repair`, such a copy raises Corrupt, and an unfinished key change raises RefusedByState.
         """
         copies = {name: self._read_copy(name) for name in COPIES}
         intact = [copy for copy in copies.values() if copy]

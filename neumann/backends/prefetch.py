@@ -44,7 +44,7 @@ def read_each(files: Files, location: str, work: Callable[[Item], T], names: Ite
 
 
 def _bytes_max() -> int:
-    """Return the memory limit. Background work gets half, because it runs beside a node."""
+    """Return the memory limit: BYTES_MAX for a restore, and half for background work beside a node."""
     return BYTES_MAX // 2 if priority.is_lowered() else BYTES_MAX
 
 

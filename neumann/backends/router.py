@@ -64,7 +64,7 @@ class Backends:
         return backend.at(key)
 
     def repository(self, location: str, key_file: str = "") -> Backend:
-        """Open a repository, and return its backend. From now on, reads by path are decrypted too.
+        """Open a repository, and return its backend. From now on, reads of paths in it are decrypted too.
 
         Raises WrongKey unless `key_file` fits: an encrypted repository needs its key, and an unencrypted one
         takes none.
@@ -160,13 +160,13 @@ class Backends:
         )
 
     def entries(self, path: str, *, after: str = "") -> dict[str, Entry]:
-        """List a directory with sizes. Until the next listing, `open` and `stat` there cost no request."""
+        """List a directory. Until its next listing, `open` and `stat` of its files cost no request."""
         backend, key = self._route(path)
         entries = self._listings[backend.path(key)] = backend.list(key, after=after)
         return dict(entries)
 
     def entries_again(self, path: str, earlier: Mapping[str, Entry], after: str) -> dict[str, Entry]:
-        """List only the names after `after`, and take the others from the caller's `earlier` listing.
+        """List like `entries`, but take the names up to `after` from the caller's `earlier` listing.
 
         The listing that is remembered here cannot serve: it may be another thread's, and older or incomplete.
         """

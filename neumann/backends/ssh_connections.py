@@ -87,9 +87,10 @@ class Shell:
         process, token = self._process, self._token.decode()
         assert process.stdin is not None and process.stdout is not None
 
-        # All three results share one stream, in which a random token separates them: "OUTPUT\nTOKEN STDERR
-        # TOKEN=STATUS\n". The output passes through descriptor 3, while `e` collects the rest, which is then
-        # printed as one line, the trailer.
+        # All three results share one stream, in which a random token separates them:
+        #     OUTPUT\nTOKEN STDERR TOKEN=STATUS\n
+        # The output passes through descriptor 3. The variable `e` collects the rest, which is then printed as
+        # one line, the trailer.
         line = (
             f'{{ e=$({{ {{ {script} ; }} 2>&1 >&3 3>&- </dev/null; echo " {token}=$?"; }} '
             f"| tail -c {_STDERR_BYTES_MAX}); }} 3>&1; "
