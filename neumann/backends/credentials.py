@@ -1,6 +1,7 @@
 """Names the environment variables and the files from which the backends take their credentials.
 
 A shared store uses them to tell whether two processes would give a node process the same credentials.
+The S3 client watches the files, to notice when credentials are rotated.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from neumann.backends import s3_listing
+from neumann.backends.credentials import FILES
 from neumann.backends.s3_secrets import Secrets, install_log_filter
 from neumann.errors import ConfigError, NeumannError, Unavailable
 
@@ -27,7 +28,6 @@ so even a slow link must be able to send this much well within it."""
 _RECONNECT_S = 5.0
 """The minimum age at which a distrusted client is replaced. Creating one is expensive, and a narrow policy
 denies some requests routinely."""
-_FILES = {"AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials", "AWS_CONFIG_FILE": "~/.aws/config"}
 _MACHINE_VENDORS = ("/sys/class/dmi/id/sys_vendor", "/sys/hypervisor/uuid")
 _log = logging.getLogger("neumann.s3")
 
@@ -51,7 +51,7 @@ class Client:
     def get(self) -> tuple[Any, Any]:
         """Return the module `botocore.exceptions` and the client, which is created or replaced if needed."""
         with self._lock:
-            versions = [_file_version(os.environ.get(name, default)) for name, default in _FILES.items()]
+            versions = [_file_version(os.environ.get(name, default)) for name, default in FILES.items()]
             is_due = self._is_distrusted and time.monotonic() - self._connected_at >= _RECONNECT_S
             if self._connected is None or is_due or versions != self._file_versions:
                 try:
@@ -61,11 +61,9 @@ class Client:
                     if self._connected is None:
                         raise
                     raise Unavailable(error.message, remedy=error.remedy) from error  # a rotation in progress
-                self._connected_at, self._is_distrusted, self._file_versions = (
-                    time.monotonic(),
-                    False,
-                    versions,
-                )
+                self._connected_at = time.monotonic()
+                self._is_distrusted = False
+                self._file_versions = versions
             return self._connected
 
     def close(self) -> None:
