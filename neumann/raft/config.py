@@ -1,4 +1,4 @@
-"""What a core is made from: its settings, the state from storage, and a source of randomness."""
+"""The arguments of a `Raft` core: its settings, its state from disk, and a source of randomness."""
 
 from __future__ import annotations
 
@@ -13,25 +13,28 @@ class Random(Protocol):
     """Spreads the election timeouts. The simulation passes one with a seed."""
 
     def randrange(self, start: int, stop: int, /) -> int:
-        """A number in [start, stop)."""
+        """Return a number in [start, stop)."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """The node and its settings. Time is counted in ticks of `tick_ms`; the driver calls `tick`.
+    """A node's identity, its timeouts, and its limits for flow control.
 
-    An election begins after a silence of [election_ticks, 2 * election_ticks). The flow limits hold for each
-    follower: the leader sends one more frame while both are below their limit, so at most one message goes
-    beyond the limit on bytes in flight.
+    The limits on unacknowledged data apply to each follower. The leader sends while it is below both, so at
+    most one message exceeds the limit on bytes.
 
-    `holds_back`: members that the last majority did not need get their frames later, many in one message
-    (holdback.py).
+    Attributes:
+        storage_id: Identifies the data directory. A node that returns with an empty disk has a new one.
+        tick_ms: The interval between calls of `Raft.tick`. The core counts time in these ticks.
+        election_ticks: An election begins after a silence of [election_ticks, 2 * election_ticks).
+        append_bytes_max: The limit for the frames in one message. A larger frame is sent alone.
+        holds_back: Whether members that the last majority did not need get their frames later, many in one
+            message (see holdback.py).
     """
 
     node_id: str
     storage_id: bytes
-    """Identifies the data directory. A node that returns with an empty disk has a new one."""
     tick_ms: int = 10
     heartbeat_ticks: int = 10
     election_ticks: int = 50
@@ -48,13 +51,17 @@ class RaftConfig:
 
 @dataclass(frozen=True, slots=True)
 class InitialState:
-    """What the node's disk held at its start. All of it is durable.
+    """The state that a node has read from its disk at startup. All of it is durable.
 
-    `configuration` (from entry `configuration_index`) and `applied_index` come from the manifest.
-    If `commit_index` is higher, the first Ready reports it.
-    `later_configurations` are those in the log after it, committed or not, as (index, configuration). `floor`
-    is (term, index), (0, 0) for none. `can_vote` is False if there is no vote record (R10); the core then
-    does not vote or campaign until a vote is durable.
+    Attributes:
+        configuration: The members according to the store's manifest.
+        configuration_index: The index of the entry that contained `configuration`.
+        commit_index: If it is above `applied_index`, the first Ready reports it.
+        applied_index: How far the log is applied, according to the manifest.
+        later_configurations: (index, configuration) of each later one in the log, committed or not.
+        floor: The (term, index) that the log had reached before corruption shortened it, or (0, 0).
+        can_vote: False if the disk has no vote record. The core then neither votes nor campaigns until a vote
+            is durable (R10 in docs/internals/architecture.md).
     """
 
     term: int

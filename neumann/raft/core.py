@@ -1,7 +1,16 @@
-"""Raft as a pure state machine: the one class that a driver calls (see the package's docstring).
+"""The Raft state machine of one node: dispatches its inputs, and changes its role.
 
-Inputs change the state and collect outputs; `ready` hands out the outputs. Nothing here reads a clock or does
-I/O, and all randomness comes from outside. Only this file changes the node's role.
+The caller, or *driver*, passes in ticks, messages, proposals and reports of finished writes. They change the
+state and queue outputs, which `Raft.ready` returns. Nothing here reads a clock or does I/O, and all
+randomness comes from outside. The package's docstring shows a complete driver.
+
+Only this file changes the node's role. Each of the last three roles can fall back to follower:
+
+    follower --timeout--> precandidate --wins the pre-vote--> candidate --wins the vote--> leader
+
+The log consists of *frames*: runs of entries of one term, which are stored, sent and committed together. A
+LogPoint names the end of a frame by its index, term and checksum. A *configuration* is an entry that lists
+the members. "Thesis" is Ongaro's dissertation; R5 and R10 are rules in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -35,7 +44,7 @@ _NO_PROGRESS: Mapping[str, Progress] = MappingProxyType({})
 
 
 class Raft:
-    """One node's part in the consensus."""
+    """One node's part in the consensus. It delegates to `Election`, `Follower` and `Leadership`."""
 
     def __init__(self, config: RaftConfig, initial: InitialState, random: Random) -> None:
         self._state = State(config, initial)
@@ -52,7 +61,7 @@ class Raft:
         self.step_down_reason = ""
         """Why this node last stopped leading, for error messages."""
 
-    # Questions.
+    # Read-only state.
 
     @property
     def node_id(self) -> str:
@@ -74,7 +83,7 @@ class Raft:
 
     @property
     def leader(self) -> str:
-        """The leader of the current term if this node knows it and heard from it lately, else ""."""
+        """The leader of the current term if this node has heard from it recently, or ""."""
         return self._state.leader
 
     @property
@@ -114,7 +123,7 @@ class Raft:
 
     @property
     def configuration_index(self) -> int:
-        """The index of the entry that brought `configuration`."""
+        """The index of the entry that contains `configuration`."""
         return self._state.memberships.index
 
     @property
@@ -134,7 +143,7 @@ class Raft:
 
     @property
     def holds_frames(self) -> bool:
-        """Whether frames, a round or the commit index wait for `send_held` (holdback.py)."""
+        """Whether the leader is delaying frames, heartbeats or the commit index until `send_held`."""
         return self._leadership is not None and self._leadership.holdback.is_holding
 
     @property
@@ -154,8 +163,10 @@ class Raft:
 
     @property
     def is_alone(self) -> bool:
-        """Whether this node is the only member, and has applied the entry that made it so. Until then, a
-        removed member may have served rows that this node has not applied yet."""
+        """Whether this node is the only member, and has applied the entry that made it so.
+
+        Until then, a removed member may have served rows that this node has not applied yet.
+        """
         state = self._state
         return not state.memberships.others and state.memberships.index <= state.applied_index
 
@@ -176,12 +187,15 @@ class Raft:
 
     @property
     def can_vote(self) -> bool:
-        """Whether this node has a vote record (R10)."""
+        """Whether a vote record is on disk. Without one, the node may have voted and forgotten it (R10)."""
         return self._state.can_vote
 
     @property
     def floor(self) -> tuple[int, int]:
-        """The (term, index) that the log must reach again before this node campaigns; (0, 0) for none."""
+        """The (term, index) that the log had reached before corruption shortened it, or (0, 0).
+
+        The node does not campaign until its log has reached that position again.
+        """
         return self._state.floor
 
     @property
@@ -189,10 +203,10 @@ class Raft:
         """Why this node has stopped permanently, or ""."""
         return self._state.diverged
 
-    # Inputs.
+    # Inputs from the clock and the network.
 
     def tick(self) -> None:
-        """Call this every `config.tick_ms`."""
+        """Advance the timers. Call this every `config.tick_ms`."""
         if self._state.diverged:
             return
         if self._leadership is None:
@@ -206,13 +220,17 @@ class Raft:
             self._follow(self._state.term, "", "no response from a majority in an election timeout")
 
     def skip_tick(self) -> bool:
-        """Call this at most once after each `tick`. If it returns True, leave out the next tick."""
+        """Count the next tick in advance if possible, so that an idle node can sleep through it.
+
+        Call this at most once after each `tick`. If it returns True, leave out the next tick.
+        """
         return (self._leadership or self._election).skip_tick()
 
     def step(self, sender: str, message: Message, incarnation: Incarnation) -> None:
         """Handle a message from the node `sender`. `incarnation` identifies its disk and its process."""
         if self._state.diverged or sender == self._state.node_id:
             return
+
         if isinstance(message, AppendReply):
             self._on_append_reply(sender, message, incarnation)
         elif isinstance(message, (Append, SnapshotOffer)):
@@ -225,26 +243,33 @@ class Raft:
             self._on_timeout_now(sender, message)
 
     def leader_is_sending(self) -> None:
-        """Data from the leader is arriving, and its heartbeats may wait behind it. Count that as one."""
+        """Count data that is arriving from the leader as a heartbeat, since heartbeats may queue after it."""
         state = self._state
         if state.role is Role.FOLLOWER and state.leader and not state.diverged:
             self._election.heard_leader()
             self._follower.report_contact()
 
     def leader_lost(self) -> None:
-        """The process of the leader that this node follows seems to be gone. A wrong report is safe: the
-        pre-vote fails while a majority hears the leader."""
+        """Start an early election, because the leader's process seems to be gone.
+
+        A false report is safe: the pre-vote fails while a majority still hears the leader.
+        """
         state = self._state
         if state.role is not Role.FOLLOWER or not state.leader or state.diverged:
             return
+
         survivors = sorted(set(state.memberships.voters) - {state.leader})
         self._follow(state.term, "", "")
         if not (state.is_voter and self._election.may_campaign()):
             return
+
+        # The survivors campaign one tick apart, in the order of their ids, to avoid a split vote.
         rank = survivors.index(state.node_id)
         self._election.shorten_timer(rank)
         if not rank:
             self._campaign(pre=True)
+
+    # Writes and reads.
 
     def propose(self, frame: Frame) -> None:
         """Append a frame that continues the log. Only for a leader that is not handing over."""
@@ -252,24 +277,29 @@ class Raft:
         self._leadership.propose(frame)
 
     def commit_alone(self, header: FrameHeader) -> None:
-        """Append a data frame that is durable already, and commit it. Only while `commits_alone`.
+        """Append a data frame that is already durable, and commit it. Requires `commits_alone`.
 
-        The state is that after `propose` and `persisted`, but no Ready reports the frame or its commit."""
+        This has the effect of `propose` and `persisted`, but no Ready reports the frame or its commit.
+        """
         state = self._state
         assert header.kind is Kind.DATA and header.term == state.term
         assert state.durable_index == state.commit_index == header.first_index - 1
+
         state.log.append(header)
         index = state.outbox.stored_index = state.durable_index = header.last_index
         self._reported_commit_index = state.commit_index = index
 
     def send_held(self) -> None:
-        """Send what was held back."""
+        """Send the messages that the leader has delayed for batching (see holdback.py)."""
         if self._leadership is not None:
             self._leadership.send_held()
 
     def persisted(self, index: int, term: int, truncations: int) -> None:
-        """The local log is durable up to the end of the frame (index, term). Pass the `truncations` of the
-        Ready that had this frame: if the log was truncated again since then, the report is ignored."""
+        """Record that the local log is durable up to the frame that ends at `index` in `term`.
+
+        Pass the `truncations` of the Ready that contained this frame. If the log has been truncated since
+        then, the report is ignored.
+        """
         state = self._state
         if state.persisted(index, term, truncations) and self._leadership is not None:
             if index > state.commit_index:
@@ -278,7 +308,7 @@ class Raft:
                 self._resign_if_removed()
 
     def vote_persisted(self, term: int, voted_for: Candidate) -> None:
-        """The vote of a Ready is durable. From now on a candidate's vote for itself counts."""
+        """Record that the vote of a Ready is durable. Only now does a candidate's vote for itself count."""
         state = self._state
         state.durable_vote = (term, voted_for)
         state.can_vote = True
@@ -286,26 +316,31 @@ class Raft:
             self._act_on_vote(self._election.count(state.node_id, True))
 
     def applied(self, index: int) -> None:
-        """Everything up to `index` has been applied."""
+        """Record that the driver has applied all entries up to `index`."""
         assert self._state.applied_index <= index <= self._state.commit_index
         self._state.applied_index = index
 
     def read_index(self, token: int) -> bool:
-        """Request an index at which a read is linearizable. `Ready.reads` returns it with the token, or
-        `Ready.lost_reads` returns the token alone. False if this node does not lead."""
+        """Request an index at which a read is linearizable. Return False if this node is not the leader.
+
+        The token comes back with that index in `Ready.reads`, or alone in `Ready.lost_reads`.
+        """
         if self._leadership is None:
             return False
         self._leadership.read(token)
         return True
 
+    # Snapshots and log compaction.
+
     def installed(self, point: LogPoint, configuration: Configuration) -> None:
-        """A fetched snapshot has durably replaced the store and the log. The log continues after `point`. If
-        the local log has exactly that frame end, what follows it there is kept."""
+        """Continue after `point`, where a fetched snapshot has durably replaced the store and the log."""
         state = self._state
         assert self._leadership is None
         if point.index <= state.log.base.index:
             return
+
         if state.log.end_at(point.index) == point:
+            # The local log agrees with the snapshot, so the frames after `point` stay.
             state.log.drop_before(point)
             state.memberships.drop_before(point.index)
             state.durable_index = max(state.durable_index, point.index)
@@ -317,17 +352,19 @@ class Raft:
             state.memberships.reset(point.index, configuration)
             state.durable_index = point.index
             state.outbox.restart(point.index)
+
         if point.term > state.term:  # the term of a later leader, from which nothing was heard yet
             self._follow(point.term, "", "")
         state.commit(point.index)
         state.applied_index = max(state.applied_index, point.index)
         state.snapshot = max(state.snapshot, point)
         state.lift_floor()
+
         if state.leader:
             state.reply(state.leader, AppendReply(state.term, True, point.index, point.term, NO_ROUND))
 
     def compact_to(self, point: LogPoint) -> None:
-        """The log up to `point` is gone. `point` is an applied frame end that a durable snapshot covers."""
+        """Forget the log up to `point`, an applied frame end that a durable snapshot covers."""
         state = self._state
         assert point.index <= state.applied_index
         if point.index > state.log.base.index:
@@ -336,10 +373,11 @@ class Raft:
             state.durable_index = max(state.durable_index, point.index)
 
     def snapshot_published(self, point: LogPoint) -> None:
-        """The newest snapshot that others may fetch here. Members that need dropped entries get an offer of
-        it."""
+        """Record the newest snapshot that others may fetch. It is offered in place of compacted entries."""
         assert point.index <= self._state.commit_index
         self._state.snapshot = max(self._state.snapshot, point)
+
+    # Control of leadership and membership.
 
     def transfer_to(self, node_id: str) -> None:
         """Hand leadership to this voter. The leader gives up after an election timeout."""
@@ -347,10 +385,11 @@ class Raft:
         self._leadership.transfer_to(node_id)
 
     def retire(self, node_id: str, incarnation: Incarnation) -> None:
-        """A member is about to discard its state, so its acknowledgements no longer prove that it has a copy.
+        """Stop counting the acknowledgements of a member that is about to discard its state.
 
-        For the rest of this leadership, ignore those of that process and of earlier ones, however late they
-        arrive. After the member's next start, they count again.
+        They no longer prove that it has a copy. For the rest of this leadership, those of `incarnation` and
+        of earlier processes are ignored, however late they arrive. After the member's next start, its
+        acknowledgements count again.
         """
         if self._leadership is not None:
             self._leadership.retire(node_id, incarnation)
@@ -366,16 +405,19 @@ class Raft:
         self._election.is_deferred = is_deferred
 
     def diverge(self, reason: str) -> None:
-        """The driver found that this node's data differs from the others' (R5): stop permanently."""
+        """Stop permanently, because this node's data differs from that of the others (R5)."""
         self._state.diverge(reason)
         if self._leadership is not None:
             self._follow(self._state.term, "", reason)
 
+    # Output.
+
     def ready(self) -> Ready | None:
-        """Everything to do since the last call, or None if there is nothing."""
+        """Return the driver's work since the last call, or None if there is none."""
         state = self._state
         if self._leadership is not None:
             self._leadership.flush()
+
         role = (state.role, state.term, state.leader)
         role_changed = role != self._reported_role
         committed = state.commit_index != self._reported_commit_index
@@ -383,7 +425,7 @@ class Raft:
         self._reported_commit_index = state.commit_index
         return state.outbox.take(state.commit_index, committed, role_changed)
 
-    # Messages.
+    # Message handlers.
 
     def _on_append_reply(self, sender: str, reply: AppendReply, incarnation: Incarnation) -> None:
         if reply.term > self._state.term:
@@ -394,6 +436,7 @@ class Raft:
                 self._resign_if_removed()
 
     def _on_leader(self, sender: str, message: Append | SnapshotOffer) -> None:
+        """Handle a message that only a leader sends, and follow the sender unless its term is over."""
         state = self._state
         if message.term < state.term:
             self._follower.reject_stale(sender)
@@ -401,9 +444,11 @@ class Raft:
         if message.term == state.term and (state.leader or sender) != sender:
             self.diverge(f"{state.leader} and {sender} both lead term {state.term}")
             return
+
         if message.term > state.term or state.role is not Role.FOLLOWER or state.leader != sender:
             self._follow(message.term, sender, f"{sender} leads term {message.term}")
         self._election.heard_leader()
+
         if isinstance(message, Append):
             self._follower.on_append(sender, message)
         else:
@@ -413,7 +458,9 @@ class Raft:
         state = self._state
         if not state.can_vote:
             return
+
         if request.term > state.term:
+            # A candidate must not depose a live leader, unless the leadership is being transferred.
             if self._election.in_lease() and not request.transfer:
                 return
             if not request.pre:
@@ -422,10 +469,14 @@ class Raft:
 
     def _on_vote_reply(self, sender: str, reply: VoteReply, incarnation: Incarnation) -> None:
         state = self._state
+
+        # A node id can outlive its disk, so check the storage ids of both the voter and the candidate.
         named = state.memberships.storages.get(sender) == incarnation.storage_id
         if not named or reply.candidate != state.candidate.storage_id:
             return
+
         if reply.pre and reply.granted:
+            # A granted pre-vote repeats the requested term, which this node has not entered yet.
             if state.role is Role.PRECANDIDATE and reply.term == state.term + 1:
                 self._act_on_vote(self._election.count(sender, True))
         elif reply.term > state.term:
@@ -436,13 +487,15 @@ class Raft:
                 self._act_on_vote(self._election.count(sender, reply.granted))
 
     def _on_timeout_now(self, sender: str, message: TimeoutNow) -> None:
+        """Campaign without a pre-vote, if the current leader hands its leadership to this node."""
         state = self._state
         if (message.term, sender) == (state.term, state.leader) and self._election.may_campaign():
             self._campaign(pre=False, transfer=True)
 
-    # Roles.
+    # Role changes.
 
     def _campaign(self, pre: bool, transfer: bool = False) -> None:
+        """Start a pre-vote, which only tests whether this node could win, or an election in a new term."""
         state = self._state
         assert self._leadership is None
         state.leader = ""
@@ -470,22 +523,24 @@ class Raft:
         self._leadership = Leadership(state)
 
     def _follow(self, term: int, leader: str, why: str) -> None:
-        """Become (or stay) a follower of `leader`, which is "" if unknown."""
+        """Become or stay a follower of `leader` ("" if unknown). A leader records why it stepped down."""
         state = self._state
         if self._leadership is not None:
             state.outbox.lost_reads += self._leadership.abandon()
             self._leadership = None
             self.step_down_reason = why
+
         if term > state.term:
             state.set_vote(term, NO_CANDIDATE)
         if state.role is not Role.FOLLOWER:
             self._election.restart_timer()
+
         state.role = Role.FOLLOWER
         state.leader = leader
         self._follower.new_leader()
 
     def _resign_if_removed(self) -> None:
-        """A leader that is no longer a voter leads until that configuration is committed (thesis 4.2.2)."""
+        """Step down as a leader that is no longer a voter, once that change is committed (thesis 4.2.2)."""
         state = self._state
         committed = state.memberships.index <= state.commit_index
         if self._leadership is not None and committed:

@@ -1,22 +1,26 @@
-"""Elections: timers, pre-votes and votes (raft paper 5.2 and 5.4, thesis 4.2.3 and 9.6).
+"""Runs the election timer, and requests, grants and counts votes. core.py changes the role accordingly.
 
-* A pre-vote changes no term or vote. Only the winner of a pre-vote enters a new term.
-* A voter that heard from a leader within the shortest election timeout replies to no request, except in a
-  leadership transfer. So a node that was cut off disturbs no other node when it comes back.
-* If the driver finds that the leader's process is gone, the voters do not wait for that timeout. They
-  pre-vote one tick apart, in the order of their ids.
-* An election takes two durable votes in a row, which on slow disks outlasts the timeout. So the timeout
-  doubles with each term that had no leader, up to a cap. A pre-vote writes nothing, and keeps the short one.
-* A vote is for the candidate's node id and storage id together. If the old disk of a replaced node comes
-  back, it is another candidate with the same name. A candidate need not be in the voter's configuration
-  (thesis 4.2.2), but it counts only the votes of the voters in its own.
-* A removed voter may campaign until it knows that its removal is committed (thesis 4.2.2). Voters that lack
-  that entry may still need its vote, which it refuses to their shorter logs. Its own vote is not part of the
-  majority, and it resigns as soon as it has committed the removal.
-* A node votes once in a term, and only for a candidate whose log is at least as far as its own and as its
-  floor. Its reply leaves only once the vote is durable.
-* A candidate requests votes, and counts itself, only once its own vote is durable. So what it reports about
-  its log survives a crash, and a leadership begins with a durable term (R15).
+See sections 5.2 and 5.4 of the Raft paper, and 4.2.3 and 9.6 of Ongaro's thesis.
+
+Starting an election:
+
+* A *pre-vote* tests whether a node could win, and changes no term or vote. Only its winner enters a new term.
+* A voter that heard from a leader within the shortest election timeout (its *lease*) ignores candidates,
+  except in a leadership transfer. So a node that returns from a partition disturbs no other node.
+* If the leader's process is known to be gone, the voters do not wait for that timeout. They start *early*
+  pre-votes, one tick apart, in the order of their ids.
+
+Voting:
+
+* A node votes once in a term, and replies only once the vote is durable. The candidate's log must be at least
+  as up to date as the voter's log, and as its *floor*: where that log ended before corruption shortened it.
+* A candidate requests votes, and counts itself, only once its own vote is durable. So the log position that
+  it reports survives a crash, and a leadership begins with a durable term (R15 in
+  docs/internals/architecture.md).
+* A vote is for a node id together with a storage id. If the old disk of a replaced node comes back, it is
+  another candidate with the same name.
+* A candidate need not be in the voter's configuration (thesis 4.2.2), but it counts only the voters in its
+  own.
 """
 
 from __future__ import annotations
@@ -29,11 +33,11 @@ from neumann.raft.quorum import Vote
 from neumann.raft.state import Role, State
 
 DOUBLINGS_MAX = 4
-"""The default timeout then is at least 8 s, and the two votes of an election take four syncs."""
+"""How often the timeout may double. The default then is at least 8 s, for the four syncs of two votes."""
 
 
 class Election:
-    """The election timer, and the votes of the election in which this node stands."""
+    """The election timer of a node, and the tally of its current campaign."""
 
     __slots__ = (
         "_elapsed_ticks",
@@ -62,11 +66,12 @@ class Election:
         self.restart_timer()
 
     def heard_leader(self) -> None:
-        """This term has a live leader: start the same timeout again, unless it was shortened or doubled."""
+        """Reset the timer, because this term has a live leader."""
         state = self._state
         self._elapsed_ticks = 0
-        """Ticks since the election timer was reset. It expires at the randomized `_timeout_ticks`."""
         self._led_term = state.term
+
+        # Keep the length of the timeout, unless it was shortened or doubled.
         if self._is_early or self._timeout_ticks >= 2 * state.config.election_ticks:
             self._is_early = False
             self.restart_timer()
@@ -77,22 +82,26 @@ class Election:
 
     def restart_timer(self, *, pre: bool = False) -> None:
         """Start a new timeout, after this node voted or changed its role."""
+        # An election takes two durable votes in a row, which on slow disks outlasts the timeout. So the
+        # timeout doubles with each term without a leader. A pre-vote writes nothing, and keeps the short one.
         failed_terms = 0 if pre else max(0, self._state.term - self._led_term - 1)
         ticks = self._state.config.election_ticks * 2 ** min(failed_terms, DOUBLINGS_MAX)
         self._elapsed_ticks = 0
         self._timeout_ticks = self._random.randrange(ticks, 2 * ticks)
 
     def tick(self) -> bool:
-        """One tick of a node that doesn't lead. True if it has waited long enough for a leader. A sole voter
-        has no other voter to wait for."""
+        """Advance the timer of a node that does not lead, and return whether it is time to campaign."""
         self._elapsed_ticks += 1
         if self._elapsed_ticks >= self._timeout_ticks:
             return True
+        # A sole voter has no other voter to wait for.
         return self._state.is_sole_voter and self._state.role is Role.FOLLOWER
 
     def skip_tick(self) -> bool:
-        """Count the next tick in advance, if the leader was heard during the last one. A restart of the timer
-        forgets it, so the timeout ends up to one tick later, and never earlier."""
+        """Count the next tick in advance and return True, if the leader was heard during the last tick.
+
+        Resetting the timer forgets that tick, so the timeout ends up to one tick later, and never earlier.
+        """
         state = self._state
         if state.role is not Role.FOLLOWER or not state.leader or self._elapsed_ticks != 1:
             return False
@@ -100,16 +109,21 @@ class Election:
         return True
 
     def may_campaign(self) -> bool:
-        """Whether this node may campaign: it is a voter or is being removed, it has a vote record, and its
-        log has reached its floor."""
+        """Return whether this node is allowed to start an election.
+
+        A removed voter may campaign until it knows that its removal is committed (thesis 4.2.2). Voters that
+        lack that entry may still need its vote, which it refuses to their shorter logs. Its own vote is not
+        part of the majority, and it resigns as soon as it has committed the removal.
+        """
         if self.is_deferred:
             return False
+
         state = self._state
         is_eligible = state.is_voter or state.is_being_removed
         return is_eligible and state.can_vote and state.floor == (0, 0) and not state.diverged
 
     def in_lease(self) -> bool:
-        """Whether this node knows a live leader, so that no other is wanted."""
+        """Return whether this node leads, or has heard a leader within the shortest election timeout."""
         state = self._state
         if state.role is Role.LEADER:
             return True
@@ -129,35 +143,44 @@ class Election:
         return self.count(state.node_id, True) if pre else Vote.PENDING
 
     def count(self, voter: str, granted: bool) -> Vote:
-        """Count one reply. The election is never won without this node's own vote."""
+        """Count a voter's first reply, and return the result so far. A win requires this node's own vote."""
         state = self._state
         if voter not in self._granted | self._refused:
             (self._granted if granted else self._refused).add(voter)
+
         result = quorum.vote_result(state.memberships.voters, self._granted, self._refused)
         if result is Vote.WON and state.node_id not in self._granted:
             return Vote.PENDING
         return result
 
     def reply(self, candidate: Candidate, request: VoteRequest) -> None:
-        """Give or refuse the vote. The term of a real request is not above this node's term any more."""
+        """Grant or refuse a vote. Unless it is a pre-vote, the caller has already adopted a later term."""
         state = self._state
         node_id, storage_id = candidate
+
+        # This term's vote is free if the candidate already has it, or if there is no vote and no leader yet.
         free = state.voted_for == candidate or (state.voted_for == NO_CANDIDATE and state.leader == "")
         ahead = request.pre and request.term > state.term
         granted = request.term >= state.term and (free or ahead) and self._far_enough(request)
+
         if request.pre:
             term = request.term if granted else state.term
             state.reply(node_id, VoteReply(term, granted, True, storage_id))
             if self._is_early and state.role is not Role.CANDIDATE:
                 self._meet_rival(node_id, granted)
             return
+
         if granted:
             state.set_vote(state.term, candidate)
             self.restart_timer()
         state.send_after_sync(node_id, VoteReply(state.term, granted, False, storage_id))
 
     def _meet_rival(self, node_id: str, granted: bool) -> None:
-        """Early pre-votes come close together. Only one may succeed, or the real vote would be split."""
+        """Yield to a rival's early pre-vote, or repeat this node's own if the rival was refused.
+
+        Early pre-votes come close together. Only one may succeed, or the real vote would be split. Of two
+        precandidates that grant each other's request, the lower id goes ahead.
+        """
         is_asking = self._state.role is Role.PRECANDIDATE
         if granted and (not is_asking or node_id < self._state.node_id):
             self._granted.clear()  # without its own vote, this node's pre-vote never succeeds
@@ -167,6 +190,7 @@ class Election:
             self.shorten_timer(1)  # the rival may have ignored this node's request during its lease
 
     def _far_enough(self, request: VoteRequest) -> bool:
+        """Return whether the candidate's log is at least as up to date as this node's log and floor."""
         last = self._state.log.last
         needed = max((last.term, last.index), self._state.floor)
         return (request.last_term, request.last_index) >= needed

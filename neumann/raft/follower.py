@@ -1,8 +1,11 @@
-"""The follower's half of replication: match, truncate, append, acknowledge (raft paper figure 2).
+"""The follower's half of replication: match, truncate, append, acknowledge (Raft paper, figure 2).
 
-These are the frame rules (decisions: The log). Logs are compared only at frame ends, by index, term and
-chain value. If the leader's log contradicts this one and no later term explains it, the node has diverged
-(R5): it stops, and cuts nothing.
+The log consists of *frames*, which are runs of entries of one term. Logs are compared only at the ends of
+frames, by index, term and *chain*, a checksum of the whole log up to there. The log's *base* is the point up
+to which it was compacted. The leader numbers its heartbeats in *rounds*, and replies repeat the number.
+
+If the leader's log contradicts this one and no later term explains it, the node has *diverged*: it stops, and
+truncates nothing. See R5 in docs/internals/architecture.md, and "The log" in decisions.md.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from neumann.raft.state import State
 
 
 class Follower:
-    """Replies to the leader of the current term."""
+    """Handles the messages of the current term's leader, and replies to them."""
 
     __slots__ = ("_round_acknowledged", "_state")
 
@@ -26,17 +29,20 @@ class Follower:
         """The last round that got a reply ahead of a pending sync. One such reply per round is enough."""
 
     def new_leader(self) -> None:
-        """Another term or leader: it counts its rounds from the start."""
+        """Forget the acknowledged round, because each new leadership counts its rounds from the start."""
         self._round_acknowledged = 0
 
     def on_append(self, leader: str, message: Append) -> None:
-        """Take an Append from the current leader. The chain between its frames is checked already."""
+        """Handle an Append from the current leader. The chain between its frames was already checked."""
         if not _well_formed(message):
             return
+
         state = self._state
+        # `make` is a faster way to construct a named tuple.
         prev = make(LogPoint, (message.prev_index, message.prev_term, message.prev_chain))
         frames = message.frames
         if prev.index < state.log.base.index:
+            # The message starts in the compacted part of this log. Skip the frames up to the base.
             before = next((f for f in frames if f.header.last_index > state.log.base.index), None)
             kept = frames.index(before) if before is not None else len(frames)
             frames = frames[kept:]
@@ -45,17 +51,20 @@ class Follower:
                 return
         elif not self._matches(leader, prev, message.round):
             return
+
         matched = self._append(prev, frames)
         if matched is not None:
             state.commit(min(message.commit_index, matched.index))
             self._acknowledge(leader, matched, message.round)
 
     def on_offer(self, leader: str, offer: SnapshotOffer) -> None:
-        """The leader's log no longer has what should come next here, or the leader believes so."""
+        """Handle a snapshot offer: have the snapshot fetched, unless this log already covers it."""
         state = self._state
         point = LogPoint(offer.index, offer.snapshot_term, offer.chain)
+        # A snapshot is committed, so a log that contains its last frame is committed up to there too.
         if point.index > state.commit_index and state.log.end_at(point.index) == point:
             state.commit(point.index)
+
         committed = state.log.end_at(state.commit_index)
         assert committed is not None
         if point.index <= state.commit_index:
@@ -65,25 +74,28 @@ class Follower:
         self._refuse(leader, committed, offer.round)
 
     def report_contact(self) -> None:
-        """Tell the leader that its data is arriving. Without an Append to compare, only the committed part of
-        this log is known to match the leader's."""
+        """Tell the leader that its data is arriving."""
         state = self._state
+        # Without an Append to compare, only the committed part of this log is known to match the leader's.
         point = state.log.end_at(min(state.commit_index, state.durable_index))
         assert point is not None
         state.reply(state.leader, AppendReply(state.term, True, point.index, point.term, NO_ROUND))
 
     def reject_stale(self, sender: str) -> None:
-        """Tell a leader of an earlier term about the current one, so that it steps down (etcd #8243).
-
-        The sender may lead the current term too, and would take its old round for one of this term."""
+        """Tell the leader of an earlier term about the current one, so that it steps down (etcd #8243)."""
+        # Do not repeat the round. The sender may lead the current term too, and would mistake its old round
+        # for one of this term.
         self._refuse(sender, self._state.log.last, NO_ROUND)
 
     def _continues_base(self, frame: Frame) -> bool:
-        """Whether `frame` continues the base. The leader must have the base as a frame end: it is
-        committed."""
+        """Return whether `frame` directly follows the log's base. If not, the node has diverged.
+
+        The base is committed, so one of the leader's frames must end there.
+        """
         base = self._state.log.base
         if frame.header.first_index == base.index + 1 and frame.header.parent == base.chain:
             return True
+
         self._state.diverge(
             f"{self._state.leader} sent a frame {frame.header.first_index}.."
             f"{frame.header.last_index} that does not continue the log's base {base}"
@@ -91,17 +103,20 @@ class Follower:
         return False
 
     def _matches(self, leader: str, prev: LogPoint, round_number: int) -> bool:
-        """Whether `prev` is the end of a local frame. If not, this replies to the leader."""
+        """Return whether a local frame ends at `prev`. If none does, refuse the Append or diverge."""
         state = self._state
         log = state.log
         local = log.end_at(prev.index)
         if local == prev:
             return True
+
+        # The refusal carries a hint: the last point at which the two logs may still agree.
         if prev.index > log.last.index:
             hint = log.end_before(log.last.index, prev.term)
         else:
             inside = local is None
             term = log.frame_containing(prev.index).term if local is None else local.term
+            # Only an uncommitted entry of another term is an ordinary conflict.
             if term == prev.term or prev.index <= state.commit_index:
                 state.diverge(
                     f"{leader} and this node disagree about entry {prev.index}: there it ends a "
@@ -114,11 +129,10 @@ class Follower:
         return False
 
     def _append(self, prev: LogPoint, frames: tuple[Frame, ...]) -> LogPoint | None:
-        """Append what is new after `prev`. Returns the point up to which the logs now match, or None if they
-        diverge.
+        """Append the new ones among `frames`. Return the point up to which the logs match, or None.
 
-        Frames that are already here are skipped, so an old, shorter Append cuts nothing (known bug 17).
-        The log is cut only where a frame of another term has the same index.
+        None means that the node has diverged. The log is truncated only where a frame of another term has the
+        same index, so a delayed, shorter Append removes nothing (bug 17 in tests/known_bugs.py).
         """
         state = self._state
         for position, frame in enumerate(frames):
@@ -127,7 +141,8 @@ class Follower:
                 local = state.log.frame_containing(header.first_index)
                 assert local.first_index == header.first_index, "prev is a frame end of both"
                 if (local.last_index, local.term, local.chain) == header.end:
-                    continue
+                    continue  # This frame is already in the log.
+
                 committed = header.first_index <= state.commit_index
                 if committed or local.term == header.term:
                     state.diverge(
@@ -136,17 +151,16 @@ class Follower:
                     )
                     return None
                 state.truncate_after(header.first_index - 1)
+
+            # This frame and all later ones are new.
             for new in frames[position:]:
                 state.append(new)
             return state.log.last
+
         return frames[-1].header.end if frames else prev
 
     def _acknowledge(self, leader: str, matched: LogPoint, round_number: int) -> None:
-        """Tell the leader what is durable, or will be.
-
-        The first message of a round gets a reply at once, with what is already durable. So reads, and the
-        leader's check for a quorum, do not wait for a disk.
-        """
+        """Acknowledge the log up to `matched`, as soon as that part and the term are durable."""
         state = self._state
         reply = make(AppendReply, (state.term, True, matched.index, matched.term, round_number))
         is_vote_durable = state.vote_durable
@@ -154,6 +168,9 @@ class Follower:
             state.send(leader, reply)
             return
         state.send_after_sync(leader, reply)
+
+        # The first message of a round also gets an immediate reply, for the part that is already durable. So
+        # reads, and the leader's check for a quorum, do not wait for a disk.
         if is_vote_durable and round_number > self._round_acknowledged:
             self._round_acknowledged = round_number
             durable = state.durable_point
@@ -166,7 +183,7 @@ class Follower:
 
 
 def _well_formed(message: Append) -> bool:
-    """Whether the parts of an Append fit together. A leader of ours sends no other."""
+    """Return whether the frames of an Append fit its other fields, as they do from a correct leader."""
     if not message.frames:
         return True
     first, last = message.frames[0].header, message.frames[-1].header

@@ -1,6 +1,8 @@
 """Lets a leader batch its messages to the members that a quorum does not need (`config.holds_back`).
 
-This optimization is not in the paper. It only delays messages, so safety does not depend on it.
+This optimization is not in the Raft paper. It only delays messages, so safety does not depend on it.
+`Leadership` (replication.py) consults it in each *flush*, the step that sends the pending frames (runs of log
+entries) and heartbeats. A *round* is one numbered heartbeat to the members.
 
 Suppose that a leads b and c, and that b's reply committed the last frames. Then b gets each new frame
 immediately. c gets many frames in one message, when the driver calls `Raft.send_held` or with the next
@@ -35,18 +37,18 @@ class Holdback:
         """Whether the next flush sends everything that was held back."""
 
     def committed(self, voters: list[str]) -> None:
-        """These voters were the first to store the last frames, so they get the next ones immediately."""
+        """Record which voters stored the last frames first. They get the next frames immediately."""
         self._commit_quorum = voters
         self._holds_commit = self.is_holding = True
 
     def round_confirmed(self, members: list[str], *, is_current: bool) -> None:
-        """These members were the first to acknowledge a round. It needs no further heartbeats."""
+        """Record which members confirmed a round. If it is the current one, drop its held heartbeats."""
         self._round_quorum = members
         if is_current:
             self._held_heartbeats = []
 
     def forget_quorums(self) -> None:
-        """The membership has changed, so the fastest members may no longer be a majority."""
+        """Forget the fastest members after a membership change, as they may no longer be a majority."""
         self._commit_quorum, self._round_quorum = [], []
 
     def release(self) -> None:
@@ -70,20 +72,23 @@ class Holdback:
     def choose_receivers(
         self, members: Mapping[str, Progress], last_index: int, starts_round: bool, is_urgent: bool
     ) -> dict[str, bool]:
-        """The members that this flush serves, and for each whether it is due a heartbeat.
+        """Return the members that this flush serves, and for each whether it is due a heartbeat.
 
         Frames wait only between rounds, and never if the flush `is_urgent`. Probes and snapshot offers are
         not subject to that wait.
         """
         may_hold_frames = self._commit_quorum and not (starts_round or is_urgent or self._is_released)
+
         released: list[str] = []
         if self._is_released:
             released, self._held_heartbeats = self._held_heartbeats, []
             self._is_released = self._holds_commit = False
         self.is_holding = self._holds_commit or bool(self._held_heartbeats)
+
         receivers = {}
         for node_id, progress in members.items():
             if may_hold_frames and node_id not in self._commit_quorum and progress.mode is Mode.REPLICATE:
+                # Skip this member. If it lacks frames, the driver has to release them later.
                 self.is_holding |= progress.next_index <= last_index
             elif starts_round:
                 receivers[node_id] = node_id not in self._held_heartbeats

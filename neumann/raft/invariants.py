@@ -1,4 +1,4 @@
-"""What must hold in one core after every input. For tests and the simulation, not for production.
+"""Checks the invariants of one Raft core after an input. For tests and the simulation, not for production.
 
 `check` looks at one state. `check_step` compares two states of the same core with only inputs between them
 (a restart begins a new series). Both raise AssertionError. Other code, which sees all nodes, checks what
@@ -22,7 +22,14 @@ ENDS_SEEN = 8
 
 
 class Observation(NamedTuple):
-    """What `check_step` remembers of a core. `ends`: its last ENDS_SEEN frame ends, newest first."""
+    """A copy of the parts of a core's state that `check_step` compares.
+
+    Attributes:
+        commit_term: The term of the entry at `commit_index`.
+        base_index: The index up to which the log is compacted.
+        ends: Where the last ENDS_SEEN frames (runs of entries) end, newest first. They reveal a truncation.
+        matches: On a leader, each other member's process and match index, by node id.
+    """
 
     role: Role
     term: int
@@ -42,13 +49,15 @@ class Observation(NamedTuple):
 
 
 def observe(core: Raft) -> Observation:
-    """The core as it is now."""
+    """Capture the current state of `core`."""
     matches = {n: (p.incarnation, p.match_index) for n, p in core.progress.items()}
     log = core.log
     committed = log.end_at(core.commit_index)
+
     ends = [log.last]
     while len(ends) < ENDS_SEEN and ends[-1] != log.base:
         ends.append(log.previous_end(ends[-1].index))
+
     return Observation(
         core.role,
         core.term,
@@ -64,6 +73,7 @@ def observe(core: Raft) -> Observation:
 
 
 def check(core: Raft) -> None:
+    """Assert that the core's indexes fit its log, and that its state fits its role."""
     log = core.log
     assert log.base.index <= core.commit_index <= log.last.index
     assert core.applied_index <= core.commit_index
@@ -72,6 +82,7 @@ def check(core: Raft) -> None:
     assert log.end_at(core.commit_index) is not None, "the commit index is a frame end"
     assert log.end_at(core.durable_index) is not None, "the durable index is a frame end"
     assert core.configuration_index <= log.last.index
+
     if core.role in (Role.CANDIDATE, Role.LEADER):
         assert core.voted_for.node_id == core.node_id
         assert core.can_vote and core.floor == (0, 0) and not core.diverged
@@ -84,23 +95,27 @@ def check(core: Raft) -> None:
 
 
 def _check_progress(core: Raft) -> None:
+    """Assert that a leader tracks exactly the other members, with consistent counters."""
     others = {m.node_id for m in core.configuration.members} - {core.node_id}
     assert set(core.progress) == others
+
     for progress in core.progress.values():
         assert progress.match_index < progress.next_index <= core.last.index + 1
         assert progress.frames_in_flight == sum(frames for _, frames, _ in progress.in_flight)
         assert progress.bytes_in_flight == sum(size for _, _, size in progress.in_flight)
         assert progress.mode is Mode.REPLICATE or not progress.in_flight
+        # Both positions are at the end of a frame, unless that frame was compacted.
         for index in (progress.match_index, progress.next_index - 1):
             assert index < core.log.base.index or core.log.end_at(index) is not None
 
 
 def check_step(before: Observation, after: Observation) -> None:
-    """Compare two states of one core."""
+    """Assert that a core may legally go from `before` to `after`."""
     assert after.term >= before.term, "the term fell"
     assert after.commit_index >= before.commit_index, "the commit index fell"
     assert after.applied_index >= before.applied_index
     assert after.base_index >= before.base_index
+
     assert after.last.index >= before.commit_index, "a committed entry was cut"
     cut = after.last != before.last and after.last in before.ends
     assert not cut, "the log was cut, and nothing stands in the place of what was there"

@@ -1,7 +1,9 @@
 """The local log as Raft sees it: where each frame ends, without the contents.
 
-A log is a base point (what lies before it was dropped, or was never here) and the frames after it. All
-results are frame ends, because logs may be compared, cut or continued only there (decisions: The log).
+A *frame* is a run of entries of one term. Its *chain* value is a checksum of the whole log up to its end.
+Lookups return frame ends, because logs may be compared, truncated or continued only there ("The log" in
+docs/internals/decisions.md). The log starts after its *base*: earlier entries were compacted, or never here.
+
 Invariants:
 
 * ends strictly grow, terms never fall, and each frame's parent is the chain value before it;
@@ -40,7 +42,10 @@ class Run(NamedTuple):
 
 
 class FrameLog:
-    """The frame ends, in four parallel arrays. Position `_head` is the base; the frames follow it."""
+    """The frame ends of a log, in four parallel arrays.
+
+    An *index* numbers an entry of the log, and a *position* is a subscript of the arrays.
+    """
 
     __slots__ = ("_chains", "_ends", "_head", "_terms", "_totals", "base", "last")
 
@@ -48,7 +53,7 @@ class FrameLog:
         self.reset(base)
 
     def __len__(self) -> int:
-        """The number of frames after the base."""
+        """Return the number of frames after the base."""
         return len(self._ends) - self._head - 1
 
     def reset(self, point: LogPoint) -> None:
@@ -56,7 +61,9 @@ class FrameLog:
         self.base: LogPoint = point
         """The point just before the first retained frame."""
         self.last: LogPoint = point
+
         self._head = 0
+        """The position of the base. Earlier positions are dropped frames that await deletion."""
         self._ends = array("Q", (point.index,))
         """The last index of each frame."""
         self._terms = array("Q", (point.term,))
@@ -71,6 +78,7 @@ class FrameLog:
         first_index, last_index, term, _, _, parent, chain, _, body_bytes = header
         assert first_index == last.index + 1 and parent == last.chain
         assert term >= last.term
+
         self._ends.append(last_index)
         self._terms.append(term)
         self._chains.append(chain)
@@ -90,13 +98,15 @@ class FrameLog:
         assert self._point(position) == point
         self.base = point
         self._head = position
+
+        # Deleting shifts the arrays, so wait until more than half of each is unused.
         if position > len(self._ends) // 2:
             for column in (self._ends, self._terms, self._chains, self._totals):
                 del column[:position]
             self._head = 0
 
     def end_at(self, index: int) -> LogPoint | None:
-        """The frame end (or base) at `index`; None if `index` is inside a frame or outside the log."""
+        """Return the frame end (or base) at `index`, or None if that is inside a frame or outside the log."""
         if index == self.last.index:
             return self.last
         position = bisect_left(self._ends, index, self._head)
@@ -105,30 +115,34 @@ class FrameLog:
         return self._point(position)
 
     def end_before(self, index: int, term: int) -> LogPoint | None:
-        """The last frame end (or base) at or below `index` whose term is not later than `term`; None if even
-        the base is beyond one of them."""
+        """Return the last frame end (or base) that exceeds neither `index` nor `term`, or None."""
         ends = bisect_right(self._ends, index, self._head)
         position = min(ends, bisect_right(self._terms, term, self._head)) - 1
         return self._point(position) if position >= self._head else None
 
     def frame_containing(self, index: int) -> Extent:
-        """The frame that holds the entry `index`, which lies in this log."""
+        """Return the frame that holds the entry `index`, which must be in this log."""
         assert self.base.index < index <= self.last.index
         position = bisect_left(self._ends, index, self._head)
         end = self._point(position)
         return Extent(self._ends[position - 1] + 1, *end)
 
     def previous_end(self, index: int) -> LogPoint:
-        """The frame end (or base) directly before the frame that holds the entry `index`."""
+        """Return the frame end (or base) directly before the frame that holds the entry `index`."""
         assert self.base.index < index <= self.last.index
         return self._point(bisect_left(self._ends, index, self._head) - 1)
 
     def run_after(self, index: int, bytes_max: int, frames_max: int) -> Run:
-        """The longest run of frames after the frame end `index` within both limits; at least one, if any."""
+        """Return the longest run of frames after the frame end `index` that is within both limits.
+
+        If any frame follows `index`, the run has at least that one, whatever its size.
+        """
         newest = len(self._ends) - 1
-        if newest > self._head and self._ends[newest - 1] == index:  # the newest frame, as after each put
+        if newest > self._head and self._ends[newest - 1] == index:
+            # Fast path: only the newest frame follows, as after each put. `make` is a faster constructor.
             frame_bytes = self._totals[newest] - self._totals[newest - 1]
             return make(Run, (self._point(newest - 1), self._ends[newest], 1, frame_bytes))
+
         start = self._position(index)
         fits = bisect_right(self._totals, self._totals[start] + bytes_max, start) - 1
         stop = min(max(min(fits, start + frames_max), start + 1), newest)
@@ -136,7 +150,7 @@ class FrameLog:
         return Run(self._point(start), self._ends[stop], stop - start, run_bytes)
 
     def bytes_between(self, after: int, through: int) -> int:
-        """The size of the frames between two frame ends."""
+        """Return the size of the frames between two frame ends."""
         return self._totals[self._position(through)] - self._totals[self._position(after)]
 
     def _position(self, index: int) -> int:

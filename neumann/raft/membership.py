@@ -1,7 +1,8 @@
-"""The configurations in the local log. The newest one is in force as soon as it is appended (thesis 4.1).
+"""Tracks the configurations (lists of members) in the local Raft log.
 
-If the frame that brought it is truncated, the one before it comes back. So this keeps every configuration
-after the log's base, and the one that was in force at the base.
+The newest one is in force as soon as it is appended (Ongaro's thesis, 4.1). If its entry is truncated, the
+previous one applies again. So this module keeps every configuration that is still in the log, and the one
+that was in force at the log's *base*, the point up to which it is compacted.
 """
 
 from __future__ import annotations
@@ -12,9 +13,16 @@ from neumann.format.ids import VOTER, Candidate, Configuration, Member
 
 
 class Memberships:
-    """Configurations by the index of their entry, oldest first. The public fields describe the newest one:
-    its voters, the other members, each member's storage, and whether `own` (this node with this storage)
-    votes."""
+    """The history of configurations. The public attributes describe the newest one.
+
+    Attributes:
+        own: This node's id and its storage id, which identifies its data directory.
+        index: The index of the entry that contains `configuration`.
+        voters: The node ids of the voters.
+        others: The node ids of all members but this node, including learners.
+        storages: Each member's storage id, by node id.
+        is_voter: Whether this node, with its present storage id, is a voter.
+    """
 
     __slots__ = (
         "_history",
@@ -43,36 +51,39 @@ class Memberships:
         self._take_newest()
 
     def append_frame(self, frame: Frame) -> None:
-        """Take the configuration in this frame of that kind, if it can be decoded."""
+        """Add the configuration in a CONFIGURATION frame, if it can be decoded."""
         entry = special.decode(frame)
         if isinstance(entry, Configuration):
             self.append(frame.header.last_index, entry)
 
     def truncate_after(self, index: int) -> None:
-        """The log after `index` was cut."""
+        """Forget the configurations after `index`, where the log was truncated."""
         if self.index > index:
             self._history = [entry for entry in self._history if entry[0] <= index]
             self._take_newest()
 
     def drop_before(self, index: int) -> None:
-        """The log up to `index` was dropped. Keep only the configuration in force there, and later ones."""
+        """Forget the configurations before the one in force at `index`, the log's new base."""
         older = [entry for entry in self._history if entry[0] <= index]
         self._history = older[-1:] + self._history[len(older) :]
 
     def at(self, index: int) -> Configuration:
-        """The configuration in force at `index`, which is not before the log's base."""
+        """Return the configuration in force at `index`, which must not be before the log's base."""
         return max(entry for entry in self._history if entry[0] <= index)[1]
 
     @property
     def removed_self(self) -> Member | None:
-        """This node as a voter of the previous configuration, if the newest one has removed it. A node whose
-        id is still there, as a learner or with another storage, was not removed."""
+        """This node as a voter of the previous configuration, if the newest one has removed it.
+
+        A node whose id is still listed, as a learner or with another storage id, was not removed.
+        """
         if self.own.node_id in self.storages or len(self._history) < 2:
             return None
         _, previous = self._history[-2]
         return next((m for m in previous.members if m[:2] == self.own and m.role == VOTER), None)
 
     def _take_newest(self) -> None:
+        """Set the public attributes from the newest configuration."""
         assert self._history, "a truncation never reaches behind the log's base"
         self.index, self.configuration = self._history[-1]
         members = self.configuration.members

@@ -1,17 +1,19 @@
-"""What a leader knows about one other member: how far it matches, and how much is in flight to it.
+"""Tracks, for a Raft leader, how far another member's log matches and how much is in flight to it.
+
+The leader (replication.py) sends *frames*, which are runs of log entries. A member is in one of three modes:
 
     PROBE      the leader does not know where the logs agree: it probes with one message without frames,
                again at each heartbeat, and sends nothing else
     REPLICATE  the leader sends frames without waiting for replies, up to the flow limits
     SNAPSHOT   the leader's log no longer has what the member needs next: the leader offers a snapshot
 
-The replies may come from another storage than the one that the configuration names: from a member that came
-back with an empty disk. The leader serves it like a learner, until it replaces the voter of that name.
-Meanwhile `counts` is False: what it has counts for no majority.
+Each reply names its *incarnation*: the id of the sender's data directory (storage id), and its start number.
+A member that came back with an empty disk has another storage id than the configuration names. The leader
+serves it like a learner, and counts it towards no majority, until it replaces the voter of that name.
 
-Invariants: match_index < next_index, and both only stand at frame ends. match_index falls only if another
-incarnation replies, because only a restart can lose what was durable (decisions: The log), or if the
-member is about to give its state up.
+Invariants: match_index < next_index, and both are at frame boundaries. match_index decreases only if the
+member is about to discard its state, or if another incarnation replies, because only a restart can lose
+durable entries ("The log" in docs/internals/decisions.md).
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ class Progress:
         """The storage id and start number of the process that replies, or None before its first reply."""
         self._retired: set[Incarnation] = set()
         """Earlier incarnations, whose delayed replies are ignored."""
+
         self.match_index = 0
         """The paper's matchIndex: the member's log is durable and equals the leader's up to here."""
         self.next_index = next_index
@@ -75,7 +78,7 @@ class Progress:
         self.probe(next_index)
 
     def probe(self, next_index: int) -> None:
-        """Ask the member at once whether it has the log up to `next_index`."""
+        """Enter PROBE mode, to find out immediately whether the member's log matches before `next_index`."""
         assert next_index > self.match_index
         self.mode = Mode.PROBE
         self.next_index = next_index
@@ -84,14 +87,14 @@ class Progress:
         self._clear_flight()
 
     def offer_snapshot(self) -> None:
-        """The leader's log no longer has what the member needs."""
+        """Enter SNAPSHOT mode, because the entries that the member needs were compacted."""
         if self.mode is not Mode.SNAPSHOT:
             self.mode = Mode.SNAPSHOT
             self.probe_due = True
             self._clear_flight()
 
     def sent(self, last_index: int, frame_count: int, run_bytes: int) -> None:
-        """Frames up to `last_index` are in flight; the next run starts after them."""
+        """Record that frames up to `last_index` are in flight. The next message starts after them."""
         assert self.mode is Mode.REPLICATE and last_index >= self.next_index
         self.in_flight.append((last_index, frame_count, run_bytes))
         self.frames_in_flight += frame_count
@@ -99,16 +102,20 @@ class Progress:
         self.next_index = last_index + 1
 
     def matched(self, index: int) -> bool:
-        """The member's log is durable up to `index`. True if that is news."""
+        """Record an acknowledgement of the log up to `index`, and return whether `match_index` advanced."""
+        # The messages that end at or before `index` are no longer in flight.
         while self.in_flight and self.in_flight[0][0] <= index:
             _, frame_count, run_bytes = self.in_flight.popleft()
             self.frames_in_flight -= frame_count
             self.bytes_in_flight -= run_bytes
+
+        # An acknowledgement shows where the logs agree, which ends a probe or a snapshot offer.
         if self.mode is not Mode.REPLICATE:
             self.mode = Mode.REPLICATE
             self.next_index = max(self.match_index, index) + 1
         elif self.next_index <= index:
             self.next_index = index + 1
+
         if index <= self.match_index:
             return False
         self.match_index = index
@@ -120,14 +127,17 @@ class Progress:
         self.counts = self.incarnation is None or self.incarnation.storage_id == storage_id
 
     def meet(self, incarnation: Incarnation, next_index: int) -> bool:
-        """Take note that a reply came from this incarnation, and forget the match of an earlier one. False
-        if a later incarnation has already replaced this one, even if this one was never heard before."""
+        """Record which incarnation has replied, or return False if a later one has already replaced it."""
         known = self.incarnation
         if incarnation == known:
             return True
+
+        # A lower start number on the same storage is outdated, even if it has never replied before.
         is_earlier = known is not None and known.storage_id == incarnation.storage_id and known > incarnation
         if is_earlier or incarnation in self._retired:
             return False
+
+        # A new incarnation may have lost entries that the previous one acknowledged.
         if self.incarnation is not None:
             self.forget(next_index)
         self.incarnation = incarnation
@@ -139,6 +149,7 @@ class Progress:
         if self.incarnation is not None:
             self._retired.add(self.incarnation)
             self.incarnation = None
+
         self.counts = True
         self.is_in_contact = False
         self.match_index = self.round_acknowledged = self.commit_sent = 0
@@ -151,8 +162,10 @@ class Progress:
 
 
 def successor(progress: Mapping[str, Progress], voters: Collection[str]) -> str:
-    """The best next leader: the voter with the most complete log, or "" if there is none. Among equals it is
-    the one that replied last, because in an idle cluster another may have died long ago."""
+    """Return the best next leader: the voter with the most complete log, or "" if there is none.
+
+    Among equals, prefer the one that replied last, because in an idle cluster another may have died long ago.
+    """
     candidates = {voter: progress[voter] for voter in voters if voter in progress and progress[voter].counts}
     return max(
         candidates, key=lambda v: (candidates[v].match_index, candidates[v].round_acknowledged), default=""

@@ -1,4 +1,4 @@
-"""Questions about majorities. The functions are pure, and exact for any number of voters.
+"""Computes majorities for any number of voters, and decides when a learner becomes a voter. No I/O.
 
 An empty set of voters decides nothing: it elects no leader and commits nothing.
 """
@@ -11,7 +11,7 @@ from enum import Enum
 from neumann.format.ids import Configuration, voters_wanted
 
 PARTNER_WAIT_MS = 60_000
-"""How long a learner waits for a second one, to keep the number of voters odd (decisions: Membership)."""
+"""How long a learner waits for a second one ("Membership" in docs/internals/decisions.md)."""
 
 
 class Vote(Enum):
@@ -23,19 +23,22 @@ class Vote(Enum):
 
 
 def majority(voter_count: int) -> int:
-    """The smallest number of voters for which any two such groups share a member."""
+    """Return the smallest number of voters for which any two such groups share a member."""
     return voter_count // 2 + 1
 
 
 def reached_by_majority(values: list[int]) -> int:
-    """The largest number that a majority of `values` (one for each voter) has reached; 0 without voters."""
+    """Return the largest number that a majority of `values` has reached, or 0 without voters.
+
+    There is one value for each voter. For example, logs that end at 5, 7 and 9 give 7.
+    """
     if not values:
         return 0
     return sorted(values)[(len(values) - 1) // 2]
 
 
 def vote_result(voters: Collection[str], granted: Set[str], refused: Set[str]) -> Vote:
-    """Whether these replies decide an election among `voters`. Replies of others don't count."""
+    """Return the state of an election among `voters`. Replies from other nodes do not count."""
     needed = majority(len(voters))
     yes = sum(voter in granted for voter in voters)
     no = sum(voter in refused for voter in voters)
@@ -45,7 +48,7 @@ def vote_result(voters: Collection[str], granted: Set[str], refused: Set[str]) -
 
 
 def next_promotion(configuration: Configuration, caught_up: Set[str], waited_ms: int) -> str | None:
-    """The learner to promote now, or None.
+    """Return the learner to promote now, or None. Learners in `configuration.held` are not promoted.
 
     Promotions come in pairs, so that the number of voters stays odd: this names the first of a pair only when
     both have caught up, and the second as soon as the first is a voter. `waited_ms` is how long some learner
@@ -56,6 +59,7 @@ def next_promotion(configuration: Configuration, caught_up: Set[str], waited_ms:
     ready = [n for n in configuration.learners if n in caught_up and n not in configuration.held]
     if not ready or vacancies <= 0:
         return None
+
     completes_a_pair = voter_count % 2 == 0
     begins_a_pair = len(ready) >= 2 and vacancies >= 2
     alone = voter_count == 1 and waited_ms >= PARTNER_WAIT_MS

@@ -1,8 +1,8 @@
-"""ReadIndex (thesis 6.4): which reads wait for which heartbeat round.
+"""Queues a leader's linearizable reads until heartbeats confirm them (ReadIndex; Ongaro's thesis, 6.4).
 
-A read is linearizable at the commit index with which its round began, once a majority has acknowledged that
-round or a later one: that proves that no other node led when the round was sent. All reads that came since
-the last round share the next one. At most ROUNDS_OUT_MAX rounds with reads are open at a time.
+The leader numbers its *rounds* of heartbeats. All reads that arrived since the last round share the next one.
+Once a majority has acknowledged that round or a later one, no other node can have led when it was sent. Its
+reads are then linearizable at the commit index with which the round began.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections import deque
 
 ROUNDS_OUT_MAX = 2
+"""How many rounds with reads may be unconfirmed at a time. Further reads wait."""
 NO_ROUND = 0
-"""The round of a reply to no message of its own term. Rounds begin at 1, so it confirms no read."""
+"""The round in a reply that answers no message of its term. Rounds begin at 1, so it confirms no read."""
 
 
 class Reads:
@@ -23,14 +24,14 @@ class Reads:
         self.waiting: list[int] = []
         """The tokens of the reads that no round covers yet."""
         self._out: deque[tuple[int, int, list[int]]] = deque()
-        """(round, the thesis's readIndex, tokens) of each unconfirmed round, oldest first."""
+        """(round, commit index at its start, tokens) of each unconfirmed round, oldest first."""
 
     def add(self, token: int) -> None:
         """Add a read that no round covers yet."""
         self.waiting.append(token)
 
     def want_round(self) -> bool:
-        """Whether a round should begin now for the waiting reads."""
+        """Return whether a round should begin now for the waiting reads."""
         return bool(self.waiting) and len(self._out) < ROUNDS_OUT_MAX
 
     def begin(self, round_number: int, commit_index: int) -> None:
@@ -41,7 +42,7 @@ class Reads:
             self.waiting = []
 
     def confirm(self, round_number: int) -> list[tuple[int, int]]:
-        """A majority acknowledged this round: returns (token, index) of every read that this confirms."""
+        """Remove the reads up to a round that a majority has acknowledged, and return each (token, index)."""
         settled: list[tuple[int, int]] = []
         while self._out and self._out[0][0] <= round_number:
             _, index, tokens = self._out.popleft()
@@ -49,7 +50,7 @@ class Reads:
         return settled
 
     def abandon(self) -> list[int]:
-        """Leadership ended: returns every token that will never be confirmed."""
+        """Remove all reads at the end of a leadership, and return their tokens."""
         lost = [token for _, _, tokens in self._out for token in tokens] + self.waiting
         self._out.clear()
         self.waiting = []

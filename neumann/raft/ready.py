@@ -1,4 +1,8 @@
-"""The core's one output, and the box that collects it between two calls of `ready`."""
+"""The output of the Raft core, which does no I/O itself.
+
+The core collects writes and messages in an `Outbox`. `Raft.ready` empties that into a `Ready`, which the
+caller, or *driver*, carries out.
+"""
 
 from __future__ import annotations
 
@@ -14,22 +18,24 @@ Addressed = tuple[str, Message]
 
 
 class Ready(NamedTuple):
-    """Everything to do since the last one. Each thing comes out exactly once.
+    """The driver's work since the last Ready. Each item is returned exactly once.
 
-    vote                 (term, voted_for): write it durably to both slots, then call `vote_persisted`
-    truncate_after       cut the local log after this index, before appending `frames`
-    frames               append to the local log, sync, then call `persisted` with the last one's end and
-                         `truncations`
-    truncations          how often the log has been cut so far
-    messages             send now, in parallel with the writes. An Append may name frames from `frames`
-    messages_after_sync  send once `vote` and `frames` of this and of all earlier Readys are durable
-    commit_index         entries up to here may be applied; never falls
-    reads                (token, index): serve the read once `index` is applied
-    lost_reads           tokens that will not be confirmed: reply "unavailable"
-    need_snapshot        follower: fetch this from the leader, then call `installed`. It comes again with
-                         each heartbeat until the log can continue; ignore it while fetching
-    role_changed         the role, the term or the known leader changed. A new leader proposes its NOOP
-    diverged             why this node has stopped permanently (R5); comes once
+    Attributes:
+        vote: (term, voted_for). Write it durably to both slots of the vote file, then call
+            `Raft.vote_persisted`.
+        truncate_after: Truncate the local log after this index, before appending `frames`.
+        frames: Runs of entries to append to the local log. Sync them, then call `Raft.persisted` with the end
+            of the last one and with `truncations`.
+        truncations: How often the log has been truncated so far. It lets the core ignore an outdated report.
+        messages: Send these now, in parallel with the writes. An Append may name frames from `frames`.
+        messages_after_sync: Send these once `vote` and `frames` of this and all earlier Readys are durable.
+        commit_index: Entries up to here may be applied. It never decreases.
+        reads: (token, index) of confirmed reads. Serve each once its index is applied.
+        lost_reads: The tokens of reads that will not be confirmed. Reply "unavailable".
+        need_snapshot: Fetch this snapshot from the leader, then call `Raft.installed`. The offer is repeated
+            with each heartbeat until the log can continue; ignore it while fetching.
+        role_changed: Whether the role, the term or the known leader changed. A new leader proposes its NOOP.
+        diverged: Why this node has stopped permanently (R5 in docs/internals/architecture.md). Reported once.
     """
 
     vote: tuple[int, Candidate] | None
@@ -47,9 +53,7 @@ class Ready(NamedTuple):
 
 
 class Outbox:
-    """Collects a Ready. `stored_index` is where the driver's log ends once it has done all that it was
-    told. Each Ready carries `truncations`, and the report that its frames are durable gives it back
-    (State.persisted)."""
+    """Collects the fields of the next Ready, under the same names."""
 
     __slots__ = (
         "diverged",
@@ -67,6 +71,7 @@ class Outbox:
 
     def __init__(self, stored_index: int) -> None:
         self.stored_index = stored_index
+        """Where the driver's log ends once it has carried out all instructions so far."""
         self.truncations = 0
         self._clear()
 
@@ -82,21 +87,21 @@ class Outbox:
         self.diverged: str | None = None
 
     def truncate(self, index: int) -> None:
-        """Cut the log after `index`. Frames that were never handed out are simply dropped."""
+        """Truncate the log after `index`. Frames that the driver has not received yet are simply dropped."""
         self.frames = [frame for frame in self.frames if frame.header.last_index <= index]
         self.truncations += 1
         if index < self.stored_index:
             self.truncate_after = self.stored_index = index
 
     def restart(self, index: int) -> None:
-        """The driver itself replaced the log with an empty one at `index`."""
+        """Discard the pending log writes, because the driver has started an empty log after `index`."""
         self.frames = []
         self.truncate_after = None
         self.truncations += 1
         self.stored_index = index
 
     def take(self, commit_index: int, committed: bool, role_changed: bool) -> Ready | None:
-        """Hand out what was collected, or None if there is nothing."""
+        """Empty the outbox into a Ready, or return None if there is nothing to report."""
         something = (
             self.messages
             or self.messages_after_sync
@@ -112,6 +117,7 @@ class Outbox:
         )
         if not something:
             return None
+
         fields = (
             self.vote,
             self.truncate_after,
@@ -126,7 +132,8 @@ class Outbox:
             role_changed,
             self.diverged,
         )
-        ready = make(Ready, fields)
+        ready = make(Ready, fields)  # a faster `Ready(*fields)`
+
         if self.frames:
             self.stored_index = self.frames[-1].header.last_index
         self._clear()

@@ -1,4 +1,6 @@
-"""The leader's half of replication. A `Leadership` lives for one term.
+"""The leader's half of replication: sends the log to the other members, commits it, and confirms reads.
+
+`Raft` (core.py) creates a `Leadership` when the node wins an election, and drops it when the node steps down.
 
 These terms are not in the paper ("thesis" is Ongaro's dissertation):
 
@@ -11,9 +13,8 @@ These terms are not in the paper ("thesis" is Ongaro's dissertation):
 
 How it works:
 
-* The leader sends frames without waiting for replies, and in parallel with its own disk write. What a
-  majority has durable is committed if it is of the leader's term, together with all before it (raft paper
-  5.4.2).
+* The leader sends frames without waiting for replies, and in parallel with its own disk write. A frame of the
+  leader's term is committed once it is durable on a majority, and so are all earlier ones (raft paper 5.4.2).
 * Every member gets a message at each heartbeat. Heartbeats are numbered rounds, and replies repeat the
   number. A round that a majority acknowledged confirms reads.
 * A leader steps down unless, in each election timeout, a majority acknowledges a new round or reports that
@@ -39,13 +40,12 @@ from neumann.raft.state import State
 
 
 class Leadership:
-    """What a node has only while it leads: the paper's "volatile state on leaders", and its timers."""
+    """The paper's "volatile state on leaders", with the leader's timers and rules, for one term."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self.first_index = state.log.last.index + 1
-        """The index of this term's first entry. The paper's `log[N].term == currentTerm` is `N >=
-        first_index`."""
+        """The index of this term's first entry. `N >= first_index` means `log[N].term == currentTerm`."""
         self.progress: dict[str, Progress] = {}
         """The paper's nextIndex[] and matchIndex[], for each other member by its node id."""
         self.transferring = ""
@@ -56,6 +56,8 @@ class Leadership:
         """Whether the target of the transfer has been told to campaign."""
         self._retired: dict[bytes, int] = {}
         """By storage id, the start number up to which replies are ignored; see `retire`."""
+
+        # Rounds of heartbeats.
         self._reads = Reads()
         """The linearizable reads that wait for a round (ReadIndex, thesis 6.4)."""
         self._round = 0
@@ -63,14 +65,17 @@ class Leadership:
         self._round_confirmed = 0
         """The newest round that a majority has acknowledged."""
         self._is_round_due = True
-        """Whether the next flush starts a periodic round: one for the heartbeat timer, as opposed to one for
-        reads. The first one announces the new leader."""
+        """Whether the next flush starts a round even without reads. The first one announces the leader."""
         self._heartbeat_ticks = 0
         """Ticks since a periodic round was last due."""
+
+        # The periodic check that a majority is reachable (CheckQuorum, thesis 6.2).
         self._quorum_check_ticks = 0
-        """Ticks since the leader last checked that it reaches a majority (CheckQuorum, thesis 6.2)."""
+        """Ticks since the last check."""
         self._quorum_check_round = 1
         """The first round since that check. Replies to earlier ones are too late to count as contact."""
+
+        # What the next flush sends.
         self._commit_index_at_tick = 0
         """The commit index at the last tick. The next tick makes it overdue."""
         self._overdue_commit_index = 0
@@ -83,15 +88,18 @@ class Leadership:
         """Whether an input since the last flush may have left something to send, such as a new frame."""
         self.holdback = Holdback()
         """Delays messages to the members that a quorum does not need."""
+
         self.follow_configuration()
 
     @property
     def own_term_committed(self) -> bool:
-        """Whether the local commit index is surely that of the cluster (raft paper 8)."""
+        """Whether an entry of this term is committed, so that the commit index is current (raft paper 8)."""
         return self._state.commit_index >= self.first_index
 
+    # Proposals and membership.
+
     def follow_configuration(self) -> None:
-        """The members changed: serve the new ones and forget the removed ones."""
+        """Track the members of the newest configuration: add the new ones, and forget the removed ones."""
         memberships = self._state.memberships
         next_index = self._state.log.last.index + 1
         known, self.progress = self.progress, {}
@@ -99,17 +107,19 @@ class Leadership:
             storage_id = memberships.storages[node_id]
             self.progress[node_id] = known.get(node_id) or Progress(next_index, storage_id)
             self.progress[node_id].configure(storage_id)
+
         if self.transferring not in memberships.voters:
             self.transferring = ""
         self.holdback.forget_quorums()
         self._needs_flush = True
 
     def propose(self, frame: Frame) -> None:
-        """Append a frame that the driver made."""
+        """Append a frame to the local log, and leave the sending to `flush`."""
         state = self._state
         assert frame.header.term == state.term and not self.transferring
         is_configuration = frame.header.kind is Kind.CONFIGURATION
         assert not (is_configuration and self.configuration_pending)
+
         state.append(frame)
         self._needs_flush = True
         if is_configuration:
@@ -117,24 +127,34 @@ class Leadership:
 
     @property
     def configuration_pending(self) -> bool:
-        """Whether no configuration can be proposed now: the last one is not committed yet, or no entry of
-        this leader's term is (bug 1 in tests/known_bugs.py)."""
+        """Whether a membership change must wait.
+
+        It waits until the previous one is committed, and also an entry of this leader's term (bug 1 in
+        tests/known_bugs.py).
+        """
         uncommitted = self._state.memberships.index > self._state.commit_index
         return uncommitted or not self.own_term_committed
 
+    # Timers.
+
     def tick(self) -> bool:
-        """One tick. False if a majority has not replied within an election timeout."""
+        """Advance the timers. Return False if no majority has replied within an election timeout."""
         config = self._state.config
+
+        # The commit index of the previous tick has now waited a full tick for frames to carry it.
         self._overdue_commit_index = self._idle_index = self._commit_index_at_tick
         self._commit_index_at_tick = self._state.commit_index
+
         self._heartbeat_ticks += 1
         if self._heartbeat_ticks >= config.heartbeat_ticks:
             self._heartbeat_ticks = 0
             self._is_round_due = True
+
         if self.transferring:
             self._transfer_ticks += 1
             if self._transfer_ticks >= config.election_ticks:
                 self.transferring = ""
+
         self._quorum_check_ticks += 1
         if self._quorum_check_ticks >= config.election_ticks:
             self._quorum_check_ticks = 0
@@ -146,8 +166,10 @@ class Leadership:
         return True
 
     def skip_tick(self) -> bool:
-        """Let an idle leader sleep through the next tick: advance the timers now, and return True. That is
-        possible if no timer would expire, and the whole log was already committed a tick ago."""
+        """Advance the timers early so that an idle leader can skip a tick. Return whether that was done.
+
+        It is possible if no timer would expire, and the whole log was already committed a tick ago.
+        """
         state = self._state
         if (
             self.transferring
@@ -156,16 +178,19 @@ class Leadership:
             or self._quorum_check_ticks + 1 >= state.config.election_ticks
         ):
             return False
+
         self._heartbeat_ticks += 1
         self._quorum_check_ticks += 1
         return True
 
     def _has_quorum(self) -> bool:
-        """Whether a majority has been in contact since the last check, this node included."""
+        """Return whether a majority has been in contact since the last check, this node included."""
         voters = self._state.memberships.voters
         others = [self.progress[voter] for voter in voters if voter in self.progress]
         in_contact = sum(progress.is_in_contact and progress.counts for progress in others)
         return in_contact + self._state.is_voter >= quorum.majority(len(voters))
+
+    # Replies and commits.
 
     def on_reply(self, sender: str, reply: AppendReply, incarnation: Incarnation) -> None:
         """Handle a reply of this term: commit entries, confirm reads, or move the sender's progress."""
@@ -175,21 +200,27 @@ class Leadership:
             return
         if not progress.meet(incarnation, state.log.last.index + 1):
             return  # The sender has restarted since it sent this reply.
+
+        # A reply to a recent round counts as contact, and so does a report that data is arriving.
         if reply.round == NO_ROUND or self._quorum_check_round <= reply.round <= self._round:
             progress.is_in_contact = True
         if reply.round == NO_ROUND and progress.mode is Mode.PROBE:
-            # The arriving frames may be ones that the member will refuse. If this reply ended the probe,
-            # each of those refusals would have all frames sent once more.
+            # That report must not end the probe. The member may yet refuse the arriving frames, and each
+            # refusal would then cause all frames to be sent again.
             return
+
         if progress.round_acknowledged < reply.round <= self._round:
             progress.round_acknowledged = reply.round
             self._confirm_reads()
+
         if not reply.ok:
             self._on_refusal(progress, reply)
         elif self._in_own_log(reply):
             has_advanced = progress.matched(reply.match_index)
             if has_advanced and reply.match_index > state.commit_index:
                 self.advance_commit()
+
+        # The reply may have unblocked a probe, an offer, further frames or a transfer.
         replicates = progress.mode is Mode.REPLICATE
         if not replicates or progress.next_index <= state.log.last.index or self.transferring:
             self._needs_flush = True
@@ -198,6 +229,7 @@ class Leadership:
         """Stop counting the acknowledgements of a member that will discard its state (`Raft.retire`)."""
         storage_id, start_number = incarnation
         self._retired[storage_id] = max(start_number, self._retired.get(storage_id, 0))
+
         progress = self.progress.get(node_id)
         if (
             progress is not None
@@ -210,11 +242,13 @@ class Leadership:
         return incarnation.start_number <= self._retired.get(incarnation.storage_id, -1)
 
     def _in_own_log(self, reply: AppendReply) -> bool:
-        """Whether the acknowledged frame is in this log. A reply names it by index and term, because replies
-        are not paired with requests. A compacted frame counts, because it is committed."""
+        """Return whether the acknowledged frame is in this log.
+
+        A reply names the frame by index and term, because replies are not paired with requests.
+        """
         log = self._state.log
         if reply.match_index < log.base.index:
-            return True
+            return True  # The frame was compacted, so it is committed.
         point = log.end_at(reply.match_index)
         return point is not None and point.term == reply.match_term
 
@@ -226,6 +260,7 @@ class Leadership:
         """
         log = self._state.log
         point = log.end_before(reply.match_index, reply.match_term)
+
         if progress.mode is Mode.SNAPSHOT:
             # A follower refuses while it fetches the snapshot. Probe if the log can serve it after all.
             if point is not None and point.index >= progress.match_index:
@@ -233,28 +268,31 @@ class Leadership:
         elif reply.match_index >= progress.next_index - 1 or reply.match_index < progress.match_index:
             return  # The refusal is outdated: next_index has already moved back, or more has matched since.
         elif point is None:
-            progress.offer_snapshot()
+            progress.offer_snapshot()  # The logs can agree only in the compacted part.
         else:
             progress.probe(max(point.index, progress.match_index) + 1)
 
     def advance_commit(self) -> None:
-        """Commit what a majority has durable, if it is of this leader's term.
+        """Commit up to the last index that is durable on a majority, if it is of this leader's term.
 
         A voter counts only with the storage that the configuration names, so not after its disk was replaced.
         `is_voter` checks that for this node, and `Progress.counts` for the others.
         """
         state, progress, voters = self._state, self.progress, self._state.memberships.voters
-        reached = []
+        reached = []  # for each voter, the index up to which its log is durable
         for voter in voters:
             if voter == state.node_id:
                 reached.append(state.durable_index if state.memberships.is_voter else 0)
             else:
                 reached.append(progress[voter].match_index if progress[voter].counts else 0)
+
         index = quorum.reached_by_majority(reached)
         if index >= self.first_index and index > state.commit_index:
             state.commit(index)
             if state.config.holds_back and progress:
                 self.holdback.committed([v for v, at in zip(voters, reached, strict=True) if at >= index])
+
+    # Requests from `Raft`.
 
     def read(self, token: int) -> None:
         """Add a linearizable read. Its round begins with the next flush."""
@@ -262,7 +300,7 @@ class Leadership:
         self._needs_flush = True
 
     def abandon(self) -> list[int]:
-        """Leadership ends: returns the reads that can't be confirmed any more."""
+        """Give up the unconfirmed reads at the end of the leadership, and return their tokens."""
         return self._reads.abandon()
 
     def transfer_to(self, node_id: str) -> None:
@@ -286,6 +324,8 @@ class Leadership:
         self._overdue_commit_index = self._state.commit_index
         self._needs_flush = True
 
+    # Sending.
+
     def flush(self) -> None:
         """Send AppendEntries (raft paper figure 2, "Leaders").
 
@@ -300,6 +340,7 @@ class Leadership:
             starts_round = starts_round or (self._reads.want_round() and self.own_term_committed)
         if not (starts_round or self._needs_flush or self._overdue_commit_index):
             return
+
         if starts_round:
             self._begin_round()
         last_index = self._state.log.last.index
@@ -307,6 +348,7 @@ class Leadership:
         receivers = self.holdback.choose_receivers(self.progress, last_index, starts_round, is_urgent)
         for node_id, is_heartbeat_due in receivers.items():
             self._serve(node_id, self.progress[node_id], is_heartbeat_due)
+
         self._needs_flush = False
         self._overdue_commit_index = 0
         if self.transferring:
@@ -339,7 +381,7 @@ class Leadership:
                 self.holdback.round_confirmed(replied, is_current=confirmed == self._round)
 
     def _majority_of_rounds(self) -> int:
-        """The newest round that a majority has acknowledged, this node included."""
+        """Return the newest round that a majority has acknowledged, this node included."""
         state = self._state
         return quorum.reached_by_majority(
             [
@@ -356,6 +398,7 @@ class Leadership:
         log = state.log
         if progress.next_index <= log.base.index:
             progress.offer_snapshot()
+
         if progress.mode is not Mode.REPLICATE:
             if heartbeat or progress.probe_due:
                 progress.probe_due = False
@@ -369,7 +412,7 @@ class Leadership:
             self._send_empty(node_id, progress)
 
     def _send_frames(self, node_id: str, progress: Progress) -> bool:
-        """Send runs of frames as long as the flow limits allow."""
+        """Send runs of frames as far as flow control allows, and return whether any were sent."""
         state = self._state
         config = state.config
         sent = False
@@ -378,6 +421,7 @@ class Leadership:
             bytes_left = config.bytes_in_flight_max - progress.bytes_in_flight
             if frames_left <= 0 or bytes_left <= 0:
                 break
+
             run = state.log.run_after(
                 progress.next_index - 1, min(bytes_left, config.append_bytes_max), frames_left
             )
@@ -393,17 +437,18 @@ class Leadership:
         self._send_append(node_id, progress, prev, prev.index)
 
     def _send_append(self, node_id: str, progress: Progress, prev: LogPoint, last_index: int) -> None:
-        """Send AppendEntries for the entries after `prev`, up to `last_index`. The message leaves here with
-        no frames, `()`, and the driver attaches them. `make` is a faster `Append(*fields)`."""
+        """Send AppendEntries for the entries after `prev`, up to `last_index`."""
         state = self._state
         progress.commit_sent = min(state.commit_index, last_index)
+
+        # The frames are left empty, for the driver to attach. `make` is a faster `Append(*fields)`.
         fields = (state.term, *prev, state.commit_index, self._round, last_index, ())
         message = make(Append, fields)
         state.send(node_id, message)
 
     def _send_offer(self, node_id: str) -> None:
-        """The paper's InstallSnapshot, without the data: the member fetches the snapshot itself. The offer
-        never lies before the log's base, because the log has to continue from it."""
+        """Send the paper's InstallSnapshot, but without the data, which the member fetches itself."""
         state = self._state
+        # Offer nothing older than the log's base, because the log has to continue from the snapshot.
         point = max(state.snapshot, state.log.base)
         state.send(node_id, SnapshotOffer(state.term, *point, self._round))

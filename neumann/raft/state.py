@@ -1,8 +1,16 @@
-"""What one node holds in any role: term and vote, log, membership, and how much is durable.
+"""The state that a Raft node has in every role: term, vote, log and membership, and how much is durable.
 
-Only `Raft` (core.py) changes the role; election, following and replication work on this state. Invariants
-(checked by invariants.py): applied_index <= commit_index <= log.last.index; durable_index <= log.last.index;
-term and commit_index never fall; one vote in a term.
+election.py, follower.py and replication.py work on this state, but only core.py changes the role. Nothing
+here does I/O. Writes and messages are queued in `outbox` for the *driver*, the caller of the core, which
+reports back when a write is durable. The log consists of *frames*, which are runs of entries of one term.
+
+invariants.py checks that:
+
+* applied_index <= commit_index <= log.last.index, and durable_index <= log.last.index;
+* term and commit_index never decrease;
+* the node votes at most once in a term.
+
+R5 and R10 are rules in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -33,10 +41,12 @@ class State:
         log = initial.log
         assert log.base.index <= initial.commit_index <= log.last.index
         assert initial.applied_index <= initial.commit_index
+
         self.config = config
         self.node_id = config.node_id
         self.candidate = Candidate(config.node_id, config.storage_id)
-        """This node as a vote names it: its node id together with its storage id."""
+        """This node as a vote names it: its node id together with the id of its data directory."""
+
         self.term = initial.term
         """The paper's currentTerm."""
         self.voted_for = initial.voted_for
@@ -44,6 +54,7 @@ class State:
         self.role = Role.FOLLOWER
         self.leader = ""
         """The node id of this term's leader, or "" if none is known."""
+
         self.log = log
         """The paper's log[], without the commands. It includes frames that are not durable yet."""
         self.memberships = Memberships(self.candidate, initial.configuration_index, initial.configuration)
@@ -53,21 +64,26 @@ class State:
         """The paper's commitIndex."""
         self.applied_index = initial.applied_index
         """The paper's lastApplied, as the driver has reported it."""
+
         self.durable_index = log.last.index
         """How far the local log is synced. A leader counts this as its own matchIndex."""
         self.durable_vote = (self.term, self.voted_for)
         """The term and vote that are synced. They trail the current ones while the driver writes."""
         self.floor = initial.floor
-        """The (term, index) that the log had reached before corruption cut it short, or (0, 0). Until the log
-        is that long again, the node votes as if it still were, and does not campaign."""
+        """The (term, index) that the log had reached before corruption cut it short.
+
+        Until the log is that long again, the node votes as if it still were, and does not campaign.
+        """
         self.can_vote = initial.can_vote
         """False while there is no vote record, because the node may have voted and forgotten it (R10)."""
+
         self.snapshot = log.base
         """Where the newest published snapshot ends: the paper's lastIncludedIndex and lastIncludedTerm."""
         self.diverged = ""
         """Why the node has stopped permanently (R5), or ""."""
         self.outbox = Outbox(log.last.index)
         """The output that the next Ready will carry."""
+
         if self.term < log.last.term:  # a crash kept the frames of a batch, but not its vote
             self.set_vote(log.last.term, NO_CANDIDATE)
         self.lift_floor()
@@ -100,7 +116,7 @@ class State:
         return point
 
     def set_vote(self, term: int, voted_for: Candidate) -> None:
-        """Enter `term`, or give this term's vote. The others learn of it only once it is durable."""
+        """Enter `term`, or cast this term's vote. Other nodes learn of it only once it is durable."""
         assert term > self.term or (term == self.term and self.voted_for in (NO_CANDIDATE, voted_for))
         if (term, voted_for) != (self.term, self.voted_for):
             self.term = term
@@ -127,7 +143,7 @@ class State:
         self.outbox.frames.append(frame)
 
     def truncate_after(self, index: int) -> None:
-        """Cut what a leader of a later term contradicts. What is committed is never cut."""
+        """Remove the uncommitted frames after `index`, which the leader of a later term contradicts."""
         assert self.commit_index <= index < self.log.last.index
         self.log.truncate_after(index)
         self.memberships.truncate_after(index)
@@ -135,22 +151,25 @@ class State:
         self.durable_index = min(self.durable_index, index)
 
     def commit(self, index: int) -> None:
-        """Everything up to `index`, a frame end, is committed. The commit index never falls."""
+        """Raise the commit index to `index`, the end of a frame. A lower index is ignored."""
         if index > self.commit_index:
             assert index == self.log.last.index or self.log.end_at(index) is not None
             self.commit_index = index
 
     def persisted(self, index: int, term: int, truncations: int) -> bool:
-        """The log, as it was when a Ready carried these `truncations`, is durable up to the frame end (index,
-        term). Returns False if that is already known.
+        """Record that the log is durable up to `index`, and return whether `durable_index` advanced.
 
-        The report counts only if nothing was cut since then. A frame that was cut may have come back with
-        exactly the same bytes; then it is being written again, and the report is about the first time
-        (known bug 29). If nothing was cut, the log has only grown and still holds that frame, whatever
-        its term.
+        Args:
+            index: The last index of the synced frame.
+            term: The term of that frame, which need not be the current one.
+            truncations: How often the log had been truncated when the driver received the frame.
         """
+        # Ignore a report from before a truncation. The frame may have come back with the same bytes, but its
+        # second write need not be durable yet (bug 29 in tests/known_bugs.py).
         if truncations != self.outbox.truncations or index <= self.durable_index:
             return False
+
+        # Without a truncation the log has only grown, so it still has the frame.
         point = self.log.end_at(index)
         assert point is not None and point.term == term, "a frame that was handed out"
         self.durable_index = index
