@@ -1,8 +1,11 @@
-"""The write-ahead log of one node: segments of frames, synced before anything is acknowledged.
+"""The write-ahead log of one node, which is synced before anything is acknowledged.
 
-See decisions: The log. The event loop stages frames and never touches the disk. An I/O thread writes and
-syncs what was staged, one batch at a time. After a crash, the sync mark alone decides what a bad frame means
-(classify.py).
+The log is a series of *segment* files. They hold *frames*, which are checksummed runs of entries. The event
+loop stages frames in memory (log.py), and an I/O thread writes and syncs them, one batch at a time
+(writer.py). At startup, recover.py reads the log back. The *sync mark*, a record of how far the log was
+durable, alone decides whether a bad frame is a torn write or corruption (classify.py).
+
+"The log" in docs/internals/decisions.md has the reasons for this design.
 """
 
 from neumann.storage.wal.discover import Expected, LogFiles

@@ -1,8 +1,12 @@
 """Decides what a starting node does about the log that it finds. One table of rules, and no I/O.
 
-The sync mark records how far the log is known to be durable. A bad frame up to the mark was once intact, so
+The log is a series of *segment* files with *frames*, which are checksummed runs of entries. The store's
+*manifest* names the frame up to which its table files hold the writes. recover.py applies the verdict.
+
+The *sync mark* records how far the log is known to be durable. A bad frame up to the mark was once intact, so
 it is corruption, even if a file only ends early. A bad frame after the mark is a torn write. That holds even
-if valid frames follow it, because a disk may store the sectors of one batch in any order (R8).
+if valid frames follow it, because a disk may store the sectors of one batch in any order (R8 in
+docs/internals/architecture.md).
 
 Corruption that the newest snapshot covers does not reach these rules: the node still has those writes in its
 table files, and discover.py skips it. After later corruption, the node may have lost entries that it
@@ -63,7 +67,7 @@ class LogState(NamedTuple):
 
 
 class Rule(NamedTuple):
-    """One rule; the first rule that holds decides. `why` completes "the log of this node ..."."""
+    """One row of `RULES`. Its `why` completes the message "the log of this node ..."."""
 
     name: str
     holds: Callable[[LogState], bool]
@@ -75,6 +79,7 @@ ENDS_BELOW_MANIFEST = "ends below the manifest"
 """The name of the rule for a log that may still fit an older manifest (replica/opening.py)."""
 
 RULES = (
+    # The log does not fit the store's manifest.
     Rule(
         "head missing",
         lambda state: state.base_index > state.manifest_index,
@@ -93,6 +98,7 @@ RULES = (
         Verdict.REFUSED,
         "has another frame, or none, where the store's manifest names one: they are not of one node",
     ),
+    # The log does not fit the sync mark.
     Rule(
         "corrupt below the mark",
         lambda state: state.end_index < state.mark_index and state.tail_known,
@@ -119,6 +125,7 @@ RULES = (
         Verdict.REFUSED,
         "has another frame, or none, where the sync mark names one: they are not of one disk",
     ),
+    # Everything that is known to have been durable is present.
     Rule(
         "torn batch",
         lambda state: state.bytes_after or state.files_after,
@@ -130,5 +137,5 @@ RULES = (
 
 
 def classify(state: LogState) -> Rule:
-    """The first rule that holds."""
+    """Return the first rule that holds."""
     return next(rule for rule in RULES if rule.holds(state))

@@ -1,15 +1,20 @@
-"""Reads the log's directory at start, and finds how far the log can be followed. Changes nothing.
+"""Reads the log's directory at startup, and finds how far the log can be followed. Changes nothing.
 
-The chain of segments is followed from the oldest file. If it breaks at or below the newest manifest, nothing
-is lost that counts for a vote. The search then resumes after the corruption: at a later segment that leads to
-the manifest's point, or in the middle of a file exactly at that point, which identifies the whole log before
-it. Whether that file continues after the point, or ended there with a seal, must be read and is never
-guessed: on every other node, a frame after a seal would be in another file. The files before the corruption
-stay as they are, for the repair (replica/files/repair.py). A corrupt segment header that was once durable is
-rebuilt from the preceding frame.
+recover.py acts on the result. The terms are:
 
-The mark may name a position after corruption. `tail` then finds the end of the frames that continue from
-there, or None if nothing shows that the file reached that far.
+    segment    one file of the log: a header, and then frames (checksummed runs of entries)
+    seal       the frame that ends a segment
+    point      the end of a frame: its index, its term, and a checksum of the whole log up to there
+    manifest   the list of the store's table files, which hold all writes up to the manifest's point
+    sync mark  a record of the point, file and offset up to which the log is known to be durable
+
+`Finder.find` follows the chain of segments from the oldest file. If the chain breaks at or before the newest
+manifest's point, nothing is lost that counts for a vote. The search then resumes after the corruption: at a
+later segment that leads to that point, or else in the middle of a file, exactly at that point. The skipped
+files stay as they are, for node/replica/repair.py.
+
+The sync mark may name a position after corruption. `Finder.find_end_after_mark` then finds out how far the
+log once reached.
 """
 
 from __future__ import annotations
@@ -47,9 +52,11 @@ class LogFiles(NamedTuple):
 
 
 class Expected(NamedTuple):
-    """What the log must hold at a start: the sync mark, and the point of the store's newest manifest.
+    """The positions that the log must reach at startup.
 
-    `durable_index`: entries up to there were once durable, wherever the mark is.
+    Attributes:
+        manifest_point: The point of the store's newest manifest.
+        durable_index: Entries up to here were once durable, wherever the sync mark is.
     """
 
     mark: SyncMark
@@ -65,16 +72,19 @@ class SegmentPath(NamedTuple):
 
 
 class SegmentChain:
-    """The chain of segments that was followed, and what is before and after it.
+    """Consecutive readable segments, and what was found before and after them.
 
-    segments, headers, configurations   the chain, its frames' headers, and its configuration frames
-    why, where                          what follows its end, and in which file
-    corrupt                             the header of a corrupt frame there, if the header is good
-    torn                                the bytes after the end in its file
-    files_after                         segments that do not continue the chain
-    empty                               files that a crash left without a byte
-    before                              files before the base; the log is kept from the first of them on
-    lost_headers                        (path, the 64 bytes to write)
+    Attributes:
+        headers: The headers of the good frames in `segments`.
+        configurations: Those of the frames that hold a membership configuration.
+        stop_reason: What was found in place of the next frame, for error messages.
+        stop_path: The file in which that was found.
+        corrupt_frame: The header of the frame there, if only its body is bad.
+        torn: The bytes after the last good frame in its file, without trailing zeros.
+        files_before: The files that were skipped because of corruption. They stay on disk.
+        files_after: The segments that do not continue the chain.
+        empty_files: The files that a crash left without content.
+        rebuilt_headers: (path, bytes to write) for each segment whose corrupt header was rebuilt.
     """
 
     def __init__(self) -> None:
@@ -98,7 +108,7 @@ class SegmentChain:
 
 
 class Finder:
-    """Reads the directory of one log (see the module)."""
+    """Searches the segment files of one log. A file's *number* is its position in `listing`."""
 
     def __init__(self, files: LogFiles, own: list[SegmentPath], expected: Expected) -> None:
         self._files = files
@@ -106,8 +116,10 @@ class Finder:
         self._mark, self._manifest_point, _ = expected
 
     def find(self) -> SegmentChain:
-        """Follow the chain, and leave out corruption at or below the manifest. WrongHistory: a segment
-        belongs to another cluster or timeline."""
+        """Return a chain that reaches the manifest's index, or else the chain from the oldest file.
+
+        Raises WrongHistory if a segment belongs to another cluster or timeline.
+        """
         own, wanted = self._own, self._manifest_point.index
         first = self._follow(0)
         chain, begin = first, 0
@@ -122,23 +134,27 @@ class Finder:
         return chain
 
     def tail(self) -> LogPoint | None:
-        """The end of the frames from the mark's position on; None if they are not surely there."""
+        """Return where the frames after the sync mark end, or None if its file may have lost them."""
         mark = self._mark
         point = LogPoint(mark.index, mark.term, mark.chain)
         if mark.clean:
-            return point
+            return point  # An orderly stop left nothing after the mark.
+
         number = next((n for n, entry in enumerate(self._own) if entry[0] == mark.segment_first), None)
         if number is None:
             return None
         data = self._read(self._own[number].path)
         if isinstance(data, Corrupt) or len(data) < mark.offset or not _stands_before(data, mark):
             return None
+
         head = self._head(number, data, point, mark.offset)
         return self._follow(number, head).end if head is not None else point
 
     def _resume(self) -> SegmentChain | None:
-        """Resume the chain at the manifest's point, in the middle of the file that holds it. None if the
-        point isn't there, or if nothing shows whether the file continues after it."""
+        """Start a chain at the manifest's point, in the middle of the file that holds it.
+
+        Returns None if the point is not found, or if nothing shows whether the file continues after it.
+        """
         point = self._manifest_point
         number = sum(entry.first_index <= point.index for entry in self._own) - 1
         if number < 0:
@@ -146,6 +162,7 @@ class Finder:
         data = self._read(self._own[number].path)
         if isinstance(data, Corrupt):
             return None
+
         offset = _offset_of(data, point)
         mark = self._mark
         if offset is None and (mark.index, mark.term, mark.chain) == point and len(data) >= mark.offset:
@@ -159,8 +176,11 @@ class Finder:
         return chain
 
     def _head(self, number: int, data: bytes, point: LogPoint, offset: int) -> Segment | None:
-        """That file from `point` on, which is durable and ends at `offset`; closed if a seal ends there. None
-        if the file ends there, as a sealed one does, and nothing shows whether it was sealed."""
+        """Return an empty Segment for the rest of a file, after the durable `point` that ends at `offset`.
+
+        Returns None if the file ends there, as a sealed one does, but nothing shows whether it was sealed.
+        That is never guessed: on every other node, a frame after a seal would be in another file.
+        """
         first_index, path = self._own[number]
         head, sealed = Segment(path, point, first_index, offset), _is_seal(data, point)
         if sealed is None and any(entry.first_index == point.index + 1 for entry in self._own[number + 1 :]):
@@ -171,8 +191,10 @@ class Finder:
         return head
 
     def _follow(self, begin: int, head: Segment | None = None) -> SegmentChain:
-        """The chain from segment number `begin` on; with `head`, from there and not from that file's
-        header."""
+        """Read segments from file number `start` on, for as long as each continues the previous one.
+
+        With `head`, start there, in the middle of the first file, instead of at that file's header.
+        """
         chain, own = SegmentChain(), self._own
         for number in range(begin, len(own)):
             first_index, path = own[number]
@@ -200,14 +222,14 @@ class Finder:
         return chain
 
     def _is_used(self, entry: SegmentPath) -> bool:
+        """Return False only for the newest file, if it holds nothing but zeros."""
         if entry != self._own[-1]:
             return True
         data = self._read(entry.path)
         return isinstance(data, Corrupt) or used_bytes(data) > 0
 
     def _read(self, path: str) -> bytes | Corrupt:
-        """The file's bytes. Returns Corrupt and does not raise it: the log may be readable without the
-        file."""
+        """Return the file's bytes, or the error, because the log may be usable without this file."""
         try:
             return read_file(self._files.disk, path)
         except Corrupt as error:
@@ -216,8 +238,7 @@ class Finder:
     def _header(
         self, chain: SegmentChain, first_index: int, path: str, data: bytes, expected: LogPoint | None
     ) -> LogPoint | None:
-        """The point that a segment continues: from its header or, if that is lost, from what else is known.
-        None, with the reason in `chain`, if the file does not continue the chain."""
+        """Return the point that a file continues, or None, with the reason in `chain`, if it does not fit."""
         try:
             header = segment_format.decode_header(data, path)
         except Corrupt as error:
@@ -232,6 +253,7 @@ class Finder:
                 return expected
             chain.why, chain.where = error.message, path
             return None
+
         _, _, cluster_id, timeline = self._files
         if (header.cluster_id, header.timeline) != (cluster_id, timeline):
             raise WrongHistory(
@@ -239,6 +261,7 @@ class Finder:
                 f"of cluster {cluster_id.hex()}, timeline {timeline}",
                 remedy="move that file out of the data directory",
             )
+
         continues = expected is None or header.previous == expected
         if header.first_index != first_index or not continues:
             chain.where = chain.where or path
@@ -246,6 +269,7 @@ class Finder:
         return header.previous
 
     def _take(self, chain: SegmentChain, segment: Segment, data: bytes) -> None:
+        """Scan the frames of `data` into `segment`, and make that segment the end of `chain`."""
         time_ns = chain.headers[-1].time_ns if chain.headers else 0
         result = scan(data, segment, time_ns, self._manifest_point.index)
         chain.segments.append(segment)
@@ -257,7 +281,7 @@ class Finder:
 
 
 def list_segments(files: LogFiles) -> tuple[list[SegmentPath], list[str]]:
-    """(the segments of this timeline, oldest first; the paths of other segments)."""
+    """Return the segments of this timeline, oldest first, and the paths of those of other timelines."""
     own, strays = [], []
     for name in files.disk.list(files.directory):
         parsed = names.parse_segment(name)

@@ -1,7 +1,10 @@
-"""The segments before a log's base, which it left out at start because they were corrupt.
+"""Reads the *front* of a log: the old segment files that startup skipped because of corruption.
 
-Once they are repaired (replica/files/repair.py), the log can hold them again. An I/O thread reads them; the
-event loop passes them to Log.take_front.
+Once they are repaired (node/replica/repair.py), the log can hold them again. An I/O thread reads them, and
+the event loop passes them to `Log.take_front`.
+
+In both functions, `oldest` is the oldest segment that the log holds. If it is not `is_intact`, the log holds
+only the part of that file after the corruption.
 """
 
 from __future__ import annotations
@@ -20,8 +23,10 @@ _NO_BODIES = (1 << 64) - 1
 
 
 def read_front(files: LogFiles, first: Segment) -> list[Segment]:
-    """The segments that lead to `first`, the oldest in the log, in order. If the log knows only a part of
-    `first`, the whole of it comes last. Empty if no segment leads there."""
+    """Return the consecutive sealed segments that lead up to `oldest`, in order. There may be none.
+
+    If the log holds only a part of `oldest`, the complete segment comes last.
+    """
     listed, _ = list_segments(files)
     front: list[Segment] = []
     known = first
@@ -41,12 +46,13 @@ def read_front(files: LogFiles, first: Segment) -> list[Segment]:
 
 
 def end_before(files: LogFiles, first: Segment, first_index: int) -> LogPoint | None:
-    """The end of the segment that begins at `first_index`, before the oldest in the log. If the log does not
-    know it, the header of the next segment does. None if that can't be read."""
+    """Return the end of the skipped segment that begins at `first_index`, or None if that is unknown."""
     listed, _ = list_segments(files)
     following = next((entry for entry in listed if entry.first_index > first_index), None)
     if following is None or (following.first_index == first.first_index and first.is_intact):
         return first.previous if first.is_intact else None
+
+    # The log does not know that point, but the header of the next file records it.
     try:
         file = files.disk.open(following.path)
     except FileNotFoundError:
@@ -61,6 +67,7 @@ def end_before(files: LogFiles, first: Segment, first_index: int) -> LogPoint | 
 
 
 def _read(disk: Disk, path: str) -> Segment | None:
+    """Index a file's good frames without checking their data. Return None if it is missing or unreadable."""
     try:
         data = read_file(disk, path)
         header = segment_format.decode_header(data, path)

@@ -1,13 +1,18 @@
-"""The log of one node: stage on the event loop, write in the I/O thread, read from anywhere.
+"""The write-ahead log of one node: staged on the event loop, written in an I/O thread, read from any thread.
 
-Invariants:
-  - `stage` and `take_batch` never touch the disk. Only WriteBatch.run and Drop.run do, in one I/O thread,
-    and `append_now` while that thread is idle.
-  - The columns in memory describe what was staged; `synced` is how far that is durable.
-  - A frame after a seal goes to a new segment, which is created in the same batch as the seal.
-  - The tail cache holds all frames that are not yet durable, so whatever was staged can be read immediately.
-  - `read`, `locate`, `read_frames` and the lookups may run on another thread. They use columns that only
-    grow, and a read that met a truncation raises an error instead of returning.
+The log consists of *frames*, which are checksummed runs of entries. They are stored in *segment* files. A
+frame called a *seal* ends a segment, and the last segment is the *open* one. A write has three steps:
+
+1. `stage` adds frames to the in-memory index (segment.py) and to the tail cache. The cache keeps every frame
+   that is not yet durable, so a staged frame can be read immediately.
+2. `take_batch` returns the file operations for everything that was staged.
+3. The I/O thread runs that batch (writer.py), which advances `synced`.
+
+The first two steps never touch the disk. Once the log is open, it changes its files only in `WriteBatch.run`
+and `Drop.run`, in one I/O thread, and in `append_now` while that thread is idle.
+
+`read`, `read_frames`, `locate` and the lookups may run on another thread. A segment's index only grows, the
+list of segments is replaced instead of changed, and a read that overlaps a truncation raises an error.
 """
 
 from __future__ import annotations
@@ -55,13 +60,21 @@ class Log:
         self.files = files
         self._segments = segments
         self._closed_bytes = _bytes_before_last(segments)
+        """The size of all segments but the open one."""
         self._dropped_through = 0
+        """The index up to which segments were dropped. Their files may not be unlinked yet."""
         self._writer = writer
+
+        # Staged for the next batch.
         self._operations: list[Operation] = []
         self._chunks: list[bytes] = []
+        """The encoded frames that will form the next Append operation, at the file offset below."""
         self._chunks_offset = 0
         self._lower_to: Synced | None = None
+        """The earliest position to which the next batch truncates the log; see `WriteBatch.lower_to`."""
         self._truncations = 0
+        """How many truncations were ever staged. The writer counts those that it has carried out."""
+
         tail = segments[-1]
         self.last: LogPoint = tail.point(len(tail.lasts))
         self._newest = (0, 0, b"")
@@ -69,9 +82,13 @@ class Log:
 
     @classmethod
     def create(cls, files: LogFiles, base: LogPoint, segment_bytes: int) -> Log:
-        """An empty log after `base`; its first segment is durable. StorageFailed or DiskFull."""
+        """Create an empty log after `base`, with a durable first segment.
+
+        Raises StorageFailed or DiskFull.
+        """
         disk, directory, _, timeline = files
         disk.make_dirs(directory)
+
         position = Synced(base.index + 1, 0, base)
         first = Segment(posixpath.join(directory, names.segment_name(timeline, base.index + 1)), base)
         log = cls(files, [first], Writer(disk, directory, segment_bytes, position))
@@ -87,18 +104,23 @@ class Log:
         aside_directory: str,
         lose: Callable[[Loss], None] = refuse,
     ) -> tuple[Log, Recovery]:
-        """The log as the last run left it, all of it durable; see wal/recover.py.
+        """Open the log that the last run left, and make all of it durable (see recover.py).
 
-        Corrupt if the log can't be continued (ShortOfManifest: perhaps it can with an older manifest), or if
-        `lose` refuses; WrongHistory for segments of another cluster. In all these cases nothing was changed.
+        Nothing has been changed if one of these errors is raised.
+
+        Raises:
+            Corrupt: The log can't be continued, or the callback `lose` refused to give up durable entries.
+            ShortOfManifest: The kind of Corrupt for a log that may still fit an older manifest.
+            WrongHistory: A segment belongs to another cluster.
         """
         segments, recovery = recover(files, expected, aside_directory, lose)
         tail = segments[-1]
         position = Synced(tail.first_index, tail.end_bytes, tail.point(len(tail.lasts)))
         writer = Writer(files.disk, files.directory, segment_bytes, position)
         writer.open(tail.path)
+
         log = cls(files, segments, writer)
-        if tail.closed:
+        if tail.closed:  # The log ends with a seal, so it needs a new open segment.
             writer.run([log._create(log._next_segment(tail))])
         return log, recovery
 
@@ -111,6 +133,7 @@ class Log:
         """
         if truncate_after is not None:
             self._truncate(truncate_after)
+
         cache, chunks = self._cache, self._chunks
         segment = self._segments[-1]
         for frame in frames:
@@ -123,31 +146,38 @@ class Log:
             if header.kind is Kind.MARKER and is_seal(frame):
                 segment = self._seal(segment)
                 chunks = self._chunks
+
         if frames:
             header, data = frames[-1]
             self.last = header.end
             self._newest = (header.first_index - 1, header.last_index, data)
+
+        # While a truncation is pending, the writer's position may refer to frames that were replaced.
         if cache.is_full and self._writer.truncations == self._truncations:
             cache.evict(self._writer.position.point.index)
 
     def take_batch(self) -> WriteBatch | None:
-        """Everything staged since the last call, or None if there is nothing."""
+        """Return everything staged since the last call as one batch, or None if there is nothing."""
         if not self._chunks and not self._operations:
             return None
         lower_to, self._lower_to = self._lower_to, None
         return WriteBatch(self._writer, self._take(), lower_to)
 
     def has_reserved(self, size_bytes: int) -> bool:
-        """Whether nothing is staged, and so many more bytes need no allocation. Only while no batch runs."""
+        """Return whether nothing is staged, and `size_bytes` more fit into the preallocated space.
+
+        Call this only while no batch is running.
+        """
         return not (self._chunks or self._operations) and self._writer.has_reserved(size_bytes)
 
     def append_now(self, frame: Frame) -> Synced:
-        """Append a data frame and sync it, in this thread. Only if `has_reserved` for it. StorageFailed."""
+        """Append and sync a data frame in this thread. Check `has_reserved` first. Raises StorageFailed."""
         header, data = frame
         self._segments[-1].append(header)
         self.last = point = header.end
         cache = self._cache
         cache.add(header.last_index, data)
+
         synced = self._writer.append_reserved(data, point)
         if cache.is_full:
             cache.evict(header.last_index)
@@ -159,7 +189,7 @@ class Log:
         return self._writer.waits_for_space
 
     def retry_batch(self) -> WriteBatch | None:
-        """A batch with nothing new, if the next segment is still waiting for free space; else None."""
+        """Return an empty batch that retries the work that is waiting for disk space, or None."""
         return WriteBatch(self._writer, [], None) if self._writer.waits_for_space else None
 
     @property
@@ -168,7 +198,7 @@ class Log:
         return self._writer.position
 
     def position(self, index: int) -> Synced:
-        """The position in the files where the frame that ends at `index` ends, as a sync mark names it."""
+        """Return the segment and offset of the frame end `index`, as the sync mark records them."""
         segments = self._segments
         segment = segments[lookup.number_of(segments, index + 1)]
         count = segment.count_through(index)
@@ -176,11 +206,12 @@ class Log:
         assert point.index == index, f"{index} is not the end of a frame in this log"
         return Synced(segment.first_index, segment.offset(count), point)
 
-    def drop_before(self, index: int) -> Drop | None:
-        """Forget complete sealed segments that end at or before `index`. Run the returned Drop in the I/O
-        thread.
+    # --- dropping and restoring old segments -----------------------------------------------------
 
-        The caller gets `index` from wal/retention.py. None if no segment can go.
+    def drop_before(self, index: int) -> Drop | None:
+        """Forget the sealed segments that end at or before `index`, which comes from retention.py.
+
+        Run the returned Drop in the I/O thread to unlink them. Returns None if no segment can be dropped.
         """
         segments = self._segments
         count = 0
@@ -189,9 +220,11 @@ class Log:
         return self._forget(count, segments[count - 1].last_index) if count else None
 
     def drop_all_through(self, index: int) -> Drop:
-        """Forget every segment before the one that continues `index`, and also the files before the base,
-        even if they are corrupt: the log will not take them in again. Run the returned Drop in the I/O
-        thread."""
+        """Forget every segment before the one that continues `index`, even corrupt ones.
+
+        That includes the files before the base, which `take_front` then no longer accepts. Run the returned
+        Drop in the I/O thread.
+        """
         segments = self._segments
         count = sum(segment.last_index <= index for segment in segments[:-1])
         return self._forget(count, index)
@@ -201,6 +234,7 @@ class Log:
         self._closed_bytes = _bytes_before_last(segments)
 
     def _forget(self, count: int, index: int) -> Drop:
+        """Forget the oldest `count` segments, and return the Drop of the files up to `index`."""
         self._replace_segments(self._segments[count:])
         self._dropped_through = max(self._dropped_through, index)
         self._cache.forget_through(index)
@@ -215,20 +249,24 @@ class Log:
         return self.files.timeline
 
     def has_dropped(self, first_index: int) -> bool:
-        """Whether the segment that begins there was dropped. Its file may still exist."""
+        """Return whether the segment that begins at `first_index` was dropped. Its file may still exist."""
         return first_index <= self._dropped_through
 
     def oldest(self) -> Segment:
-        """The first segment; do not change it. If it is incomplete, a repair is due."""
+        """Return the first segment, which the caller must not change. If not intact, it needs repair."""
         return self._segments[0]
 
     def take_front(self, front: list[Segment]) -> bool:
-        """Take back the segments that wal/front.py read, except those that were dropped but are not unlinked
-        yet. False if none of them can be taken."""
+        """Prepend repaired segments that were skipped at startup (front.py). Return whether any were added.
+
+        Segments that were dropped, but are not unlinked yet, are left out.
+        """
         first = self._segments[0]
         front = [segment for segment in front if segment.last_index > self._dropped_through]
         if not front or front[-1].first_index > first.first_index:
             return False
+
+        # If the log has only the end of its first file, the repaired segment replaces that part.
         rest = self._segments[1:] if front[-1].first_index == first.first_index else self._segments
         end = front[-1].point(len(front[-1].lasts))
         if not rest or rest[0].previous != end:
@@ -253,7 +291,9 @@ class Log:
         return operations
 
     def _end_append(self) -> None:
+        """Combine the pending frames into one Append operation."""
         if self._chunks:
+            # Each batch runs this, so it inlines `segment.end`, and builds tuples with the faster `make`.
             segment = self._segments[-1]
             point = segment.point(len(segment.lasts))
             end = make(Synced, (segment.first_index, segment.ends[-1], point))
@@ -261,6 +301,7 @@ class Log:
             self._chunks = []
 
     def _seal(self, segment: Segment) -> Segment:
+        """Close `segment`, and return its successor, whose file is created in the same batch."""
         segment.closed = True
         self._end_append()
         self._operations.append(SealSegment(segment.path, segment.end_bytes))
@@ -269,6 +310,7 @@ class Log:
         return following
 
     def _next_segment(self, segment: Segment) -> Segment:
+        """Add an empty segment after `segment`, in memory only."""
         point = segment.point(len(segment.lasts))
         path = posixpath.join(self.files.directory, names.segment_name(self.timeline, point.index + 1))
         following = Segment(path, point)
@@ -283,21 +325,25 @@ class Log:
         return Create(segment.path, segment_format.encode_header(header), end)
 
     def _truncate(self, index: int) -> None:
+        """Remove the frames after `index` from memory, and stage their removal from the files."""
         assert index >= self.base.index, "a truncation below the log"
         if index >= self.last.index:
             assert index == self.last.index
             return
+
         self._end_append()
         position = self.position(index)
         segments = self._segments
         number = lookup.number_of(segments, index + 1)
         segment = segments[number]
         unlink = tuple(later.path for later in reversed(segments[number + 1 :]))
+
         self._truncations += 1
         self._replace_segments([*segments[:number], segment.trimmed(segment.count_through(index))])
         self._operations.append(Truncate(unlink, segment.path, position.offset, position))
         if self._lower_to is None or index < self._lower_to.point.index:
             self._lower_to = position
+
         self.last = position.point
         self._newest = (0, 0, b"")
         self._cache.cut(index)
@@ -330,49 +376,55 @@ class Log:
         return len(self._segments)
 
     def segments(self, from_index: int = 0) -> list[SegmentInfo]:
-        """The segments from `segment_at(from_index)` on, oldest first; the last is the open one.
+        """Return the segments from `segment_at(from_index)` on, oldest first. The last is the open one.
 
-        A quiet store that archives keeps tens of thousands, so frequent work must not list them all."""
+        A quiet store that archives keeps tens of thousands, so frequent work must not list them all.
+        """
         segments = self._segments
         first = lookup.number_of(segments, from_index)
         return [segment.info(self._is_sealed(segment)) for segment in segments[first:]]
 
     def segment_at(self, index: int) -> SegmentInfo:
-        """The segment that holds, or will hold, `index`; the oldest one for an index below the log."""
+        """Return the segment that holds, or will hold, `index`; the oldest if `index` precedes the log."""
         segments = self._segments
         segment = segments[lookup.number_of(segments, index)]
         return segment.info(self._is_sealed(segment))
 
     def next_segment_index(self, index: int) -> int | None:
-        """The first index of the first segment that begins after `index`; None if there is none."""
+        """Return the first index of the first segment that begins after `index`, or None."""
         return lookup.next_segment_index(self._segments, index)
 
     def end_at(self, index: int) -> LogPoint | None:
-        """The frame end (or base) at `index`; None if `index` is inside a frame or outside the log."""
+        """Return the frame end (or base) at `index`, or None if that is inside a frame or outside the log."""
         return lookup.end_at(self._segments, index)
 
     def sealed_end(self, first_index: int) -> LogPoint | None:
-        """The end of the segment that begins at `first_index`; None for the last one or an unknown one."""
+        """Return the end of the segment that begins at `first_index`, or None if it is open or unknown."""
         return lookup.sealed_end(self._segments, first_index)
 
     def point_before(self, index: int) -> LogPoint:
-        """The end of the last frame before the one that holds `index`, or the end of the log if none does."""
+        """Return the frame end before the frame that holds `index`, or the log's end if no frame holds it."""
         assert index > self.base.index, "below the log"
         return lookup.point_before(self._segments, index)
 
     def is_cached(self, after_index: int) -> bool:
-        """Whether everything after `after_index` can be read without the disk."""
+        """Return whether everything after `after_index` can be read without the disk."""
         return after_index >= self._cache.after
 
     def read(self, after_index: int, last_index: int) -> bytes:
-        """The bytes of the frames in (after_index, last_index]; both are frame ends.
+        """Return the unchecked bytes of the frames in (after_index, last_index]. Both are frame ends.
 
-        The bytes are not checked, but if a file is too short this raises Corrupt, with the path. Unavailable
-        if the log does not hold the frames, or no longer does. Reads the disk only if `is_cached` is False.
+        This reads the disk only if `is_cached` is False.
+
+        Raises:
+            Corrupt: A file is too short. The error's detail has its path.
+            Unavailable: The log does not hold the frames, or no longer does.
         """
         after, last, frame = self._newest
         if (after, last) == (after_index, last_index):  # what a leader reads after each put
             return frame
+
+        # Read up to `split` from the files, and the rest from the cache. Retry after a concurrent eviction.
         truncations = self._truncations
         data = None
         while data is None:
@@ -380,12 +432,16 @@ class Log:
             pieces = self.locate(after_index, split) if after_index < split else []
             read = [self._read_piece(*piece) for piece in pieces]
             data = self._join_cached(read, split, last_index)
+
         if truncations != self._truncations:
             raise Unavailable(f"entries {after_index + 1}..{last_index} were truncated while they were read")
         return data
 
     def read_frames(self, after_index: int, last_index: int) -> tuple[Frame, ...]:
-        """The same as frames, with every byte checked. The detail of Corrupt has the path."""
+        """Read like `read`, but decode the frames and check every byte.
+
+        A Corrupt error has the file's path in its detail.
+        """
         data = self.read(after_index, last_index)
         try:
             frames = frame_format.decode_run(data)
@@ -399,6 +455,7 @@ class Log:
         return frames
 
     def _corrupt_path(self, after_index: int, last_index: int) -> str:
+        """Return the first file in which these frames are corrupt, or else the first file that has any."""
         pieces = self.locate(after_index, last_index)
         for piece in pieces:
             try:
@@ -408,16 +465,15 @@ class Log:
         return pieces[0][0]
 
     def locate(self, after_index: int, last_index: int) -> list[tuple[str, int, int]]:
-        """(path, offset, length) of the same frames, one piece for each segment.
+        """Return (path, offset, length) of the frames in (after_index, last_index], for each segment.
 
-        Frames above `synced` may not be in those files yet. Unavailable if the log no longer holds the
+        Frames after `synced` may not be in those files yet. Raises Unavailable if the log no longer holds the
         frames.
         """
         return [run.piece for run in lookup.runs(self._segments, after_index, last_index)]
 
     def _join_cached(self, parts: list[bytes], after_index: int, last_index: int) -> bytes | None:
-        """`parts` and the cached frames in (after_index, last_index]; None if one was evicted
-        concurrently."""
+        """Join `parts` and the cached frames in (after_index, last_index]. Return None after an eviction."""
         if after_index < last_index:
             try:
                 for segment, low, high in lookup.runs(self._segments, after_index, last_index):
@@ -435,12 +491,14 @@ class Log:
             data = file.pread(length, offset)
         finally:
             file.close()
+
         if len(data) < length:
             text = f"{path}: ends at {offset + len(data)}; {offset + length} bytes were written"
             raise Corrupt(text, detail={"path": path})
         return data
 
     def _is_sealed(self, segment: Segment) -> bool:
+        """Return whether the file is final: it is intact, and the writer has moved past its seal."""
         if not (segment.closed and segment.is_intact):
             return False
         is_settled = self._writer.truncations == self._truncations

@@ -1,9 +1,16 @@
-"""Finds the log in its directory at start, and leaves it intact, durable and without a torn batch.
+"""Recovers the write-ahead log at startup, and leaves it intact, durable and without a torn write.
 
-First it reads and classifies everything (discover.py, classify.py). If something must be given up that
-was once durable, it calls `lose` before it changes anything: `lose` keeps the floor and lowers the mark, or
-refuses. Then it moves strays, and copies of what it will cut, to aside/, durably; only then does it cut. A
-good frame above the sync mark stays. It is written again and synced before anybody hears of it.
+The log is a chain of *segment* files with *frames*, which are checksummed runs of entries. The *sync mark*
+records how far it was durable, and the store's *manifest* how far the table files cover it. The steps are:
+
+1. Read the segments (discover.py), and classify the result (classify.py).
+2. If entries that were once durable must be given up, call the callback `lose` before any change. It either
+   refuses, or records how far the log once reached (the node's *floor*) and lowers the sync mark.
+3. Save *strays* (segments of other timelines) and everything that will be cut off in aside/, durably.
+4. Truncate the log after its last good frame. Good frames after the sync mark stay, and are written again and
+   synced before the node reports them.
+
+R12 is a rule in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -25,10 +32,13 @@ from neumann.storage.wal.writer import Synced
 
 
 class Loss(NamedTuple):
-    """What a start gives up of what was once durable. `text` describes it in one line.
+    """A loss of entries that were once durable, as the callback `lose` receives it.
 
-    `end` is where the log will end. `tail` is the end of the last frame that may have been acknowledged, or
-    None if it is unknown. `configurations` are the configuration frames that stay.
+    Attributes:
+        text: A description in one line.
+        end: Where the log will end.
+        tail: The end of the last frame that may have been acknowledged, or None if that is unknown.
+        configurations: The frames with membership configurations that stay in the log.
     """
 
     text: str
@@ -38,7 +48,12 @@ class Loss(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """What was cut: `path` from `offset` on, with the entries from `first_index`. `kept` are the copies."""
+    """The part that was cut off the log: the file `path` from `offset` on, and any later segments.
+
+    Attributes:
+        first_index: The first entry that the log no longer has.
+        kept: The paths of the copies in aside/.
+    """
 
     path: str
     offset: int
@@ -48,10 +63,14 @@ class Cut(NamedTuple):
 
 
 class Recovery(NamedTuple):
-    """What was found: the headers of all retained frames, the point before them, and what was put aside.
+    """The result of a recovery.
 
-    `before`: files before `base`, which corruption separates from the log. `repaired`: segments whose header
-    was rebuilt.
+    Attributes:
+        headers: The headers of all retained frames.
+        base: The point before the first of them.
+        strays: The names of the other timelines' segments, which were set aside.
+        before: The files before `base`, which corruption separates from the log.
+        repaired: The segments whose header was rebuilt.
     """
 
     headers: list[FrameHeader]
@@ -73,14 +92,14 @@ REMEDY = (
 
 
 def refuse(loss: Loss) -> None:
-    """Give up nothing: raise Corrupt."""
+    """Raise Corrupt instead of accepting a loss. This is the default for `lose`."""
     raise Corrupt(loss.text, remedy=REMEDY)
 
 
 def recover(
     files: LogFiles, expected: Expected, aside_directory: str, lose: Callable[[Loss], None] = refuse
 ) -> tuple[list[Segment], Recovery]:
-    """The segments of the log, and what was found; Log.recover lists the errors."""
+    """Repair the log's files, and return its segments with a report. `Log.recover` lists the errors."""
     own, strays = list_segments(files)
     chain, rule = examine(files, own, expected, lose)
     return chain.segments, _settle(files, chain, rule, strays, expected.mark, aside_directory)
@@ -89,7 +108,7 @@ def recover(
 def examine(
     files: LogFiles, own: list[SegmentPath], expected: Expected, lose: Callable[[Loss], None] = refuse
 ) -> tuple[SegmentChain, Rule]:
-    """Read and classify the segments `own`, with the errors of `recover`. Only `lose` changes anything."""
+    """Read and classify the listed segments, with the errors of `recover`. Only `lose` changes anything."""
     mark, _, durable_index = expected
     finder = Finder(files, own, expected)
     chain = finder.find()
@@ -99,9 +118,13 @@ def examine(
             f"({chain.where or files.directory}: {chain.why})",
             remedy=REMEDY,
         )
+
+    # Find the last frame that may have been acknowledged. It is unknown if the log was once durable beyond
+    # both the readable frames and the sync mark.
     tail = finder.tail() if chain.end.index <= mark.index else chain.end
     if chain.end.index < durable_index and mark.index < durable_index:
         tail = None
+
     rule = classify(_log_state(chain, expected, tail))
     text = f"the log of this node {rule.why}: {_describe(chain, mark)}"
     if rule.name == ENDS_BELOW_MANIFEST:
@@ -135,6 +158,7 @@ def _settle(
 
 
 def _log_state(chain: SegmentChain, expected: Expected, tail: LogPoint | None) -> LogState:
+    """Collect the facts that the rules in classify.py need."""
     mark, manifest_point, durable_index = expected
     mark_point = LogPoint(mark.index, mark.term, mark.chain)
     base = chain.segments[0].previous
@@ -164,6 +188,7 @@ def _log_state(chain: SegmentChain, expected: Expected, tail: LogPoint | None) -
 
 
 def _describe(chain: SegmentChain, mark: SyncMark) -> str:
+    """Describe where and why the readable log ends, and which entries are affected."""
     tail, end = chain.segments[-1], chain.end
     first, last = end.index + 1, max(mark.index, end.index)
     if chain.corrupt is not None:
@@ -178,6 +203,7 @@ def _describe(chain: SegmentChain, mark: SyncMark) -> str:
 
 
 def _cut(disk: Disk, chain: SegmentChain, aside_directory: str) -> Cut:
+    """Copy the bytes after the last good frame to aside/, and move the later segments there."""
     tail = chain.segments[-1]
     kept = []
     if chain.torn:
@@ -185,6 +211,7 @@ def _cut(disk: Disk, chain: SegmentChain, aside_directory: str) -> Cut:
         copy = _free(disk, aside_directory, f"{posixpath.basename(tail.path)}.{tail.end_bytes}.torn")
         write_durable(disk, copy, chain.torn)
         kept.append(copy)
+
     sizes = [disk.stat(path).size_bytes for path in chain.files_after]
     kept += [_set_aside(disk, path, aside_directory) for path in reversed(chain.files_after)]
     return Cut(
@@ -197,6 +224,7 @@ def _cut(disk: Disk, chain: SegmentChain, aside_directory: str) -> Cut:
 
 
 def _set_aside(disk: Disk, path: str, aside_directory: str) -> str:
+    """Move a file into `aside_directory` durably, and return its new path."""
     disk.make_dirs(aside_directory)
     target = _free(disk, aside_directory, posixpath.basename(path))
     disk.rename(path, target)
@@ -206,7 +234,7 @@ def _set_aside(disk: Disk, path: str, aside_directory: str) -> str:
 
 
 def _free(disk: Disk, directory: str, name: str) -> str:
-    """A path that does not exist yet: nothing that was set aside is ever replaced (R12)."""
+    """Return a path that does not exist yet, because a file in aside/ is never replaced (R12)."""
     path, number = posixpath.join(directory, name), 1
     while disk.exists(path):
         number += 1
@@ -221,6 +249,7 @@ def _make_durable(disk: Disk, directory: str, chain: SegmentChain, mark: SyncMar
     """
     for path in chain.empty:
         disk.unlink(path)
+
     headers = dict(chain.lost_headers)
     for segment in chain.segments:
         is_tail, header = segment is chain.segments[-1], headers.get(segment.path)

@@ -1,4 +1,8 @@
-"""PURE: how much of the log may be dropped (R7)."""
+"""Computes how much of the write-ahead log may be dropped. No I/O.
+
+The log is dropped in whole segment files, and not before it is archived (R7 in
+docs/internals/architecture.md). `archived_through` is the last archived index, or None if archiving is off.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,10 @@ RECENT_BYTES = 16 * 1024 * 1024
 
 
 def entries_within(segments: Sequence[SegmentInfo], bytes_max: int) -> int:
-    """How many of the newest entries fit into `bytes_max`, in complete segments. More if those segments hold
-    less than RECENT_BYTES."""
+    """Return how many of the newest entries fit into `bytes_max`, in complete segments.
+
+    Further segments count until at least RECENT_BYTES are kept.
+    """
     kept_bytes, first_index = 0, segments[-1].last_index + 1
     for segment in reversed(segments):
         if kept_bytes >= RECENT_BYTES and kept_bytes + segment.bytes > bytes_max:
@@ -22,8 +28,7 @@ def entries_within(segments: Sequence[SegmentInfo], bytes_max: int) -> int:
 
 
 def unneeded_through(snapshot_index: int, archived_through: int | None) -> int:
-    """The index up to which this node's log is not needed. Up to there the newest published snapshot covers
-    it and, if archiving is on (None: off), so does the archive."""
+    """Return the last index that the newest published snapshot covers, and also the archive if it is on."""
     return snapshot_index if archived_through is None else min(snapshot_index, archived_through)
 
 
@@ -34,18 +39,18 @@ def retain(
     retain_entries: int,
     pinned_index: int | None = None,
 ) -> int:
-    """The index up to which the log may be dropped: the end of a sealed segment, or the index before the
-    first one.
+    """Return the index up to which the log may be dropped.
 
-    The log is never dropped beyond the newest published snapshot, beyond `archived_through` if archiving is
-    on (None: off), or beyond `pinned_index` (a reader still needs what follows it). At least `retain_entries`
-    entries stay, and so does the open segment.
+    That is the end of a sealed segment, or the index before the first segment. It is never beyond
+    `unneeded_through`, or beyond `pinned_index`, after which a reader still needs the log. At least
+    `retain_entries` entries stay, and so does the open segment.
     """
     assert segments and retain_entries >= 0
     unneeded = unneeded_through(snapshot_index, archived_through)
     limit = min(unneeded, segments[-1].last_index - retain_entries)
     if pinned_index is not None:
         limit = min(limit, pinned_index)
+
     dropped = segments[0].first_index - 1
     for segment in segments[:-1]:
         if not segment.sealed or segment.last_index > limit:

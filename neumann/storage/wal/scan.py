@@ -1,7 +1,8 @@
-"""Reads the bytes of one segment, up to the first thing that is not a frame of this log.
+"""Parses one segment file of the log, up to the first bytes that are not a valid next frame.
 
-It decides nothing. It measures and describes what follows the last good frame; wal/classify.py and the
-callers decide what that means.
+A *frame* is a run of entries, with a header and a body. A *marker* is a control frame, and a *seal* is a
+marker that ends its segment. This module only measures and describes what follows the last good frame.
+classify.py and the callers decide what that means.
 """
 
 from __future__ import annotations
@@ -18,10 +19,12 @@ _ZEROS = bytes(_PIECE_BYTES)
 
 
 class Scan(NamedTuple):
-    """The good frames of a segment. They end at segment.end_bytes.
+    """The good frames of a segment, which end at `segment.end_bytes`, and what follows them.
 
-    `why`: what is there instead of the next frame. `corrupt`: the header of that frame, if only its body is
-    corrupt. `bytes_after`: how many bytes follow the last good frame, without the zeros at the end.
+    Attributes:
+        why: What was found in place of the next frame, for error messages.
+        corrupt: The header of that frame, if only its body is corrupt.
+        bytes_after: How many bytes follow the last good frame, without trailing zeros.
     """
 
     segment: Segment
@@ -32,11 +35,13 @@ class Scan(NamedTuple):
 
 
 def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0) -> Scan:
-    """Append the good frames of `data`, a whole segment file, to `segment`, which is empty, from its start
-    on.
+    """Fill `segment` with the good frames of its file.
 
-    A segment that is already closed gets no frames. `time_ns` is the time of the frame before. Bodies that
-    end at or below the index `bodies_after` are not checked, except for markers.
+    Args:
+        data: The whole file. The scan begins at `segment.start_bytes`.
+        segment: An empty segment. If it is already closed, it gets no frames.
+        time_ns: The time of the preceding frame.
+        bodies_after: Check only the bodies of markers, and of frames that end after this index.
     """
     assert not segment.lasts and len(data) >= segment.start_bytes
     headers: list[FrameHeader] = []
@@ -45,7 +50,9 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0)
     offset = segment.start_bytes
     why, corrupt = "a seal, which ends a segment", None
     is_closed = segment.closed
+
     while not is_closed:
+        # The header must be valid, and continue the previous frame.
         try:
             header = decode_header(data, offset)
         except CorruptFrame as error:
@@ -58,6 +65,8 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0)
         if header.term < term or header.time_ns <= time_ns:
             why = f"the frame at offset {offset} goes back in term or time"
             break
+
+        # The body must be complete, and match its checksum.
         last_index = header.last_index
         if end > len(data):
             why, corrupt = (
@@ -72,16 +81,19 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0)
             why = f"entries {header.first_index}..{last_index} at offset {offset} fail their checksum"
             corrupt = header
             break
+
         headers.append(header)
         is_closed = is_marker and is_seal(Frame(header, data[offset:end]))
         term, chain, time_ns, offset = header.term, header.chain, header.time_ns, end
+
     segment.extend(headers)
     segment.closed = is_closed
     return Scan(segment, headers, why, corrupt, max(0, used_bytes(data) - segment.end_bytes))
 
 
 def used_bytes(data: bytes) -> int:
-    """The length of `data` without the zeros at its end."""
+    """Return the length of `data` without the zeros at its end."""
+    # A preallocated file may end in megabytes of zeros, so skip whole pieces first.
     end = len(data)
     while end >= _PIECE_BYTES and data[end - _PIECE_BYTES : end] == _ZEROS:
         end -= _PIECE_BYTES

@@ -1,7 +1,10 @@
-"""What a log keeps in memory about one segment: five columns, with one row for each frame.
+"""The in-memory index of one segment file of the write-ahead log.
 
-Rows are only appended, `lasts` after the other columns, and a truncation makes a new Segment. So a reader on
-another thread that holds a Segment sees complete rows without a lock.
+A segment holds *frames*, which are runs of entries, and ends with a frame called a *seal*. Its index has five
+parallel arrays, the *columns*, with one row for each frame.
+
+Rows are only appended, to `last_indexes` after the other columns, and a truncation builds a new Segment. So a
+reader on another thread that holds a Segment sees complete rows without a lock.
 """
 
 from __future__ import annotations
@@ -21,10 +24,13 @@ from neumann.format.special import Marker
 
 
 class SegmentInfo(NamedTuple):
-    """A segment as code outside the log sees it. Without frames, last_index is first_index - 1 and the times
-    are 0.
+    """A description of a segment for code outside the log.
 
-    `bytes` is the size of its header and frames. `sealed`: its bytes are final and durable.
+    Without frames, `last_index` is `first_index - 1`, and the times are 0.
+
+    Attributes:
+        bytes: The size of its header and frames.
+        sealed: Whether its bytes are final and durable.
     """
 
     name: str
@@ -38,7 +44,7 @@ class SegmentInfo(NamedTuple):
 
 
 def is_seal(frame: Frame) -> bool:
-    """Whether this frame is a marker that ends its segment."""
+    """Return whether this frame is a marker that ends its segment."""
     if frame.header.kind is not Kind.MARKER:
         return False
     marker = special.decode(frame)
@@ -46,11 +52,18 @@ def is_seal(frame: Frame) -> bool:
 
 
 class Segment:
-    """One segment: its path, the point that it continues, and the columns of its frames.
+    """The positions of the frames in one segment file.
 
-    lasts, terms, chains, times: one value for each frame. ends: the file offset after the frame. `closed`:
-    the last frame is a seal. If the file is corrupt below the newest manifest, the columns begin after that
-    manifest's point, at `start_bytes`, and may stay empty. `first_index` is always the file's own.
+    The columns normally cover the whole file. If it is corrupt in a part that the store's newest manifest
+    covers, they begin after that manifest's point, and may stay empty.
+
+    Attributes:
+        previous: The point in the log just before the first row.
+        start_bytes: The file offset of the first row's frame.
+        first_index: The first index of the file, even if the columns begin later.
+        closed: Whether the last frame is a seal. The seal may not be durable yet.
+        chains: For each frame, the checksum of the whole log up to its end.
+        end_offsets: For each frame, the file offset after it.
     """
 
     __slots__ = (
@@ -95,7 +108,7 @@ class Segment:
         self.terms.append(term)
         self.chains.append(chain)
         self.times.append(time_ns)
-        self.lasts.append(last)
+        self.lasts.append(last)  # This makes the row visible to other threads.
 
     def extend(self, headers: list[FrameHeader]) -> None:
         """Fill an empty segment with frames that were checked to follow one another."""
@@ -108,7 +121,7 @@ class Segment:
         self.lasts = array("Q", [header.last_index for header in headers])
 
     def trimmed(self, count: int) -> Segment:
-        """A copy with the first `count` frames. It is open again if that cuts the seal."""
+        """Return a copy with the first `count` frames. It is open again if that removes the seal."""
         copy = Segment(self.path, self.previous, self.first_index, self.start_bytes)
         copy.ends, copy.terms, copy.chains = self.ends[:count], self.terms[:count], self.chains[:count]
         copy.times, copy.lasts = self.times[:count], self.lasts[:count]
@@ -131,25 +144,25 @@ class Segment:
         return self.ends[-1] if self.ends else self.start_bytes
 
     def point(self, count: int) -> LogPoint:
-        """The end of the first `count` frames."""
+        """Return the point in the log after the first `count` frames."""
         if count == 0:
             return self.previous
         return make(LogPoint, (self.lasts[count - 1], self.terms[count - 1], self.chains[count - 1]))
 
     def offset(self, count: int) -> int:
-        """The file offset after the first `count` frames."""
+        """Return the file offset after the first `count` frames."""
         return self.ends[count - 1] if count else self.start_bytes
 
     def count_through(self, index: int) -> int:
-        """How many frames end at or before `index`."""
+        """Count the frames that end at or before `index`."""
         return bisect_right(self.lasts, index)
 
     def count_before(self, index: int) -> int:
-        """How many frames end before `index`."""
+        """Count the frames that end before `index`."""
         return bisect_left(self.lasts, index)
 
     def info(self, sealed: bool) -> SegmentInfo:
-        """A description for code outside the log."""
+        """Describe this segment for code outside the log."""
         return SegmentInfo(
             posixpath.basename(self.path),
             self.path,

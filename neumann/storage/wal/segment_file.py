@@ -1,7 +1,12 @@
-"""A segment file from elsewhere, an archive or a peer: what is in it, and how it ends.
+"""Inspects a log segment that comes from an archive or a peer: what it contains, and how it ends.
 
-Such a file may be anything: a copy that was cut short, an open segment with its zeros, or a corrupt one.
-Corruption is returned as a value, because the frames before it may be all that the caller needs.
+A segment is a header followed by *frames*, which are checksummed runs of entries. A *marker* is a control
+frame, and a complete segment ends with a marker called its *seal*. A *part* is an archived piece of a segment
+that was still open.
+
+Such a file may be cut short, may end in preallocated zeros, or may be corrupt. Corruption after the header is
+returned as a value, because the frames before it may be all that the caller needs. In each function, `data`
+is the file's content, and `where` names the file in messages.
 """
 
 from __future__ import annotations
@@ -24,14 +29,20 @@ from neumann.storage.wal.scan import used_bytes
 from neumann.storage.wal.segment import Segment
 
 SEAL_BYTES_MAX = 512
-"""No marker's frame is longer."""
+"""An upper bound on the size of a marker's frame."""
 _SECTOR_BYTES = 512
 _ALL_BODIES, _NO_BODIES = 0, (1 << 64) - 1
 
 
 class End(Enum):
-    """How a segment file ends. OPEN: preallocated zeros follow, as in the newest segment of a live log,
-    or it is a part that may still grow. BROKEN: the file is cut short or corrupt."""
+    """How a segment file ends.
+
+    Attributes:
+        SEALED: With a seal.
+        OPEN: With preallocated zeros, like the newest segment of a live log; or it is a part that may still
+            grow.
+        BROKEN: The file is cut short or corrupt.
+    """
 
     SEALED = "sealed"
     OPEN = "open"
@@ -47,8 +58,13 @@ class RestorePoint(NamedTuple):
 
 
 class Seal(NamedTuple):
-    """What the marker at the end of a segment records about time: the log time there, the median of the
-    voters' clocks, and how wrong the log time may be. The last two are 0 at feature level 1."""
+    """The times that a segment's seal records.
+
+    Attributes:
+        time_ns: The log's time at the seal.
+        clock_ns: The median of the voters' clocks, or 0 at feature level 1.
+        error_ns: How wrong the log's time may be, or 0 at feature level 1.
+    """
 
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused here
     time_ns: int
@@ -57,12 +73,16 @@ class Seal(NamedTuple):
 
 
 class SegmentScan(NamedTuple):
-    """A segment file, read from the start to its end or to the first corruption.
+    """A summary of a segment file, up to its end or to the first corruption.
 
-    `last` is the end of the last good frame, or the header's previous point if there is none. `entries`
-    counts client entries. The times are 0 without frames. `ended_ns` is the time at which the timeline ended,
-    None if it did not end here. `corruption` describes the problem, with file, offset and
-    index; it is "" for a sealed segment.
+    Attributes:
+        last: The end of the last good frame, or the header's previous point if there is none.
+        first_time_ns: The time of the first frame. Like `last_time_ns`, it is 0 without frames.
+        entries: The number of client entries.
+        corruption: Why the segment is not sealed, with file, offset and index; "" if it is sealed.
+        ended_ns: When the timeline ended, or None if it did not end in this segment.
+        may_change_members: False if the segment is known to have no configuration entry. A repository's
+            header cache does not record that.
     """
 
     header: SegmentHeader
@@ -76,14 +96,14 @@ class SegmentScan(NamedTuple):
     ended_ns: int | None
     seal: Seal | None
     may_change_members: bool = True
-    """False if it has no configuration entry. A repository's header cache does not record that."""
 
 
 def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = False) -> SegmentScan:
-    """Read the bytes of a segment file. With `bodies`, check the bodies' checksums too, and not only the
-    headers. `may_be_open`: of a node's own log, whose last file ends with its last frame after a crash.
+    """Summarize a segment file. Raises Corrupt or FormatTooNew if its header is unreadable.
 
-    Corrupt or FormatTooNew if not even the file's header is readable.
+    With `bodies`, check the checksums of the frames' bodies as well as their headers. With `may_be_open`, an
+    unsealed file that ends exactly at a frame is OPEN. The last file of a node's own log does so after a
+    crash.
     """
     if not data:
         raise Corrupt(f"{where}: the file is empty")
@@ -100,6 +120,7 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
         end, corruption = End.OPEN, f"{location}: it ends in zeros, so it is still open or has lost its seal"
     else:
         end, corruption = End.BROKEN, f"{location}: it ends here and is not sealed, so it is a part of a file"
+
     return SegmentScan(
         header,
         last,
@@ -116,8 +137,11 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
 
 
 def scan_part(data: bytes, where: str) -> SegmentScan:
-    """Read every byte of a part. It is OPEN if it ends as an interrupted append leaves it: inside a frame, or
-    with zeros from a sector boundary on. Any other fault makes it BROKEN."""
+    """Summarize a part, and check every byte.
+
+    It is OPEN if it ends as an interrupted append leaves it: inside a frame, or with zeros from a sector
+    boundary on. Any other fault makes it BROKEN.
+    """
     scanned = scan_segment(data, where, bodies=True, may_be_open=True)
     if scanned.end is End.BROKEN:
         written = data[: -(-used_bytes(data) // _SECTOR_BYTES) * _SECTOR_BYTES]
@@ -130,7 +154,11 @@ def scan_part(data: bytes, where: str) -> SegmentScan:
 
 
 def seal_frame(end: bytes) -> Frame | None:
-    """The frame of the marker that ends a sealed segment, from the last SEAL_BYTES_MAX bytes of its file."""
+    """Return the marker that ends a sealed segment, or None.
+
+    `end` is the last SEAL_BYTES_MAX bytes of the file.
+    """
+    # Search backwards for a header whose frame would end exactly at the end of the file.
     for offset in range(len(end) - HEADER_BYTES - 1, -1, -1):
         body_bytes = int.from_bytes(end[offset + 12 : offset + 16], "little")
         if offset + HEADER_BYTES + body_bytes == len(end):
@@ -141,7 +169,7 @@ def seal_frame(end: bytes) -> Frame | None:
 
 
 def seal_in(end: bytes) -> Seal | None:
-    """What that marker records, or None."""
+    """Decode the marker that `seal_frame` finds in the same bytes, or return None."""
     frame = seal_frame(end)
     if frame is None or not isinstance(marker := special_format.decode(frame), Marker):
         return None
@@ -150,7 +178,13 @@ def seal_in(end: bytes) -> Seal | None:
 
 
 class IntactPrefix(NamedTuple):
-    """The good frames at the start of a file. `bytes`: their size with the header. `sealed`: by a seal."""
+    """The good frames at the start of a file.
+
+    Attributes:
+        last: The point in the log at which they end.
+        bytes: Their size, including the file's header.
+        sealed: Whether the last one is a seal.
+    """
 
     header: SegmentHeader
     last: LogPoint
@@ -159,27 +193,29 @@ class IntactPrefix(NamedTuple):
 
 
 def intact_frames(data: bytes, where: str) -> IntactPrefix:
-    """The good part of a segment file that may be cut short or still being written; checks every byte.
-    Corrupt or FormatTooNew if not even its header is readable."""
+    """Find the good prefix of a file that may be cut short or still being written. Check every byte.
+
+    Raises Corrupt or FormatTooNew if the file's header is unreadable.
+    """
     header = segment_format.decode_header(data, where)
     segment = scan_frames(data, Segment(where, header.previous), 0, _ALL_BODIES).segment
     return IntactPrefix(header, segment.point(len(segment.lasts)), segment.end_bytes, segment.closed)
 
 
 def headers_of(data: bytes, where: str) -> list[FrameHeader]:
-    """The headers of a segment file's good frames. Does not check the bodies."""
+    """Return the headers of a file's good frames. Only the bodies of markers are checked."""
     header = segment_format.decode_header(data, where)
     return scan_frames(data, Segment(where, header.previous), 0, _NO_BODIES).headers
 
 
 def configurations_of(data: bytes, where: str, through_index: int | None = None) -> list[Configuration]:
-    """The configurations in a segment file's good frames, in order; Corrupt without a good header."""
+    """Return the membership configurations in the good frames, in order. Raises Corrupt for a bad header."""
     entries = configuration_entries(data, where)
     return [entry for header, entry in entries if through_index is None or header.last_index <= through_index]
 
 
 def configuration_entries(data: bytes, where: str) -> list[tuple[FrameHeader, Configuration]]:
-    """As `configurations_of`, each with the header of its frame."""
+    """Return all configurations like `configurations_of`, each with the header of its frame."""
     specials = _specials(data, headers_of(data, where), Kind.CONFIGURATION)
     return [(header, entry) for header, entry in specials if isinstance(entry, Configuration)]
 
@@ -195,6 +231,6 @@ def _restore_points(data: bytes, frames: list[FrameHeader]) -> list[RestorePoint
 def _specials(
     data: bytes, frames: Sequence[FrameHeader], kind: Kind
 ) -> Iterator[tuple[FrameHeader, special_format.Special | None]]:
-    """The special entries of one kind, each with its frame's header; None for one that can't be decoded."""
+    """Yield the header and the entry of each control frame of one kind. An undecodable entry is None."""
     for frame in frame_format.walk(data, SEGMENT_HEADER_BYTES, frames, kind):
         yield frame.header, special_format.decode(frame)

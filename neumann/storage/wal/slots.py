@@ -1,7 +1,8 @@
-"""A small value in both slots of one file, so that a torn write leaves the other one (format/record.py).
+"""Stores a small value twice in one file, so that a torn write leaves one intact copy.
 
-The vote and the sync mark are such files. Each write writes and syncs both slots in turn, first the one that
-may be torn. So one of them always holds a completely written value.
+The Raft vote and the log's sync mark are such files. Each copy fills a *slot*, and has a sequence number that
+shows which one is newer (format/record.py). A write updates and syncs the slots in turn, starting with the
+one that may be torn. So one slot always holds a completely written value.
 """
 
 from __future__ import annotations
@@ -18,9 +19,14 @@ T = TypeVar("T")
 
 
 class TwoSlotFile(Generic[T]):
-    """The file at `path`. encode_slot(sequence, value) -> bytes; decode(bytes, where) -> (sequence, value).
+    """A value that is overwritten in place, and survives a crash at any time.
 
-    Only one thread at a time may call `write` and `repair`. A failed write is final (StorageFailed).
+    Only one thread at a time may call `write` and `repair`. A failed write raises StorageFailed, and is
+    final.
+
+    Args:
+        encode_slot: Turns (sequence number, value) into the bytes of one slot.
+        decode: Turns (bytes of one or both slots, path for errors) into the newest (sequence number, value).
     """
 
     def __init__(
@@ -34,16 +40,19 @@ class TwoSlotFile(Generic[T]):
         self._path = path
         self._encode_slot = encode_slot
         self._decode = decode
+
         self._file: File | None = None
         self._sequence = 0
+        """The sequence number of the stored value, or 0 before the file is read or created."""
         self._first_slot = 0
+        """The slot to overwrite first. The other one is known to hold the newest value."""
         self._failed = False
 
     def exists(self) -> bool:
         return self._disk.exists(self._path)
 
     def create(self, value: T) -> None:
-        """Make or replace the file, atomically and durably. After DiskFull there is no file; try again."""
+        """Create or replace the file, atomically and durably. After DiskFull there is no file; try again."""
         assert self._file is None
         self._sequence = 1
         try:
@@ -56,14 +65,17 @@ class TwoSlotFile(Generic[T]):
             raise self._failure(error) from error
 
     def read(self) -> tuple[int, T]:
-        """(sequence, value) of the newest readable slot. Corrupt, with the path in its detail, if neither
-        slot is readable or the file is missing."""
+        """Return the (sequence number, value) of the newest readable slot.
+
+        Raises Corrupt, with the path in its detail, if neither slot is readable or the file is missing.
+        """
         with naming(self._path):
             try:
                 data = read_file(self._disk, self._path)
             except FileNotFoundError as error:
                 raise Corrupt(f"{self._path} is missing") from error
             self._sequence, value = self._decode(data, self._path)
+
         newest = next(n for n in range(SLOT_COUNT) if self._slot_sequence(data, n) == self._sequence)
         self._first_slot = 1 - newest
         return self._sequence, value
@@ -79,6 +91,7 @@ class TwoSlotFile(Generic[T]):
         assert self._sequence > 0, "the file was not read yet"
         if self._failed:
             raise StorageFailed(f"{self._path} failed before", remedy="restart the node")
+
         data = self._encode_slot(self._sequence + 1, value)
         assert len(data) == SLOT_BYTES
         try:
@@ -97,12 +110,14 @@ class TwoSlotFile(Generic[T]):
             self._file = None
 
     def _slot_sequence(self, data: bytes, slot: int) -> int:
+        """Return the sequence number in one slot, or 0 if that slot is corrupt."""
         try:
             return self._decode(data[slot * SLOT_BYTES : (slot + 1) * SLOT_BYTES], self._path)[0]
         except Corrupt:
             return 0
 
     def _failure(self, error: OSError) -> StorageFailed:
+        """Refuse all further writes, and return the error to raise."""
         self._failed = True
         return StorageFailed(
             f"writing {self._path} failed: {error}", remedy="check the disk, then restart the node"

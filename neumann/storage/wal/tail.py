@@ -1,7 +1,7 @@
-"""The tail cache of a log: the bytes of the newest frames, with all that are not yet durable.
+"""Caches the newest frames (runs of entries) of the log, including all that are not yet durable.
 
-The event loop fills and cuts it. Any thread may read it, so a frame that was just there may be gone.
-All frames after the index `after` are in the cache. Evicted frames are durable; read them from the files.
+The event loop fills and truncates the cache. Any thread may read it, so a frame that was just there may be
+gone. Evicted frames are durable; read them from the files.
 """
 
 from __future__ import annotations
@@ -13,8 +13,12 @@ TAIL_CACHE_BYTES = 32 * 1024 * 1024
 
 
 class TailCache:
-    """`after`: the end of the newest frame that is not in the cache. After `evict`, only frames that are not
-    yet durable can keep `size_bytes` above `bytes_max`."""
+    """Encoded frames by their last index, evicted oldest first.
+
+    Attributes:
+        after: The end of the newest frame that is not cached. All later frames are.
+        bytes_max: The limit for `size_bytes`. After `evict`, only frames that are not durable can exceed it.
+    """
 
     def __init__(self, after: int, bytes_max: int) -> None:
         self.after = after
@@ -31,16 +35,16 @@ class TailCache:
 
     @property
     def is_full(self) -> bool:
-        """Whether durable frames should go."""
+        """Whether the cache exceeds its limit, so that `evict` is due."""
         return self.size_bytes > self.bytes_max
 
     def get(self, last_indexes: Iterable[int]) -> list[bytes]:
-        """The frames that end at these indexes; KeyError if one is not in the cache, or no longer is."""
+        """Return the frames that end at these indexes. Raises KeyError if one is not cached (any more)."""
         frames = self._frames
         return [frames[last] for last in last_indexes]
 
     def cut(self, index: int) -> None:
-        """The log was cut after `index`."""
+        """Drop the frames after `index`, where the log was truncated."""
         while self._order and self._order[-1] > index:
             self.size_bytes -= len(self._frames.pop(self._order.pop()))
         self.after = min(self.after, index)

@@ -1,4 +1,4 @@
-"""Reads every byte of a single segment file: for verify-checksums, the archive and inspection."""
+"""Verifies a single segment file of the log, for verify-checksums, the archive and inspection."""
 
 from __future__ import annotations
 
@@ -16,10 +16,14 @@ from neumann.storage.wal.segment import Segment
 
 
 class SegmentSummary(NamedTuple):
-    """A segment in which every byte is good. `end` is the point after which the next segment continues.
+    """A segment file that has passed verification.
 
-    `bytes`: header and frames. `sealed`: it ends with a seal and nothing follows. If not, it is open, or was
-    copied while it was open, or lost its end between two frames.
+    Attributes:
+        headers: The headers of its frames (runs of entries).
+        end: The point after which the next segment continues.
+        bytes: The size of its header and frames.
+        sealed: Whether it ends with its closing frame, the seal, and nothing follows. If not, it is open, was
+            copied while it was open, or lost its end between two frames.
     """
 
     path: str
@@ -31,9 +35,9 @@ class SegmentSummary(NamedTuple):
 
 
 def verify_segment(disk: Disk, path: str, bodies: bool = True) -> SegmentSummary:
-    """Check the header, the chain, the times and, unless `bodies` is False, all bodies.
+    """Check the file's header, the sequence and times of its frames and, with `bodies`, all their contents.
 
-    Corrupt names the file, the offset and the range of indexes. FileNotFoundError if there is no file.
+    Raises Corrupt with the file, the offset and the range of indexes, or FileNotFoundError.
     """
     data = read_file(disk, path)
     header = segment_format.decode_header(data, path)
@@ -45,6 +49,7 @@ def verify_segment(disk: Disk, path: str, bodies: bool = True) -> SegmentSummary
             f"{segment.last_index}, are good before it",
             detail={"path": path, "offset": segment.end_bytes, "first_index": segment.last_index + 1},
         )
+
     return SegmentSummary(
         path,
         header,
