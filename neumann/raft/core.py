@@ -482,8 +482,8 @@ class Raft:
         elif reply.term > state.term:
             self._follow(reply.term, "", f"{sender} is in the later term {reply.term}")
         elif reply.term == state.term:
-            standing = Role.PRECANDIDATE if reply.pre else Role.CANDIDATE
-            if state.role is standing:
+            expected_role = Role.PRECANDIDATE if reply.pre else Role.CANDIDATE
+            if state.role is expected_role:
                 self._act_on_vote(self._election.count(sender, reply.granted))
 
     def _on_timeout_now(self, sender: str, message: TimeoutNow) -> None:

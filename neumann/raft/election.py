@@ -43,7 +43,7 @@ class Election:
         "_elapsed_ticks",
         "_granted",
         "_is_early",
-        "_led_term",
+        "_last_term_with_leader",
         "_random",
         "_refused",
         "_state",
@@ -59,7 +59,7 @@ class Election:
         self._refused: set[str] = set()
         self._is_early = False
         """Whether the timeout was shortened because the leader's process is gone (`Raft.leader_lost`)."""
-        self._led_term = state.term
+        self._last_term_with_leader = state.term
         """The last term known to have had a leader. Failed elections since then lengthen the timeout."""
         self.is_deferred = False
         """Whether this node leaves campaigning to the others, for example because its disk is full."""
@@ -69,7 +69,7 @@ class Election:
         """Reset the timer, because this term has a live leader."""
         state = self._state
         self._elapsed_ticks = 0
-        self._led_term = state.term
+        self._last_term_with_leader = state.term
 
         # Keep the length of the timeout, unless it was shortened or doubled.
         if self._is_early or self._timeout_ticks >= 2 * state.config.election_ticks:
@@ -84,7 +84,7 @@ class Election:
         """Start a new timeout, after this node voted or changed its role."""
         # An election takes two durable votes in a row, which on slow disks outlasts the timeout. So the
         # timeout doubles with each term without a leader. A pre-vote writes nothing, and keeps the short one.
-        failed_terms = 0 if pre else max(0, self._state.term - self._led_term - 1)
+        failed_terms = 0 if pre else max(0, self._state.term - self._last_term_with_leader - 1)
         ticks = self._state.config.election_ticks * 2 ** min(failed_terms, DOUBLINGS_MAX)
         self._elapsed_ticks = 0
         self._timeout_ticks = self._random.randrange(ticks, 2 * ticks)
@@ -160,14 +160,14 @@ class Election:
 
         # This term's vote is free if the candidate already has it, or if there is no vote and no leader yet.
         free = state.voted_for == candidate or (state.voted_for == NO_CANDIDATE and state.leader == "")
-        ahead = request.pre and request.term > state.term
-        granted = request.term >= state.term and (free or ahead) and self._far_enough(request)
+        for_later_term = request.pre and request.term > state.term
+        granted = request.term >= state.term and (free or for_later_term) and self._far_enough(request)
 
         if request.pre:
             term = request.term if granted else state.term
             state.reply(node_id, VoteReply(term, granted, True, storage_id))
             if self._is_early and state.role is not Role.CANDIDATE:
-                self._meet_rival(node_id, granted)
+                self._break_tie(node_id, granted)
             return
 
         if granted:
@@ -175,18 +175,18 @@ class Election:
             self.restart_timer()
         state.send_after_sync(node_id, VoteReply(state.term, granted, False, storage_id))
 
-    def _meet_rival(self, node_id: str, granted: bool) -> None:
+    def _break_tie(self, node_id: str, granted: bool) -> None:
         """Yield to a rival's early pre-vote, or repeat this node's own if the rival was refused.
 
         Early pre-votes come close together. Only one may succeed, or the real vote would be split. Of two
         precandidates that grant each other's request, the lower id goes ahead.
         """
-        is_asking = self._state.role is Role.PRECANDIDATE
-        if granted and (not is_asking or node_id < self._state.node_id):
+        is_precandidate = self._state.role is Role.PRECANDIDATE
+        if granted and (not is_precandidate or node_id < self._state.node_id):
             self._granted.clear()  # without its own vote, this node's pre-vote never succeeds
             self._is_early = False
             self.restart_timer()
-        elif is_asking and not granted:
+        elif is_precandidate and not granted:
             self.shorten_timer(1)  # the rival may have ignored this node's request during its lease
 
     def _far_enough(self, request: VoteRequest) -> bool:

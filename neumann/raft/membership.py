@@ -42,13 +42,13 @@ class Memberships:
     def reset(self, index: int, configuration: Configuration) -> None:
         """Forget all configurations; `configuration`, from entry `index`, is in force."""
         self._history = [(index, configuration)]
-        self._take_newest()
+        self._activate_newest()
 
     def append(self, index: int, configuration: Configuration) -> None:
         """Add a newer configuration from the log."""
         assert index > self.index
         self._history.append((index, configuration))
-        self._take_newest()
+        self._activate_newest()
 
     def append_frame(self, frame: Frame) -> None:
         """Add the configuration in a CONFIGURATION frame, if it can be decoded."""
@@ -60,7 +60,7 @@ class Memberships:
         """Forget the configurations after `index`, where the log was truncated."""
         if self.index > index:
             self._history = [entry for entry in self._history if entry[0] <= index]
-            self._take_newest()
+            self._activate_newest()
 
     def drop_before(self, index: int) -> None:
         """Forget the configurations before the one in force at `index`, the log's new base."""
@@ -82,7 +82,7 @@ class Memberships:
         _, previous = self._history[-2]
         return next((m for m in previous.members if m[:2] == self.own and m.role == VOTER), None)
 
-    def _take_newest(self) -> None:
+    def _activate_newest(self) -> None:
         """Set the public attributes from the newest configuration."""
         assert self._history, "a truncation never reaches behind the log's base"
         self.index, self.configuration = self._history[-1]

@@ -53,8 +53,8 @@ class Progress:
         "round_acknowledged",
     )
 
-    def __init__(self, next_index: int, named: bytes) -> None:
-        self.configured = named
+    def __init__(self, next_index: int, storage_id: bytes) -> None:
+        self.configured = storage_id
         """The storage id that the configuration names for this member."""
         self.counts = True
         """Whether its replies count towards a quorum. False while they come from another storage."""
@@ -84,14 +84,14 @@ class Progress:
         self.next_index = next_index
         self.probe_due = True
         """Whether the next flush sends a probe or a snapshot offer without waiting for a heartbeat."""
-        self._clear_flight()
+        self._clear_in_flight()
 
     def offer_snapshot(self) -> None:
         """Enter SNAPSHOT mode, because the entries that the member needs were compacted."""
         if self.mode is not Mode.SNAPSHOT:
             self.mode = Mode.SNAPSHOT
             self.probe_due = True
-            self._clear_flight()
+            self._clear_in_flight()
 
     def sent(self, last_index: int, frame_count: int, run_bytes: int) -> None:
         """Record that frames up to `last_index` are in flight. The next message starts after them."""
@@ -126,7 +126,7 @@ class Progress:
         self.configured = storage_id
         self.counts = self.incarnation is None or self.incarnation.storage_id == storage_id
 
-    def meet(self, incarnation: Incarnation, next_index: int) -> bool:
+    def accept_incarnation(self, incarnation: Incarnation, next_index: int) -> bool:
         """Record which incarnation has replied, or return False if a later one has already replaced it."""
         known = self.incarnation
         if incarnation == known:
@@ -155,7 +155,7 @@ class Progress:
         self.match_index = self.round_acknowledged = self.commit_sent = 0
         self.probe(next_index)
 
-    def _clear_flight(self) -> None:
+    def _clear_in_flight(self) -> None:
         self.in_flight.clear()
         self.frames_in_flight = 0
         self.bytes_in_flight = 0

@@ -62,5 +62,5 @@ def next_promotion(configuration: Configuration, caught_up: Set[str], waited_ms:
 
     completes_a_pair = voter_count % 2 == 0
     begins_a_pair = len(ready) >= 2 and vacancies >= 2
-    alone = voter_count == 1 and waited_ms >= PARTNER_WAIT_MS
-    return ready[0] if completes_a_pair or begins_a_pair or alone else None
+    gives_up_on_pair = voter_count == 1 and waited_ms >= PARTNER_WAIT_MS
+    return ready[0] if completes_a_pair or begins_a_pair or gives_up_on_pair else None

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 
-ROUNDS_OUT_MAX = 2
+OPEN_ROUNDS_MAX = 2
 """How many rounds with reads may be unconfirmed at a time. Further reads wait."""
 NO_ROUND = 0
 """The round in a reply that answers no message of its term. Rounds begin at 1, so it confirms no read."""
@@ -18,12 +18,12 @@ NO_ROUND = 0
 class Reads:
     """The reads that are not confirmed yet, in order. Each is a token that the caller has chosen."""
 
-    __slots__ = ("_out", "waiting")
+    __slots__ = ("_open_rounds", "waiting")
 
     def __init__(self) -> None:
         self.waiting: list[int] = []
         """The tokens of the reads that no round covers yet."""
-        self._out: deque[tuple[int, int, list[int]]] = deque()
+        self._open_rounds: deque[tuple[int, int, list[int]]] = deque()
         """(round, commit index at its start, tokens) of each unconfirmed round, oldest first."""
 
     def add(self, token: int) -> None:
@@ -32,26 +32,26 @@ class Reads:
 
     def want_round(self) -> bool:
         """Return whether a round should begin now for the waiting reads."""
-        return bool(self.waiting) and len(self._out) < ROUNDS_OUT_MAX
+        return bool(self.waiting) and len(self._open_rounds) < OPEN_ROUNDS_MAX
 
     def begin(self, round_number: int, commit_index: int) -> None:
         """Begin a round. It covers all waiting reads."""
-        assert not self._out or self._out[-1][0] < round_number
+        assert not self._open_rounds or self._open_rounds[-1][0] < round_number
         if self.waiting:
-            self._out.append((round_number, commit_index, self.waiting))
+            self._open_rounds.append((round_number, commit_index, self.waiting))
             self.waiting = []
 
     def confirm(self, round_number: int) -> list[tuple[int, int]]:
         """Remove the reads up to a round that a majority has acknowledged, and return each (token, index)."""
-        settled: list[tuple[int, int]] = []
-        while self._out and self._out[0][0] <= round_number:
-            _, index, tokens = self._out.popleft()
-            settled += [(token, index) for token in tokens]
-        return settled
+        confirmed: list[tuple[int, int]] = []
+        while self._open_rounds and self._open_rounds[0][0] <= round_number:
+            _, index, tokens = self._open_rounds.popleft()
+            confirmed += [(token, index) for token in tokens]
+        return confirmed
 
     def abandon(self) -> list[int]:
         """Remove all reads at the end of a leadership, and return their tokens."""
-        lost = [token for _, _, tokens in self._out for token in tokens] + self.waiting
-        self._out.clear()
+        lost = [token for _, _, tokens in self._open_rounds for token in tokens] + self.waiting
+        self._open_rounds.clear()
         self.waiting = []
         return lost

@@ -100,13 +100,13 @@ class Outbox:
         self.truncations += 1
         self.stored_index = index
 
-    def take(self, commit_index: int, committed: bool, role_changed: bool) -> Ready | None:
+    def take(self, commit_index: int, commit_advanced: bool, role_changed: bool) -> Ready | None:
         """Empty the outbox into a Ready, or return None if there is nothing to report."""
-        something = (
+        has_output = (
             self.messages
             or self.messages_after_sync
             or self.frames
-            or committed
+            or commit_advanced
             or self.reads
             or self.vote is not None
             or self.truncate_after is not None
@@ -115,7 +115,7 @@ class Outbox:
             or self.need_snapshot is not None
             or self.diverged is not None
         )
-        if not something:
+        if not has_output:
             return None
 
         fields = (

@@ -198,7 +198,7 @@ class Leadership:
         progress = self.progress.get(sender)
         if progress is None or (self._retired and self._is_retired(incarnation)):
             return
-        if not progress.meet(incarnation, state.log.last.index + 1):
+        if not progress.accept_incarnation(incarnation, state.log.last.index + 1):
             return  # The sender has restarted since it sent this reply.
 
         # A reply to a recent round counts as contact, and so does a report that data is arriving.
@@ -221,8 +221,8 @@ class Leadership:
                 self.advance_commit()
 
         # The reply may have unblocked a probe, an offer, further frames or a transfer.
-        replicates = progress.mode is Mode.REPLICATE
-        if not replicates or progress.next_index <= state.log.last.index or self.transferring:
+        is_replicating = progress.mode is Mode.REPLICATE
+        if not is_replicating or progress.next_index <= state.log.last.index or self.transferring:
             self._needs_flush = True
 
     def retire(self, node_id: str, incarnation: Incarnation) -> None:

@@ -184,8 +184,8 @@ class State:
             if (point.term, point.index) >= self.floor:
                 self.floor = (0, 0)
 
-    def diverge(self, text: str) -> None:
+    def diverge(self, reason: str) -> None:
         """Stop permanently without truncating, because either of the two logs may be the correct one (R5)."""
         if not self.diverged:
-            self.diverged = text
-            self.outbox.diverged = text
+            self.diverged = reason
+            self.outbox.diverged = reason

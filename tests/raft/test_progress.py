@@ -43,11 +43,11 @@ def test_probing_forgets_what_was_on_the_way() -> None:
 
 def test_another_incarnation_starts_from_nothing_and_the_old_one_is_not_believed_again() -> None:
     progress = Progress(10, S)
-    assert progress.meet(Incarnation(S, 1), 10) and progress.matched(9)
-    assert progress.meet(Incarnation(S, 2), 12)
+    assert progress.accept_incarnation(Incarnation(S, 1), 10) and progress.matched(9)
+    assert progress.accept_incarnation(Incarnation(S, 2), 12)
     assert (progress.match_index, progress.next_index, progress.mode) == (0, 12, Mode.PROBE)
-    assert not progress.meet(Incarnation(S, 1), 12)
-    assert progress.meet(Incarnation(S, 2), 12)
+    assert not progress.accept_incarnation(Incarnation(S, 1), 12)
+    assert progress.accept_incarnation(Incarnation(S, 2), 12)
 
 
 def test_a_late_reply_of_an_earlier_start_does_not_shut_the_later_one_out() -> None:
@@ -56,12 +56,12 @@ def test_a_late_reply_of_an_earlier_start_does_not_shut_the_later_one_out() -> N
     counted."""
     other = b"o" * 16
     progress = Progress(10, S)
-    assert progress.meet(Incarnation(S, 2), 12) and progress.matched(9)
-    assert not progress.meet(Incarnation(S, 1), 12)
-    assert progress.meet(Incarnation(S, 2), 12) and progress.match_index == 9
-    assert progress.meet(Incarnation(other, 1), 12)
-    assert not progress.meet(Incarnation(S, 2), 12)
-    assert progress.meet(Incarnation(S, 3), 12) and progress.match_index == 0
+    assert progress.accept_incarnation(Incarnation(S, 2), 12) and progress.matched(9)
+    assert not progress.accept_incarnation(Incarnation(S, 1), 12)
+    assert progress.accept_incarnation(Incarnation(S, 2), 12) and progress.match_index == 9
+    assert progress.accept_incarnation(Incarnation(other, 1), 12)
+    assert not progress.accept_incarnation(Incarnation(S, 2), 12)
+    assert progress.accept_incarnation(Incarnation(S, 3), 12) and progress.match_index == 0
 
 
 def _configuration_frame(index: int, voters: str) -> frame_format.Frame:

@@ -117,7 +117,7 @@ def test_a_leader_that_hears_late_of_its_election() -> None:
 def at(index: int, start_number: int) -> dict[str, Progress]:
     """n2 matches up to `index`, as this start of it answered."""
     progress = Progress(1, b"n2's")
-    progress.meet(Incarnation(b"n2's", start_number), 1)
+    progress.accept_incarnation(Incarnation(b"n2's", start_number), 1)
     progress.matched(index)
     return {"n2": progress}
 

@@ -91,28 +91,28 @@ class SegmentChain:
         self.segments: list[Segment] = []
         self.headers: list[FrameHeader] = []
         self.configurations: list[Frame] = []
-        self.why = "there is no segment"
-        self.where = ""
-        self.corrupt: FrameHeader | None = None
+        self.stop_reason = "there is no segment"
+        self.stop_path = ""
+        self.corrupt_frame: FrameHeader | None = None
         self.torn = b""
         self.files_after: list[str] = []
-        self.empty: list[str] = []
-        self.before: list[str] = []
-        self.lost_headers: list[tuple[str, bytes]] = []
+        self.empty_files: list[str] = []
+        self.files_before: list[str] = []
+        self.rebuilt_headers: list[tuple[str, bytes]] = []
 
     @property
     def end(self) -> LogPoint:
         """The end of the last frame."""
         tail = self.segments[-1]
-        return tail.point(len(tail.lasts))
+        return tail.point(len(tail.last_indexes))
 
 
 class Finder:
     """Searches the segment files of one log. A file's *number* is its position in `listing`."""
 
-    def __init__(self, files: LogFiles, own: list[SegmentPath], expected: Expected) -> None:
+    def __init__(self, files: LogFiles, listing: list[SegmentPath], expected: Expected) -> None:
         self._files = files
-        self._own = own
+        self._listing = listing
         self._mark, self._manifest_point, _ = expected
 
     def find(self) -> SegmentChain:
@@ -120,110 +120,114 @@ class Finder:
 
         Raises WrongHistory if a segment belongs to another cluster or timeline.
         """
-        own, wanted = self._own, self._manifest_point.index
+        listing, wanted = self._listing, self._manifest_point.index
         first = self._follow(0)
-        chain, begin = first, 0
+        chain, start = first, 0
         while not chain.segments or chain.end.index < wanted:
-            following = begin + max(1, len(chain.segments))
-            if following < len(own) and own[following].first_index <= wanted + 1:
-                begin = following
-                chain = self._follow(begin)
+            following = start + max(1, len(chain.segments))
+            if following < len(listing) and listing[following].first_index <= wanted + 1:
+                start = following
+                chain = self._follow(start)
             else:
-                return self._resume() or first
-        chain.before = [path for _, path in own[:begin]]
+                return self._resume_at_manifest() or first
+        chain.files_before = [path for _, path in listing[:start]]
         return chain
 
-    def tail(self) -> LogPoint | None:
+    def find_end_after_mark(self) -> LogPoint | None:
         """Return where the frames after the sync mark end, or None if its file may have lost them."""
         mark = self._mark
         point = LogPoint(mark.index, mark.term, mark.chain)
         if mark.clean:
             return point  # An orderly stop left nothing after the mark.
 
-        number = next((n for n, entry in enumerate(self._own) if entry[0] == mark.segment_first), None)
+        number = next((n for n, entry in enumerate(self._listing) if entry[0] == mark.segment_first), None)
         if number is None:
             return None
-        data = self._read(self._own[number].path)
+        data = self._read(self._listing[number].path)
         if isinstance(data, Corrupt) or len(data) < mark.offset or not _stands_before(data, mark):
             return None
 
-        head = self._head(number, data, point, mark.offset)
+        head = self._segment_from(number, data, point, mark.offset)
         return self._follow(number, head).end if head is not None else point
 
-    def _resume(self) -> SegmentChain | None:
+    def _resume_at_manifest(self) -> SegmentChain | None:
         """Start a chain at the manifest's point, in the middle of the file that holds it.
 
         Returns None if the point is not found, or if nothing shows whether the file continues after it.
         """
         point = self._manifest_point
-        number = sum(entry.first_index <= point.index for entry in self._own) - 1
+        number = sum(entry.first_index <= point.index for entry in self._listing) - 1
         if number < 0:
             return None
-        data = self._read(self._own[number].path)
+        data = self._read(self._listing[number].path)
         if isinstance(data, Corrupt):
             return None
 
         offset = _offset_of(data, point)
         mark = self._mark
         if offset is None and (mark.index, mark.term, mark.chain) == point and len(data) >= mark.offset:
-            is_here = mark.segment_first == self._own[number].first_index
+            is_here = mark.segment_first == self._listing[number].first_index
             offset = mark.offset if is_here else None
-        head = self._head(number, data, point, offset) if offset is not None else None
+        head = self._segment_from(number, data, point, offset) if offset is not None else None
         if head is None:
             return None
         chain = self._follow(number, head)
-        chain.before = [path for _, path in self._own[:number]]
+        chain.files_before = [path for _, path in self._listing[:number]]
         return chain
 
-    def _head(self, number: int, data: bytes, point: LogPoint, offset: int) -> Segment | None:
+    def _segment_from(self, number: int, data: bytes, point: LogPoint, offset: int) -> Segment | None:
         """Return an empty Segment for the rest of a file, after the durable `point` that ends at `offset`.
 
         Returns None if the file ends there, as a sealed one does, but nothing shows whether it was sealed.
         That is never guessed: on every other node, a frame after a seal would be in another file.
         """
-        first_index, path = self._own[number]
+        first_index, path = self._listing[number]
         head, sealed = Segment(path, point, first_index, offset), _is_seal(data, point)
-        if sealed is None and any(entry.first_index == point.index + 1 for entry in self._own[number + 1 :]):
+        if sealed is None and any(
+            entry.first_index == point.index + 1 for entry in self._listing[number + 1 :]
+        ):
             sealed = True
         if sealed is None and len(data) == offset:
             return None
         head.closed = sealed is True
         return head
 
-    def _follow(self, begin: int, head: Segment | None = None) -> SegmentChain:
+    def _follow(self, start: int, head: Segment | None = None) -> SegmentChain:
         """Read segments from file number `start` on, for as long as each continues the previous one.
 
         With `head`, start there, in the middle of the first file, instead of at that file's header.
         """
-        chain, own = SegmentChain(), self._own
-        for number in range(begin, len(own)):
-            first_index, path = own[number]
+        chain, listing = SegmentChain(), self._listing
+        for number in range(start, len(listing)):
+            first_index, path = listing[number]
             data = self._read(path)
             if isinstance(data, Corrupt):
-                chain.why, chain.where = data.message, path
-                chain.files_after = [entry.path for entry in own[number:]]
+                chain.stop_reason, chain.stop_path = data.message, path
+                chain.files_after = [entry.path for entry in listing[number:]]
                 break
-            if number == len(own) - 1 and not used_bytes(data):
-                chain.empty.append(path)
+            if number == len(listing) - 1 and not used_bytes(data):
+                chain.empty_files.append(path)
                 break
             segment, head = head, None
             if segment is None:
                 expected = chain.end if chain.segments else None
-                previous = self._header(chain, first_index, path, data, expected)
+                previous = self._check_header(chain, first_index, path, data, expected)
                 if previous is None:
-                    chain.files_after = [entry.path for entry in own[number:]]
+                    chain.files_after = [entry.path for entry in listing[number:]]
                     break
                 segment = Segment(path, previous)
-            self._take(chain, segment, data)
+            self._add_segment(chain, segment, data)
             if not segment.closed or chain.torn:
-                chain.files_after = [entry.path for entry in own[number + 1 :] if self._is_used(entry)]
-                chain.empty = [entry.path for entry in own[number + 1 :] if not self._is_used(entry)]
+                chain.files_after = [entry.path for entry in listing[number + 1 :] if self._is_used(entry)]
+                chain.empty_files = [
+                    entry.path for entry in listing[number + 1 :] if not self._is_used(entry)
+                ]
                 break
         return chain
 
     def _is_used(self, entry: SegmentPath) -> bool:
         """Return False only for the newest file, if it holds nothing but zeros."""
-        if entry != self._own[-1]:
+        if entry != self._listing[-1]:
             return True
         data = self._read(entry.path)
         return isinstance(data, Corrupt) or used_bytes(data) > 0
@@ -235,7 +239,7 @@ class Finder:
         except Corrupt as error:
             return error
 
-    def _header(
+    def _check_header(
         self, chain: SegmentChain, first_index: int, path: str, data: bytes, expected: LogPoint | None
     ) -> LogPoint | None:
         """Return the point that a file continues, or None, with the reason in `chain`, if it does not fit."""
@@ -249,9 +253,9 @@ class Finder:
             if known and first_index <= self._mark.segment_first and len(data) >= SEGMENT_HEADER_BYTES:
                 assert expected is not None
                 made = SegmentHeader(*self._files[2:], first_index, *expected[1:])
-                chain.lost_headers.append((path, segment_format.encode_header(made)))
+                chain.rebuilt_headers.append((path, segment_format.encode_header(made)))
                 return expected
-            chain.why, chain.where = error.message, path
+            chain.stop_reason, chain.stop_path = error.message, path
             return None
 
         _, _, cluster_id, timeline = self._files
@@ -264,33 +268,33 @@ class Finder:
 
         continues = expected is None or header.previous == expected
         if header.first_index != first_index or not continues:
-            chain.where = chain.where or path
+            chain.stop_path = chain.stop_path or path
             return None
         return header.previous
 
-    def _take(self, chain: SegmentChain, segment: Segment, data: bytes) -> None:
+    def _add_segment(self, chain: SegmentChain, segment: Segment, data: bytes) -> None:
         """Scan the frames of `data` into `segment`, and make that segment the end of `chain`."""
         time_ns = chain.headers[-1].time_ns if chain.headers else 0
         result = scan(data, segment, time_ns, self._manifest_point.index)
         chain.segments.append(segment)
         chain.headers.extend(result.headers)
         chain.configurations.extend(_configurations(result, data))
-        chain.why, chain.where, chain.corrupt = result.why, segment.path, result.corrupt
+        chain.stop_reason, chain.stop_path, chain.corrupt_frame = result.why, segment.path, result.corrupt
         end = segment.end_bytes
         chain.torn = data[end : end + result.bytes_after]
 
 
 def list_segments(files: LogFiles) -> tuple[list[SegmentPath], list[str]]:
     """Return the segments of this timeline, oldest first, and the paths of those of other timelines."""
-    own, strays = [], []
+    listing, strays = [], []
     for name in files.disk.list(files.directory):
         parsed = names.parse_segment(name)
         path = posixpath.join(files.directory, name)
         if parsed is not None and parsed[0] == files.timeline:
-            own.append(SegmentPath(parsed[1], path))
+            listing.append(SegmentPath(parsed[1], path))
         elif parsed is not None:
             strays.append(path)
-    return own, strays
+    return listing, strays
 
 
 def _configurations(result: Scan, data: bytes) -> list[Frame]:
@@ -305,7 +309,7 @@ def _stands_before(data: bytes, mark: SyncMark) -> bool:
 
 
 def _offset_of(data: bytes, point: LogPoint) -> int | None:
-    """The offset where the frame that ends at `point` ends: from its own header or from the next frame's."""
+    """The offset where the frame that ends at `point` ends: from its listing header or from the next frame's."""
     for offset, header in _headers_at(data, point):
         return offset + header.frame_bytes if header.end == point else offset
     return None

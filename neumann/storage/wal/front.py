@@ -22,35 +22,35 @@ from neumann.storage.wal.segment import Segment
 _NO_BODIES = (1 << 64) - 1
 
 
-def read_front(files: LogFiles, first: Segment) -> list[Segment]:
+def read_front(files: LogFiles, oldest: Segment) -> list[Segment]:
     """Return the consecutive sealed segments that lead up to `oldest`, in order. There may be none.
 
     If the log holds only a part of `oldest`, the complete segment comes last.
     """
     listed, _ = list_segments(files)
     front: list[Segment] = []
-    known = first
-    for entry in reversed([p for p in listed if p.first_index <= first.first_index]):
-        is_first = entry.first_index == first.first_index
-        if is_first and (first.is_intact or not first.closed):
-            if first.is_intact:
+    known = oldest
+    for entry in reversed([p for p in listed if p.first_index <= oldest.first_index]):
+        is_first = entry.first_index == oldest.first_index
+        if is_first and (oldest.is_intact or not oldest.closed):
+            if oldest.is_intact:
                 continue
             break
-        segment = _read(files.disk, entry.path)
-        wanted = first.point(len(first.lasts)) if is_first else known.previous
-        if segment is None or not segment.closed or segment.point(len(segment.lasts)) != wanted:
+        segment = _read_segment(files.disk, entry.path)
+        wanted = oldest.point(len(oldest.last_indexes)) if is_first else known.previous
+        if segment is None or not segment.closed or segment.point(len(segment.last_indexes)) != wanted:
             break
         front.insert(0, segment)
         known = segment
     return front
 
 
-def end_before(files: LogFiles, first: Segment, first_index: int) -> LogPoint | None:
+def end_before(files: LogFiles, oldest: Segment, first_index: int) -> LogPoint | None:
     """Return the end of the skipped segment that begins at `first_index`, or None if that is unknown."""
     listed, _ = list_segments(files)
     following = next((entry for entry in listed if entry.first_index > first_index), None)
-    if following is None or (following.first_index == first.first_index and first.is_intact):
-        return first.previous if first.is_intact else None
+    if following is None or (following.first_index == oldest.first_index and oldest.is_intact):
+        return oldest.previous if oldest.is_intact else None
 
     # The log does not know that point, but the header of the next file records it.
     try:
@@ -66,7 +66,7 @@ def end_before(files: LogFiles, first: Segment, first_index: int) -> LogPoint | 
     return header.previous if header.first_index == following.first_index else None
 
 
-def _read(disk: Disk, path: str) -> Segment | None:
+def _read_segment(disk: Disk, path: str) -> Segment | None:
     """Index a file's good frames without checking their data. Return None if it is missing or unreadable."""
     try:
         data = read_file(disk, path)

@@ -67,17 +67,17 @@ class Log:
 
         # Staged for the next batch.
         self._operations: list[Operation] = []
-        self._chunks: list[bytes] = []
+        self._pending_frames: list[bytes] = []
         """The encoded frames that will form the next Append operation, at the file offset below."""
-        self._chunks_offset = 0
+        self._pending_offset = 0
         self._lower_to: Synced | None = None
         """The earliest position to which the next batch truncates the log; see `WriteBatch.lower_to`."""
         self._truncations = 0
         """How many truncations were ever staged. The writer counts those that it has carried out."""
 
         tail = segments[-1]
-        self.last: LogPoint = tail.point(len(tail.lasts))
-        self._newest = (0, 0, b"")
+        self.last: LogPoint = tail.point(len(tail.last_indexes))
+        self._newest_frame = (0, 0, b"")
         self._cache = TailCache(self.last.index, cache_bytes_max)
 
     @classmethod
@@ -92,7 +92,7 @@ class Log:
         position = Synced(base.index + 1, 0, base)
         first = Segment(posixpath.join(directory, names.segment_name(timeline, base.index + 1)), base)
         log = cls(files, [first], Writer(disk, directory, segment_bytes, position))
-        log._writer.run([log._create(log._segments[0])])
+        log._writer.run([log._plan_create(log._segments[0])])
         return log
 
     @classmethod
@@ -115,13 +115,13 @@ class Log:
         """
         segments, recovery = recover(files, expected, aside_directory, lose)
         tail = segments[-1]
-        position = Synced(tail.first_index, tail.end_bytes, tail.point(len(tail.lasts)))
+        position = Synced(tail.first_index, tail.end_bytes, tail.point(len(tail.last_indexes)))
         writer = Writer(files.disk, files.directory, segment_bytes, position)
         writer.open(tail.path)
 
         log = cls(files, segments, writer)
         if tail.closed:  # The log ends with a seal, so it needs a new open segment.
-            writer.run([log._create(log._next_segment(tail))])
+            writer.run([log._plan_create(log._add_segment_after(tail))])
         return log, recovery
 
     # --- writing ---------------------------------------------------------------------------------
@@ -134,23 +134,23 @@ class Log:
         if truncate_after is not None:
             self._truncate(truncate_after)
 
-        cache, chunks = self._cache, self._chunks
+        cache, chunks = self._cache, self._pending_frames
         segment = self._segments[-1]
         for frame in frames:
             header, data = frame
             if not chunks:
-                self._chunks_offset = segment.end_bytes
+                self._pending_offset = segment.end_bytes
             segment.append(header)
             cache.add(header[1], data)
             chunks.append(data)
             if header.kind is Kind.MARKER and is_seal(frame):
                 segment = self._seal(segment)
-                chunks = self._chunks
+                chunks = self._pending_frames
 
         if frames:
             header, data = frames[-1]
             self.last = header.end
-            self._newest = (header.first_index - 1, header.last_index, data)
+            self._newest_frame = (header.first_index - 1, header.last_index, data)
 
         # While a truncation is pending, the writer's position may refer to frames that were replaced.
         if cache.is_full and self._writer.truncations == self._truncations:
@@ -158,17 +158,17 @@ class Log:
 
     def take_batch(self) -> WriteBatch | None:
         """Return everything staged since the last call as one batch, or None if there is nothing."""
-        if not self._chunks and not self._operations:
+        if not self._pending_frames and not self._operations:
             return None
         lower_to, self._lower_to = self._lower_to, None
-        return WriteBatch(self._writer, self._take(), lower_to)
+        return WriteBatch(self._writer, self._take_operations(), lower_to)
 
     def has_reserved(self, size_bytes: int) -> bool:
         """Return whether nothing is staged, and `size_bytes` more fit into the preallocated space.
 
         Call this only while no batch is running.
         """
-        return not (self._chunks or self._operations) and self._writer.has_reserved(size_bytes)
+        return not (self._pending_frames or self._operations) and self._writer.has_reserved(size_bytes)
 
     def append_now(self, frame: Frame) -> Synced:
         """Append and sync a data frame in this thread. Check `has_reserved` first. Raises StorageFailed."""
@@ -268,7 +268,7 @@ class Log:
 
         # If the log has only the end of its first file, the repaired segment replaces that part.
         rest = self._segments[1:] if front[-1].first_index == first.first_index else self._segments
-        end = front[-1].point(len(front[-1].lasts))
+        end = front[-1].point(len(front[-1].last_indexes))
         if not rest or rest[0].previous != end:
             return False
         self._replace_segments([*front, *rest])
@@ -282,43 +282,45 @@ class Log:
     def release(self) -> None:
         """After `close`, forget all frames. A later read raises Unavailable."""
         self._replace_segments([Segment(self._segments[-1].path, self.last)])
-        self._newest = (0, 0, b"")
+        self._newest_frame = (0, 0, b"")
         self._cache = TailCache(self.last.index, 0)
 
-    def _take(self) -> list[Operation]:
-        self._end_append()
+    def _take_operations(self) -> list[Operation]:
+        self._stage_append()
         operations, self._operations = self._operations, []
         return operations
 
-    def _end_append(self) -> None:
+    def _stage_append(self) -> None:
         """Combine the pending frames into one Append operation."""
-        if self._chunks:
+        if self._pending_frames:
             # Each batch runs this, so it inlines `segment.end`, and builds tuples with the faster `make`.
             segment = self._segments[-1]
-            point = segment.point(len(segment.lasts))
-            end = make(Synced, (segment.first_index, segment.ends[-1], point))
-            self._operations.append(make(Append, (segment.path, self._chunks_offset, self._chunks, end)))
-            self._chunks = []
+            point = segment.point(len(segment.last_indexes))
+            end = make(Synced, (segment.first_index, segment.end_offsets[-1], point))
+            self._operations.append(
+                make(Append, (segment.path, self._pending_offset, self._pending_frames, end))
+            )
+            self._pending_frames = []
 
     def _seal(self, segment: Segment) -> Segment:
         """Close `segment`, and return its successor, whose file is created in the same batch."""
         segment.closed = True
-        self._end_append()
+        self._stage_append()
         self._operations.append(SealSegment(segment.path, segment.end_bytes))
-        following = self._next_segment(segment)
-        self._operations.append(self._create(following))
+        following = self._add_segment_after(segment)
+        self._operations.append(self._plan_create(following))
         return following
 
-    def _next_segment(self, segment: Segment) -> Segment:
+    def _add_segment_after(self, segment: Segment) -> Segment:
         """Add an empty segment after `segment`, in memory only."""
-        point = segment.point(len(segment.lasts))
+        point = segment.point(len(segment.last_indexes))
         path = posixpath.join(self.files.directory, names.segment_name(self.timeline, point.index + 1))
         following = Segment(path, point)
         self._segments = [*self._segments, following]
         self._closed_bytes += segment.end_bytes
         return following
 
-    def _create(self, segment: Segment) -> Create:
+    def _plan_create(self, segment: Segment) -> Create:
         previous = segment.previous
         header = SegmentHeader(*self.files[2:], segment.first_index, previous.term, previous.chain)
         end = Synced(segment.first_index, SEGMENT_HEADER_BYTES, previous)
@@ -331,7 +333,7 @@ class Log:
             assert index == self.last.index
             return
 
-        self._end_append()
+        self._stage_append()
         position = self.position(index)
         segments = self._segments
         number = lookup.number_of(segments, index + 1)
@@ -345,7 +347,7 @@ class Log:
             self._lower_to = position
 
         self.last = position.point
-        self._newest = (0, 0, b"")
+        self._newest_frame = (0, 0, b"")
         self._cache.cut(index)
 
     # --- reading ---------------------------------------------------------------------------------
@@ -420,7 +422,7 @@ class Log:
             Corrupt: A file is too short. The error's detail has its path.
             Unavailable: The log does not hold the frames, or no longer does.
         """
-        after, last, frame = self._newest
+        after, last, frame = self._newest_frame
         if (after, last) == (after_index, last_index):  # what a leader reads after each put
             return frame
 
@@ -477,7 +479,7 @@ class Log:
         if after_index < last_index:
             try:
                 for segment, low, high in lookup.runs(self._segments, after_index, last_index):
-                    parts += self._cache.get(segment.lasts[low:high])
+                    parts += self._cache.get(segment.last_indexes[low:high])
             except KeyError:
                 return None
         return parts[0] if len(parts) == 1 else b"".join(parts)
@@ -501,8 +503,8 @@ class Log:
         """Return whether the file is final: it is intact, and the writer has moved past its seal."""
         if not (segment.closed and segment.is_intact):
             return False
-        is_settled = self._writer.truncations == self._truncations
-        return is_settled and self._writer.position.segment_first > segment.first_index
+        truncations_done = self._writer.truncations == self._truncations
+        return truncations_done and self._writer.position.segment_first > segment.first_index
 
 
 def _bytes_before_last(segments: list[Segment]) -> int:

@@ -74,16 +74,16 @@ def runs(segments: Segments, after_index: int, last_index: int) -> list[SegmentR
     assert after_index < last_index, "an empty range"
 
     runs = []
-    reached = after_index
+    covered_through = after_index
     for number in range(number_of(segments, after_index + 1), len(segments)):
         segment = segments[number]
         low, high = segment.count_through(after_index), segment.count_through(last_index)
-        if segment.point(low).index != reached:
+        if segment.point(low).index != covered_through:
             break  # This run would not start where the range does, or where the previous run ended.
         if low < high:
             runs.append(SegmentRun(segment, low, high))
-            reached = segment.lasts[high - 1]
-        if reached == last_index:
+            covered_through = segment.last_indexes[high - 1]
+        if covered_through == last_index:
             return runs
 
     raise Unavailable(f"entries {after_index + 1}..{last_index} are not complete frames of the log")

@@ -100,28 +100,28 @@ def recover(
     files: LogFiles, expected: Expected, aside_directory: str, lose: Callable[[Loss], None] = refuse
 ) -> tuple[list[Segment], Recovery]:
     """Repair the log's files, and return its segments with a report. `Log.recover` lists the errors."""
-    own, strays = list_segments(files)
-    chain, rule = examine(files, own, expected, lose)
+    listing, strays = list_segments(files)
+    chain, rule = examine(files, listing, expected, lose)
     return chain.segments, _settle(files, chain, rule, strays, expected.mark, aside_directory)
 
 
 def examine(
-    files: LogFiles, own: list[SegmentPath], expected: Expected, lose: Callable[[Loss], None] = refuse
+    files: LogFiles, listing: list[SegmentPath], expected: Expected, lose: Callable[[Loss], None] = refuse
 ) -> tuple[SegmentChain, Rule]:
     """Read and classify the listed segments, with the errors of `recover`. Only `lose` changes anything."""
     mark, _, durable_index = expected
-    finder = Finder(files, own, expected)
+    finder = Finder(files, listing, expected)
     chain = finder.find()
     if not chain.segments:
         raise Corrupt(
             f"{files.directory}: the log is missing; entries up to {mark.index} were once durable "
-            f"({chain.where or files.directory}: {chain.why})",
+            f"({chain.stop_path or files.directory}: {chain.stop_reason})",
             remedy=REMEDY,
         )
 
     # Find the last frame that may have been acknowledged. It is unknown if the log was once durable beyond
     # both the readable frames and the sync mark.
-    tail = finder.tail() if chain.end.index <= mark.index else chain.end
+    tail = finder.find_end_after_mark() if chain.end.index <= mark.index else chain.end
     if chain.end.index < durable_index and mark.index < durable_index:
         tail = None
 
@@ -144,7 +144,7 @@ def _settle(
     disk = files.disk
     for path in strays:
         _set_aside(disk, path, aside)
-    cut = _cut(disk, chain, aside) if chain.torn or chain.files_after else None
+    cut = _set_aside_rest(disk, chain, aside) if chain.torn or chain.files_after else None
     assert cut is None or rule.verdict is not Verdict.INTACT
     _make_durable(disk, files.directory, chain, mark)
     return Recovery(
@@ -152,8 +152,8 @@ def _settle(
         chain.segments[0].previous,
         cut,
         tuple(posixpath.basename(path) for path in strays),
-        tuple(chain.before),
-        tuple(path for path, _ in chain.lost_headers),
+        tuple(chain.files_before),
+        tuple(path for path, _ in chain.rebuilt_headers),
     )
 
 
@@ -191,24 +191,24 @@ def _describe(chain: SegmentChain, mark: SyncMark) -> str:
     """Describe where and why the readable log ends, and which entries are affected."""
     tail, end = chain.segments[-1], chain.end
     first, last = end.index + 1, max(mark.index, end.index)
-    if chain.corrupt is not None:
-        first, last = chain.corrupt.first_index, max(last, chain.corrupt.last_index)
+    if chain.corrupt_frame is not None:
+        first, last = chain.corrupt_frame.first_index, max(last, chain.corrupt_frame.last_index)
     what = f"entries {first}..{last} are concerned" if first <= last else "no known entry is concerned"
     files = f"; {chain.files_after[0]} does not continue it" if chain.files_after else ""
     return (
-        f"{tail.path}, offset {tail.end_bytes}: {what}: {chain.why}{files} (the log holds "
+        f"{tail.path}, offset {tail.end_bytes}: {what}: {chain.stop_reason}{files} (the log holds "
         f"{chain.segments[0].first_index}..{end.index}; the sync mark names {mark.index}, at offset "
         f"{mark.offset} of the segment that starts at {mark.segment_first})"
     )
 
 
-def _cut(disk: Disk, chain: SegmentChain, aside_directory: str) -> Cut:
+def _set_aside_rest(disk: Disk, chain: SegmentChain, aside_directory: str) -> Cut:
     """Copy the bytes after the last good frame to aside/, and move the later segments there."""
     tail = chain.segments[-1]
     kept = []
     if chain.torn:
         disk.make_dirs(aside_directory)
-        copy = _free(disk, aside_directory, f"{posixpath.basename(tail.path)}.{tail.end_bytes}.torn")
+        copy = _unused_path(disk, aside_directory, f"{posixpath.basename(tail.path)}.{tail.end_bytes}.torn")
         write_durable(disk, copy, chain.torn)
         kept.append(copy)
 
@@ -226,14 +226,14 @@ def _cut(disk: Disk, chain: SegmentChain, aside_directory: str) -> Cut:
 def _set_aside(disk: Disk, path: str, aside_directory: str) -> str:
     """Move a file into `aside_directory` durably, and return its new path."""
     disk.make_dirs(aside_directory)
-    target = _free(disk, aside_directory, posixpath.basename(path))
+    target = _unused_path(disk, aside_directory, posixpath.basename(path))
     disk.rename(path, target)
     disk.sync_dir(aside_directory)
     disk.sync_dir(posixpath.dirname(path))
     return target
 
 
-def _free(disk: Disk, directory: str, name: str) -> str:
+def _unused_path(disk: Disk, directory: str, name: str) -> str:
     """Return a path that does not exist yet, because a file in aside/ is never replaced (R12)."""
     path, number = posixpath.join(directory, name), 1
     while disk.exists(path):
@@ -247,10 +247,10 @@ def _make_durable(disk: Disk, directory: str, chain: SegmentChain, mark: SyncMar
 
     What follows the mark is written again, because the last run's fsync may have failed.
     """
-    for path in chain.empty:
+    for path in chain.empty_files:
         disk.unlink(path)
 
-    headers = dict(chain.lost_headers)
+    headers = dict(chain.rebuilt_headers)
     for segment in chain.segments:
         is_tail, header = segment is chain.segments[-1], headers.get(segment.path)
         if segment.first_index < mark.segment_first and not is_tail and header is None:

@@ -43,7 +43,7 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0)
         time_ns: The time of the preceding frame.
         bodies_after: Check only the bodies of markers, and of frames that end after this index.
     """
-    assert not segment.lasts and len(data) >= segment.start_bytes
+    assert not segment.last_indexes and len(data) >= segment.start_bytes
     headers: list[FrameHeader] = []
     decode_header = frame_format.decode_header
     last_index, term, chain = segment.previous

@@ -69,9 +69,9 @@ class Segment:
     __slots__ = (
         "chains",
         "closed",
-        "ends",
+        "end_offsets",
         "first_index",
-        "lasts",
+        "last_indexes",
         "path",
         "previous",
         "start_bytes",
@@ -91,41 +91,50 @@ class Segment:
         self.first_index = previous.index + 1 if first_index is None else first_index
         self.start_bytes = start_bytes
         self.closed = False
-        self.lasts, self.terms, self.times, self.ends = array("Q"), array("Q"), array("Q"), array("Q")
+        self.last_indexes, self.terms, self.times, self.end_offsets = (
+            array("Q"),
+            array("Q"),
+            array("Q"),
+            array("Q"),
+        )
         self.chains = array("I")
 
     def append(self, header: FrameHeader) -> None:
         """Add the next frame."""
         first, last, term, _, time_ns, parent, chain, _, body_bytes = header
         assert not self.closed, "a frame after the seal of its segment"
-        if self.lasts:
-            before, before_chain, end_bytes = self.lasts[-1], self.chains[-1], self.ends[-1]
+        if self.last_indexes:
+            before, before_chain, end_bytes = self.last_indexes[-1], self.chains[-1], self.end_offsets[-1]
             assert term >= self.terms[-1] and time_ns > self.times[-1], "a frame that goes back"
         else:
             before, before_chain, end_bytes = self.previous.index, self.previous.chain, self.start_bytes
         assert first == before + 1 and parent == before_chain, "a frame that does not follow"
-        self.ends.append(end_bytes + HEADER_BYTES + body_bytes)
+        self.end_offsets.append(end_bytes + HEADER_BYTES + body_bytes)
         self.terms.append(term)
         self.chains.append(chain)
         self.times.append(time_ns)
-        self.lasts.append(last)  # This makes the row visible to other threads.
+        self.last_indexes.append(last)  # This makes the row visible to other threads.
 
     def extend(self, headers: list[FrameHeader]) -> None:
         """Fill an empty segment with frames that were checked to follow one another."""
-        assert not self.lasts
+        assert not self.last_indexes
         sizes = [HEADER_BYTES + header.body_bytes for header in headers]
-        self.ends = array("Q", accumulate(sizes, initial=self.start_bytes))[1:]
+        self.end_offsets = array("Q", accumulate(sizes, initial=self.start_bytes))[1:]
         self.terms = array("Q", [header.term for header in headers])
         self.chains = array("I", [header.chain for header in headers])
         self.times = array("Q", [header.time_ns for header in headers])
-        self.lasts = array("Q", [header.last_index for header in headers])
+        self.last_indexes = array("Q", [header.last_index for header in headers])
 
     def trimmed(self, count: int) -> Segment:
         """Return a copy with the first `count` frames. It is open again if that removes the seal."""
         copy = Segment(self.path, self.previous, self.first_index, self.start_bytes)
-        copy.ends, copy.terms, copy.chains = self.ends[:count], self.terms[:count], self.chains[:count]
-        copy.times, copy.lasts = self.times[:count], self.lasts[:count]
-        copy.closed = self.closed and count == len(self.lasts)
+        copy.end_offsets, copy.terms, copy.chains = (
+            self.end_offsets[:count],
+            self.terms[:count],
+            self.chains[:count],
+        )
+        copy.times, copy.last_indexes = self.times[:count], self.last_indexes[:count]
+        copy.closed = self.closed and count == len(self.last_indexes)
         return copy
 
     @property
@@ -136,30 +145,30 @@ class Segment:
     @property
     def last_index(self) -> int:
         """The last index of the last frame, or of the point that the segment continues."""
-        return self.lasts[-1] if self.lasts else self.previous.index
+        return self.last_indexes[-1] if self.last_indexes else self.previous.index
 
     @property
     def end_bytes(self) -> int:
         """The offset after the last frame."""
-        return self.ends[-1] if self.ends else self.start_bytes
+        return self.end_offsets[-1] if self.end_offsets else self.start_bytes
 
     def point(self, count: int) -> LogPoint:
         """Return the point in the log after the first `count` frames."""
         if count == 0:
             return self.previous
-        return make(LogPoint, (self.lasts[count - 1], self.terms[count - 1], self.chains[count - 1]))
+        return make(LogPoint, (self.last_indexes[count - 1], self.terms[count - 1], self.chains[count - 1]))
 
     def offset(self, count: int) -> int:
         """Return the file offset after the first `count` frames."""
-        return self.ends[count - 1] if count else self.start_bytes
+        return self.end_offsets[count - 1] if count else self.start_bytes
 
     def count_through(self, index: int) -> int:
         """Count the frames that end at or before `index`."""
-        return bisect_right(self.lasts, index)
+        return bisect_right(self.last_indexes, index)
 
     def count_before(self, index: int) -> int:
         """Count the frames that end before `index`."""
-        return bisect_left(self.lasts, index)
+        return bisect_left(self.last_indexes, index)
 
     def info(self, sealed: bool) -> SegmentInfo:
         """Describe this segment for code outside the log."""

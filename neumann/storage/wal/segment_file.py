@@ -199,7 +199,7 @@ def intact_frames(data: bytes, where: str) -> IntactPrefix:
     """
     header = segment_format.decode_header(data, where)
     segment = scan_frames(data, Segment(where, header.previous), 0, _ALL_BODIES).segment
-    return IntactPrefix(header, segment.point(len(segment.lasts)), segment.end_bytes, segment.closed)
+    return IntactPrefix(header, segment.point(len(segment.last_indexes)), segment.end_bytes, segment.closed)
 
 
 def headers_of(data: bytes, where: str) -> list[FrameHeader]:

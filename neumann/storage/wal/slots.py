@@ -62,7 +62,7 @@ class TwoSlotFile(Generic[T]):
                 raise DiskFull(
                     f"not enough disk space for {self._path}: {error}", remedy=FREE_SPACE
                 ) from error
-            raise self._failure(error) from error
+            raise self._fail(error) from error
 
     def read(self) -> tuple[int, T]:
         """Return the (sequence number, value) of the newest readable slot.
@@ -101,7 +101,7 @@ class TwoSlotFile(Generic[T]):
                 self._file.pwrite(data, slot * SLOT_BYTES)
                 self._file.sync()
         except OSError as error:
-            raise self._failure(error) from error
+            raise self._fail(error) from error
         self._sequence += 1
 
     def close(self) -> None:
@@ -116,7 +116,7 @@ class TwoSlotFile(Generic[T]):
         except Corrupt:
             return 0
 
-    def _failure(self, error: OSError) -> StorageFailed:
+    def _fail(self, error: OSError) -> StorageFailed:
         """Refuse all further writes, and return the error to raise."""
         self._failed = True
         return StorageFailed(

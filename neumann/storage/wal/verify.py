@@ -54,7 +54,7 @@ def verify_segment(disk: Disk, path: str, bodies: bool = True) -> SegmentSummary
         path,
         header,
         tuple(scanned.headers),
-        segment.point(len(segment.lasts)),
+        segment.point(len(segment.last_indexes)),
         segment.end_bytes,
         segment.closed and len(data) == segment.end_bytes,
     )
