@@ -209,15 +209,21 @@ class Raft:
         """Advance the timers. Call this every `config.tick_ms`."""
         if self._state.diverged:
             return
-        if self._leadership is None:
-            if self._election.tick():
-                if self._election.may_campaign():
-                    self._campaign(pre=True)
-                else:
-                    self._follow(self._state.term, "", "")
-                    self._election.restart_timer()
-        elif not self._leadership.tick():
-            self._follow(self._state.term, "", "no response from a majority in an election timeout")
+
+        if self._leadership is not None:
+            has_quorum = self._leadership.tick()
+            if not has_quorum:
+                self._follow(self._state.term, reason="no response from a majority in an election timeout")
+            return
+
+        has_timed_out = self._election.tick()
+        if not has_timed_out:
+            return
+        if self._election.may_campaign():
+            self._campaign(pre=True)
+        else:
+            self._follow(self._state.term)  # Forget the silent leader.
+            self._election.restart_timer()
 
     def skip_tick(self) -> bool:
         """Count the next tick in advance if possible, so that an idle node can sleep through it.
@@ -259,14 +265,14 @@ class Raft:
             return
 
         survivors = sorted(set(state.memberships.voters) - {state.leader})
-        self._follow(state.term, "", "")
+        self._follow(state.term)
         if not (state.is_voter and self._election.may_campaign()):
             return
 
         # The survivors campaign one tick apart, in the order of their ids, to avoid a split vote.
         rank = survivors.index(state.node_id)
         self._election.shorten_timer(rank)
-        if not rank:
+        if rank == 0:
             self._campaign(pre=True)
 
     # Writes and reads.
@@ -286,8 +292,9 @@ class Raft:
         assert state.durable_index == state.commit_index == header.first_index - 1
 
         state.log.append(header)
-        index = state.outbox.stored_index = state.durable_index = header.last_index
-        self._reported_commit_index = state.commit_index = index
+        index = header.last_index
+        state.durable_index = state.outbox.stored_index = index
+        state.commit_index = self._reported_commit_index = index
 
     def send_held(self) -> None:
         """Send the messages that the leader has delayed for batching (see holdback.py)."""
@@ -313,7 +320,7 @@ class Raft:
         state.durable_vote = (term, voted_for)
         state.can_vote = True
         if state.role is Role.CANDIDATE and state.vote_durable:
-            self._act_on_vote(self._election.count(state.node_id, True))
+            self._act_on_vote(self._election.count(state.node_id, granted=True))
 
     def applied(self, index: int) -> None:
         """Record that the driver has applied all entries up to `index`."""
@@ -344,24 +351,27 @@ class Raft:
             state.log.drop_before(point)
             state.memberships.drop_before(point.index)
             state.durable_index = max(state.durable_index, point.index)
+        elif point.index <= state.commit_index:
+            self.diverge(f"the snapshot at {point} contradicts what is committed here")
+            return
         else:
-            if point.index <= state.commit_index:
-                self.diverge(f"the snapshot at {point} contradicts what is committed here")
-                return
             state.log.reset(point)
             state.memberships.reset(point.index, configuration)
             state.durable_index = point.index
             state.outbox.restart(point.index)
 
-        if point.term > state.term:  # the term of a later leader, from which nothing was heard yet
-            self._follow(point.term, "", "")
+        if point.term > state.term:  # The snapshot is from a later leader, which has not been heard yet.
+            self._follow(point.term)
         state.commit(point.index)
         state.applied_index = max(state.applied_index, point.index)
         state.snapshot = max(state.snapshot, point)
         state.lift_floor()
 
         if state.leader:
-            state.reply(state.leader, AppendReply(state.term, True, point.index, point.term, NO_ROUND))
+            reply = AppendReply(
+                state.term, ok=True, match_index=point.index, match_term=point.term, round=NO_ROUND
+            )
+            state.reply(state.leader, reply)
 
     def compact_to(self, point: LogPoint) -> None:
         """Forget the log up to `point`, an applied frame end that a durable snapshot covers."""
@@ -398,7 +408,7 @@ class Raft:
         """Stop leading at once, and tell the voter with the most complete log to campaign."""
         if self._leadership is not None:
             self._leadership.abdicate()
-            self._follow(self._state.term, "", reason)
+            self._follow(self._state.term, reason=reason)
 
     def defer_campaigns(self, is_deferred: bool) -> None:
         """Leave elections to the other voters, or take part again. This node votes in either case."""
@@ -408,7 +418,7 @@ class Raft:
         """Stop permanently, because this node's data differs from that of the others (R5)."""
         self._state.diverge(reason)
         if self._leadership is not None:
-            self._follow(self._state.term, "", reason)
+            self._follow(self._state.term, reason=reason)
 
     # Output.
 
@@ -420,16 +430,16 @@ class Raft:
 
         role = (state.role, state.term, state.leader)
         role_changed = role != self._reported_role
-        committed = state.commit_index != self._reported_commit_index
+        commit_advanced = state.commit_index != self._reported_commit_index
         self._reported_role = role
         self._reported_commit_index = state.commit_index
-        return state.outbox.take(state.commit_index, committed, role_changed)
+        return state.outbox.take(state.commit_index, commit_advanced, role_changed)
 
     # Message handlers.
 
     def _on_append_reply(self, sender: str, reply: AppendReply, incarnation: Incarnation) -> None:
         if reply.term > self._state.term:
-            self._follow(reply.term, "", f"{sender} is in the later term {reply.term}")
+            self._follow(reply.term, reason=f"{sender} is in the later term {reply.term}")
         elif reply.term == self._state.term and self._leadership is not None:
             self._leadership.on_reply(sender, reply, incarnation)
             if not self._state.memberships.is_voter:
@@ -441,12 +451,12 @@ class Raft:
         if message.term < state.term:
             self._follower.reject_stale(sender)
             return
-        if message.term == state.term and (state.leader or sender) != sender:
+        if message.term == state.term and state.leader and state.leader != sender:
             self.diverge(f"{state.leader} and {sender} both lead term {state.term}")
             return
 
         if message.term > state.term or state.role is not Role.FOLLOWER or state.leader != sender:
-            self._follow(message.term, sender, f"{sender} leads term {message.term}")
+            self._follow(message.term, leader=sender, reason=f"{sender} leads term {message.term}")
         self._election.heard_leader()
 
         if isinstance(message, Append):
@@ -464,23 +474,23 @@ class Raft:
             if self._election.in_lease() and not request.transfer:
                 return
             if not request.pre:
-                self._follow(request.term, "", f"{candidate.node_id} campaigns in term {request.term}")
+                self._follow(request.term, reason=f"{candidate.node_id} campaigns in term {request.term}")
         self._election.reply(candidate, request)
 
     def _on_vote_reply(self, sender: str, reply: VoteReply, incarnation: Incarnation) -> None:
         state = self._state
 
         # A node id can outlive its disk, so check the storage ids of both the voter and the candidate.
-        named = state.memberships.storages.get(sender) == incarnation.storage_id
-        if not named or reply.candidate != state.candidate.storage_id:
+        is_from_member = state.memberships.storages.get(sender) == incarnation.storage_id
+        if not is_from_member or reply.candidate != state.candidate.storage_id:
             return
 
         if reply.pre and reply.granted:
             # A granted pre-vote repeats the requested term, which this node has not entered yet.
             if state.role is Role.PRECANDIDATE and reply.term == state.term + 1:
-                self._act_on_vote(self._election.count(sender, True))
+                self._act_on_vote(self._election.count(sender, granted=True))
         elif reply.term > state.term:
-            self._follow(reply.term, "", f"{sender} is in the later term {reply.term}")
+            self._follow(reply.term, reason=f"{sender} is in the later term {reply.term}")
         elif reply.term == state.term:
             expected_role = Role.PRECANDIDATE if reply.pre else Role.CANDIDATE
             if state.role is expected_role:
@@ -508,7 +518,7 @@ class Raft:
 
     def _act_on_vote(self, result: Vote) -> None:
         if result is Vote.LOST:
-            self._follow(self._state.term, "", "")
+            self._follow(self._state.term)
         elif result is Vote.WON and self._state.role is Role.PRECANDIDATE:
             self._campaign(pre=False)
         elif result is Vote.WON:
@@ -522,13 +532,13 @@ class Raft:
         self._election.heard_leader()
         self._leadership = Leadership(state)
 
-    def _follow(self, term: int, leader: str, why: str) -> None:
+    def _follow(self, term: int, leader: str = "", reason: str = "") -> None:
         """Become or stay a follower of `leader` ("" if unknown). A leader records why it stepped down."""
         state = self._state
         if self._leadership is not None:
             state.outbox.lost_reads += self._leadership.abandon()
             self._leadership = None
-            self.step_down_reason = why
+            self.step_down_reason = reason
 
         if term > state.term:
             state.set_vote(term, NO_CANDIDATE)
@@ -545,4 +555,4 @@ class Raft:
         committed = state.memberships.index <= state.commit_index
         if self._leadership is not None and committed:
             self._leadership.abdicate()
-            self._follow(state.term, "", "this node is no longer a voter")
+            self._follow(state.term, reason="this node is no longer a voter")

@@ -30,7 +30,7 @@ from neumann.format.message import VoteReply, VoteRequest
 from neumann.raft import quorum
 from neumann.raft.config import Random
 from neumann.raft.quorum import Vote
-from neumann.raft.state import Role, State
+from neumann.raft.state import NO_FLOOR, Role, State
 
 DOUBLINGS_MAX = 4
 """How often the timeout may double. The default then is at least 8 s, for the four syncs of two votes."""
@@ -63,6 +63,9 @@ class Election:
         """The last term known to have had a leader. Failed elections since then lengthen the timeout."""
         self.is_deferred = False
         """Whether this node leaves campaigning to the others, for example because its disk is full."""
+        self._elapsed_ticks = 0
+        self._timeout_ticks = 0
+        """The randomized value of `_elapsed_ticks` at which the timer expires."""
         self.restart_timer()
 
     def heard_leader(self) -> None:
@@ -78,7 +81,9 @@ class Election:
 
     def shorten_timer(self, ticks: int) -> None:
         """Campaign after this many ticks, unless a leader or a candidate comes first."""
-        self._is_early, self._elapsed_ticks, self._timeout_ticks = True, 0, ticks
+        self._is_early = True
+        self._elapsed_ticks = 0
+        self._timeout_ticks = ticks
 
     def restart_timer(self, *, pre: bool = False) -> None:
         """Start a new timeout, after this node voted or changed its role."""
@@ -120,7 +125,7 @@ class Election:
 
         state = self._state
         is_eligible = state.is_voter or state.is_being_removed
-        return is_eligible and state.can_vote and state.floor == (0, 0) and not state.diverged
+        return is_eligible and state.can_vote and state.floor == NO_FLOOR and not state.diverged
 
     def in_lease(self) -> bool:
         """Return whether this node leads, or has heard a leader within the shortest election timeout."""
@@ -136,17 +141,24 @@ class Election:
         self._granted.clear()
         self._refused.clear()
         self.restart_timer(pre=pre)
-        request = VoteRequest(state.term + pre, last.index, last.term, pre, transfer)
+
+        term = state.term + 1 if pre else state.term
+        request = VoteRequest(term, last.index, last.term, pre, transfer)
+        send = state.send if pre else state.send_after_sync
         for voter in state.memberships.voters:
             if voter != state.node_id:
-                (state.send if pre else state.send_after_sync)(voter, request)
-        return self.count(state.node_id, True) if pre else Vote.PENDING
+                send(voter, request)
+
+        if pre:
+            return self.count(state.node_id, granted=True)
+        return Vote.PENDING  # `Raft.vote_persisted` counts this node's own vote.
 
     def count(self, voter: str, granted: bool) -> Vote:
         """Count a voter's first reply, and return the result so far. A win requires this node's own vote."""
         state = self._state
         if voter not in self._granted | self._refused:
-            (self._granted if granted else self._refused).add(voter)
+            tally = self._granted if granted else self._refused
+            tally.add(voter)
 
         result = quorum.vote_result(state.memberships.voters, self._granted, self._refused)
         if result is Vote.WON and state.node_id not in self._granted:
@@ -165,7 +177,7 @@ class Election:
 
         if request.pre:
             term = request.term if granted else state.term
-            state.reply(node_id, VoteReply(term, granted, True, storage_id))
+            state.reply(node_id, VoteReply(term, granted, pre=True, candidate=storage_id))
             if self._is_early and state.role is not Role.CANDIDATE:
                 self._break_tie(node_id, granted)
             return
@@ -173,7 +185,7 @@ class Election:
         if granted:
             state.set_vote(state.term, candidate)
             self.restart_timer()
-        state.send_after_sync(node_id, VoteReply(state.term, granted, False, storage_id))
+        state.send_after_sync(node_id, VoteReply(state.term, granted, pre=False, candidate=storage_id))
 
     def _break_tie(self, node_id: str, granted: bool) -> None:
         """Yield to a rival's early pre-vote, or repeat this node's own if the rival was refused.

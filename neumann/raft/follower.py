@@ -43,9 +43,7 @@ class Follower:
         frames = message.frames
         if prev.index < state.log.base.index:
             # The message starts in the compacted part of this log. Skip the frames up to the base.
-            before = next((f for f in frames if f.header.last_index > state.log.base.index), None)
-            kept = frames.index(before) if before is not None else len(frames)
-            frames = frames[kept:]
+            frames = tuple(frame for frame in frames if frame.header.last_index > state.log.base.index)
             prev = state.log.base
             if frames and not self._continues_base(frames[0]):
                 return
@@ -79,7 +77,7 @@ class Follower:
         # Without an Append to compare, only the committed part of this log is known to match the leader's.
         point = state.log.end_at(min(state.commit_index, state.durable_index))
         assert point is not None
-        state.reply(state.leader, AppendReply(state.term, True, point.index, point.term, NO_ROUND))
+        state.reply(state.leader, self._build_reply(point, NO_ROUND, ok=True))
 
     def reject_stale(self, sender: str) -> None:
         """Tell the leader of an earlier term about the current one, so that it steps down (etcd #8243)."""
@@ -174,12 +172,15 @@ class Follower:
         if is_vote_durable and round_number > self._round_acknowledged:
             self._round_acknowledged = round_number
             durable = state.durable_point
-            state.send(leader, AppendReply(state.term, True, durable.index, durable.term, round_number))
+            state.send(
+                leader, make(AppendReply, (state.term, True, durable.index, durable.term, round_number))
+            )
 
     def _refuse(self, leader: str, hint: LogPoint, round_number: int) -> None:
-        state = self._state
-        reply = AppendReply(state.term, False, hint.index, hint.term, round_number)
-        state.reply(leader, reply)
+        self._state.reply(leader, self._build_reply(hint, round_number, ok=False))
+
+    def _build_reply(self, point: LogPoint, round_number: int, *, ok: bool) -> AppendReply:
+        return AppendReply(self._state.term, ok, point.index, point.term, round_number)
 
 
 def _well_formed(message: Append) -> bool:

@@ -50,7 +50,7 @@ class Observation(NamedTuple):
 
 def observe(core: Raft) -> Observation:
     """Capture the current state of `core`."""
-    matches = {n: (p.incarnation, p.match_index) for n, p in core.progress.items()}
+    matches = {node_id: (member.incarnation, member.match_index) for node_id, member in core.progress.items()}
     log = core.log
     committed = log.end_at(core.commit_index)
 
@@ -59,16 +59,16 @@ def observe(core: Raft) -> Observation:
         ends.append(log.previous_end(ends[-1].index))
 
     return Observation(
-        core.role,
-        core.term,
-        core.voted_for,
-        core.commit_index,
-        committed.term if committed is not None else 0,
-        core.applied_index,
-        log.base.index,
-        tuple(ends),
-        core.diverged,
-        matches,
+        role=core.role,
+        term=core.term,
+        voted_for=core.voted_for,
+        commit_index=core.commit_index,
+        commit_term=committed.term if committed is not None else 0,
+        applied_index=core.applied_index,
+        base_index=log.base.index,
+        ends=tuple(ends),
+        diverged=core.diverged,
+        matches=matches,
     )
 
 
@@ -117,19 +117,29 @@ def check_step(before: Observation, after: Observation) -> None:
     assert after.base_index >= before.base_index
 
     assert after.last.index >= before.commit_index, "a committed entry was cut"
-    cut = after.last != before.last and after.last in before.ends
-    assert not cut, "the log was cut, and nothing stands in the place of what was there"
+    was_only_truncated = after.last != before.last and after.last in before.ends
+    assert not was_only_truncated, "the log was cut, and nothing stands in the place of what was there"
+
     if after.term == before.term:
-        assert before.voted_for in (NO_CANDIDATE, after.voted_for), "two votes in one term"
-        if before.role is Role.LEADER:
-            assert after.last.index >= before.last.index, "a leader cut its own log"
-            counted = after.commit_index > before.commit_index
-            assert not counted or after.commit_term == after.term, "an entry of an earlier term was counted"
-            assert after.role in (Role.LEADER, Role.FOLLOWER)
-        for node_id, (incarnation, match_index) in before.matches.items():
-            now = after.matches.get(node_id)
-            if now is not None and now[0] == incarnation:
-                assert now[1] >= match_index, "a match fell without a restart"
+        _check_step_within_term(before, after)
+
+    # A node that has diverged from the others has stopped permanently.
     if before.diverged:
         assert after.diverged and after.last == before.last
         assert (after.term, after.voted_for) == (before.term, before.voted_for)
+
+
+def _check_step_within_term(before: Observation, after: Observation) -> None:
+    assert before.voted_for in (NO_CANDIDATE, after.voted_for), "two votes in one term"
+
+    if before.role is Role.LEADER:
+        assert after.last.index >= before.last.index, "a leader cut its own log"
+        if after.commit_index > before.commit_index:
+            assert after.commit_term == after.term, "an entry of an earlier term was counted"
+        assert after.role in (Role.LEADER, Role.FOLLOWER)
+
+    for node_id, (old_incarnation, old_match) in before.matches.items():
+        if node_id in after.matches:
+            new_incarnation, new_match = after.matches[node_id]
+            if new_incarnation == old_incarnation:
+                assert new_match >= old_match, "a match fell without a restart"

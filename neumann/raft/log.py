@@ -116,8 +116,9 @@ class FrameLog:
 
     def end_before(self, index: int, term: int) -> LogPoint | None:
         """Return the last frame end (or base) that exceeds neither `index` nor `term`, or None."""
-        ends = bisect_right(self._ends, index, self._head)
-        position = min(ends, bisect_right(self._terms, term, self._head)) - 1
+        index_bound = bisect_right(self._ends, index, self._head)
+        term_bound = bisect_right(self._terms, term, self._head)
+        position = min(index_bound, term_bound) - 1
         return self._point(position) if position >= self._head else None
 
     def frame_containing(self, index: int) -> Extent:
@@ -144,8 +145,9 @@ class FrameLog:
             return make(Run, (self._point(newest - 1), self._ends[newest], 1, frame_bytes))
 
         start = self._position(index)
-        fits = bisect_right(self._totals, self._totals[start] + bytes_max, start) - 1
-        stop = min(max(min(fits, start + frames_max), start + 1), newest)
+        last_within_bytes = bisect_right(self._totals, self._totals[start] + bytes_max, start) - 1
+        last_within_limits = min(last_within_bytes, start + frames_max)
+        stop = min(max(last_within_limits, start + 1), newest)
         run_bytes = self._totals[stop] - self._totals[start]
         return Run(self._point(start), self._ends[stop], stop - start, run_bytes)
 

@@ -7,9 +7,16 @@ that was in force at the log's *base*, the point up to which it is compacted.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from neumann.format import special
 from neumann.format.frame import Frame
 from neumann.format.ids import VOTER, Candidate, Configuration, Member
+
+
+class _Entry(NamedTuple):
+    log_index: int
+    configuration: Configuration
 
 
 class Memberships:
@@ -41,13 +48,13 @@ class Memberships:
 
     def reset(self, index: int, configuration: Configuration) -> None:
         """Forget all configurations; `configuration`, from entry `index`, is in force."""
-        self._history = [(index, configuration)]
+        self._history = [_Entry(index, configuration)]  # oldest first
         self._activate_newest()
 
     def append(self, index: int, configuration: Configuration) -> None:
         """Add a newer configuration from the log."""
         assert index > self.index
-        self._history.append((index, configuration))
+        self._history.append(_Entry(index, configuration))
         self._activate_newest()
 
     def append_frame(self, frame: Frame) -> None:
@@ -59,17 +66,17 @@ class Memberships:
     def truncate_after(self, index: int) -> None:
         """Forget the configurations after `index`, where the log was truncated."""
         if self.index > index:
-            self._history = [entry for entry in self._history if entry[0] <= index]
+            self._history = [entry for entry in self._history if entry.log_index <= index]
             self._activate_newest()
 
     def drop_before(self, index: int) -> None:
         """Forget the configurations before the one in force at `index`, the log's new base."""
-        older = [entry for entry in self._history if entry[0] <= index]
+        older = [entry for entry in self._history if entry.log_index <= index]
         self._history = older[-1:] + self._history[len(older) :]
 
     def at(self, index: int) -> Configuration:
         """Return the configuration in force at `index`, which must not be before the log's base."""
-        return max(entry for entry in self._history if entry[0] <= index)[1]
+        return max(entry for entry in self._history if entry.log_index <= index).configuration
 
     @property
     def removed_self(self) -> Member | None:
@@ -79,8 +86,13 @@ class Memberships:
         """
         if self.own.node_id in self.storages or len(self._history) < 2:
             return None
-        _, previous = self._history[-2]
-        return next((m for m in previous.members if m[:2] == self.own and m.role == VOTER), None)
+        return self._find_own_voter(self._history[-2].configuration)
+
+    def _find_own_voter(self, configuration: Configuration) -> Member | None:
+        for member in configuration.members:
+            if (member.node_id, member.storage_id) == self.own and member.role == VOTER:
+                return member
+        return None
 
     def _activate_newest(self) -> None:
         """Set the public attributes from the newest configuration."""
@@ -90,4 +102,4 @@ class Memberships:
         self.voters = self.configuration.voters
         self.others = tuple(m.node_id for m in members if m.node_id != self.own.node_id)
         self.storages = {m.node_id: m.storage_id for m in members}
-        self.is_voter = any(m[:2] == self.own and m.role == VOTER for m in members)
+        self.is_voter = self._find_own_voter(self.configuration) is not None

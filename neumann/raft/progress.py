@@ -133,7 +133,11 @@ class Progress:
             return True
 
         # A lower start number on the same storage is outdated, even if it has never replied before.
-        is_earlier = known is not None and known.storage_id == incarnation.storage_id and known > incarnation
+        is_earlier = (
+            known is not None
+            and incarnation.storage_id == known.storage_id
+            and incarnation.start_number < known.start_number
+        )
         if is_earlier or incarnation in self._retired:
             return False
 
@@ -166,7 +170,9 @@ def successor(progress: Mapping[str, Progress], voters: Collection[str]) -> str:
 
     Among equals, prefer the one that replied last, because in an idle cluster another may have died long ago.
     """
-    candidates = {voter: progress[voter] for voter in voters if voter in progress and progress[voter].counts}
-    return max(
-        candidates, key=lambda v: (candidates[v].match_index, candidates[v].round_acknowledged), default=""
-    )
+
+    def rank(voter: str) -> tuple[int, int]:
+        return progress[voter].match_index, progress[voter].round_acknowledged
+
+    candidates = [voter for voter in voters if voter in progress and progress[voter].counts]
+    return max(candidates, key=rank, default="")

@@ -48,14 +48,16 @@ class Leadership:
         """The index of this term's first entry. `N >= first_index` means `log[N].term == currentTerm`."""
         self.progress: dict[str, Progress] = {}
         """The paper's nextIndex[] and matchIndex[], for each other member by its node id."""
+        self._retired: dict[bytes, int] = {}
+        """By storage id, the start number up to which replies are ignored; see `retire`."""
+
+        # Leadership transfer (thesis 3.10).
         self.transferring = ""
-        """The voter to which leadership is being transferred (thesis 3.10), or ""."""
+        """The voter to which leadership is being transferred, or ""."""
         self._transfer_ticks = 0
         """Ticks since the transfer began. It is abandoned after an election timeout."""
         self._sent_timeout_now = False
         """Whether the target of the transfer has been told to campaign."""
-        self._retired: dict[bytes, int] = {}
-        """By storage id, the start number up to which replies are ignored; see `retire`."""
 
         # Rounds of heartbeats.
         self._reads = Reads()
@@ -102,10 +104,12 @@ class Leadership:
         """Track the members of the newest configuration: add the new ones, and forget the removed ones."""
         memberships = self._state.memberships
         next_index = self._state.log.last.index + 1
-        known, self.progress = self.progress, {}
+
+        old_progress = self.progress
+        self.progress = {}
         for node_id in memberships.others:
             storage_id = memberships.storages[node_id]
-            self.progress[node_id] = known.get(node_id) or Progress(next_index, storage_id)
+            self.progress[node_id] = old_progress.get(node_id) or Progress(next_index, storage_id)
             self.progress[node_id].configure(storage_id)
 
         if self.transferring not in memberships.voters:
@@ -278,7 +282,10 @@ class Leadership:
         A voter counts only with the storage that the configuration names, so not after its disk was replaced.
         `is_voter` checks that for this node, and `Progress.counts` for the others.
         """
-        state, progress, voters = self._state, self.progress, self._state.memberships.voters
+        state = self._state
+        progress = self.progress
+        voters = state.memberships.voters
+
         reached = []  # for each voter, the index up to which its log is durable
         for voter in voters:
             if voter == state.node_id:
@@ -377,39 +384,42 @@ class Leadership:
             self._round_confirmed = confirmed
             self._state.outbox.reads += self._reads.confirm(confirmed)
             if self._state.config.holds_back:
-                replied = [n for n, p in self.progress.items() if p.round_acknowledged >= confirmed]
+                replied = [
+                    node_id
+                    for node_id, progress in self.progress.items()
+                    if progress.round_acknowledged >= confirmed
+                ]
                 self.holdback.round_confirmed(replied, is_current=confirmed == self._round)
 
     def _majority_of_rounds(self) -> int:
         """Return the newest round that a majority has acknowledged, this node included."""
         state = self._state
-        return quorum.reached_by_majority(
-            [
-                (self._round if state.is_voter else 0)
-                if voter == state.node_id
-                else (known.round_acknowledged if (known := self.progress[voter]).counts else 0)
-                for voter in state.memberships.voters
-            ]
-        )
+        rounds = []
+        for voter in state.memberships.voters:
+            if voter == state.node_id:
+                rounds.append(self._round if state.memberships.is_voter else 0)
+            else:
+                progress = self.progress[voter]
+                rounds.append(progress.round_acknowledged if progress.counts else 0)
+        return quorum.reached_by_majority(rounds)
 
-    def _serve(self, node_id: str, progress: Progress, heartbeat: bool) -> None:
+    def _serve(self, node_id: str, progress: Progress, is_heartbeat_due: bool) -> None:
         """Send one member what it needs next: a snapshot offer, a probe, frames or a heartbeat."""
-        state = self._state
-        log = state.log
+        log = self._state.log
         if progress.next_index <= log.base.index:
             progress.offer_snapshot()
 
-        if progress.mode is not Mode.REPLICATE:
-            if heartbeat or progress.probe_due:
-                progress.probe_due = False
-                if progress.mode is Mode.SNAPSHOT:
-                    self._send_offer(node_id)
-                else:
-                    self._send_empty(node_id, progress)
-            return
-        sent = self._send_frames(node_id, progress)
-        if not sent and (heartbeat or progress.commit_sent < self._overdue_commit_index):
-            self._send_empty(node_id, progress)
+        if progress.mode is Mode.REPLICATE:
+            sent_frames = self._send_frames(node_id, progress)
+            lacks_commit_index = progress.commit_sent < self._overdue_commit_index
+            if not sent_frames and (is_heartbeat_due or lacks_commit_index):
+                self._send_empty(node_id, progress)
+        elif is_heartbeat_due or progress.probe_due:
+            progress.probe_due = False
+            if progress.mode is Mode.SNAPSHOT:
+                self._send_offer(node_id)
+            else:
+                self._send_empty(node_id, progress)
 
     def _send_frames(self, node_id: str, progress: Progress) -> bool:
         """Send runs of frames as far as flow control allows, and return whether any were sent."""

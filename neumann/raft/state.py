@@ -24,6 +24,9 @@ from neumann.raft.config import InitialState, RaftConfig
 from neumann.raft.membership import Memberships
 from neumann.raft.ready import Outbox
 
+NO_FLOOR = (0, 0)
+"""The `State.floor` of a node that has no lost entries to catch up on."""
+
 
 class Role(StrEnum):
     """The role of a node in its term."""
@@ -129,7 +132,10 @@ class State:
 
     def reply(self, receiver: str, message: Message) -> None:
         """Send as soon as the term in the reply is durable."""
-        (self.send if self.vote_durable else self.send_after_sync)(receiver, message)
+        if self.vote_durable:
+            self.send(receiver, message)
+        else:
+            self.send_after_sync(receiver, message)
 
     def send_after_sync(self, receiver: str, message: Message) -> None:
         """Send once the vote and the log, as they are now, are durable."""
@@ -173,16 +179,16 @@ class State:
         point = self.log.end_at(index)
         assert point is not None and point.term == term, "a frame that was handed out"
         self.durable_index = index
-        if self.floor != (0, 0):
+        if self.floor != NO_FLOOR:
             self.lift_floor()
         return True
 
     def lift_floor(self) -> None:
         """Forget the floor once the durable log has reached it."""
-        if self.floor != (0, 0):
+        if self.floor != NO_FLOOR:
             point = self.durable_point
             if (point.term, point.index) >= self.floor:
-                self.floor = (0, 0)
+                self.floor = NO_FLOOR
 
     def diverge(self, reason: str) -> None:
         """Stop permanently without truncating, because either of the two logs may be the correct one (R5)."""
