@@ -20,8 +20,7 @@ log once reached.
 from __future__ import annotations
 
 import posixpath
-import struct
-from collections.abc import Iterator
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from neumann.env.files import read_file
@@ -30,16 +29,13 @@ from neumann.errors import Corrupt, WrongHistory
 from neumann.format import frame as frame_format
 from neumann.format import names
 from neumann.format import segment as segment_format
-from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
+from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.node_files import SyncMark
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
-from neumann.storage.wal.scan import Scan, scan, used_bytes
-from neumann.storage.wal.segment import Segment, is_seal
-
-_CHAIN = struct.Struct("<I")
-_PARENT_OFFSET = 8
-_NO_BODIES = (1 << 64) - 1
+from neumann.storage.wal import search
+from neumann.storage.wal.scan import scan, used_bytes
+from neumann.storage.wal.segment import Segment
 
 
 class LogFiles(NamedTuple):
@@ -71,6 +67,7 @@ class SegmentPath(NamedTuple):
     path: str
 
 
+@dataclass
 class SegmentChain:
     """Consecutive readable segments, and what was found before and after them.
 
@@ -87,24 +84,22 @@ class SegmentChain:
         rebuilt_headers: (path, bytes to write) for each segment whose corrupt header was rebuilt.
     """
 
-    def __init__(self) -> None:
-        self.segments: list[Segment] = []
-        self.headers: list[FrameHeader] = []
-        self.configurations: list[Frame] = []
-        self.stop_reason = "there is no segment"
-        self.stop_path = ""
-        self.corrupt_frame: FrameHeader | None = None
-        self.torn = b""
-        self.files_after: list[str] = []
-        self.empty_files: list[str] = []
-        self.files_before: list[str] = []
-        self.rebuilt_headers: list[tuple[str, bytes]] = []
+    segments: list[Segment] = field(default_factory=list)
+    headers: list[FrameHeader] = field(default_factory=list)
+    configurations: list[Frame] = field(default_factory=list)
+    stop_reason: str = "there is no segment"
+    stop_path: str = ""
+    corrupt_frame: FrameHeader | None = None
+    torn: bytes = b""
+    files_before: list[str] = field(default_factory=list)
+    files_after: list[str] = field(default_factory=list)
+    empty_files: list[str] = field(default_factory=list)
+    rebuilt_headers: list[tuple[str, bytes]] = field(default_factory=list)
 
     @property
     def end(self) -> LogPoint:
         """The end of the last frame."""
-        tail = self.segments[-1]
-        return tail.point(len(tail.last_indexes))
+        return self.segments[-1].end
 
 
 class Finder:
@@ -113,24 +108,27 @@ class Finder:
     def __init__(self, files: LogFiles, listing: list[SegmentPath], expected: Expected) -> None:
         self._files = files
         self._listing = listing
-        self._mark, self._manifest_point, _ = expected
+        self._mark = expected.mark
+        self._manifest_point = expected.manifest_point
 
     def find(self) -> SegmentChain:
         """Return a chain that reaches the manifest's index, or else the chain from the oldest file.
 
         Raises WrongHistory if a segment belongs to another cluster or timeline.
         """
-        listing, wanted = self._listing, self._manifest_point.index
-        first = self._follow(0)
-        chain, start = first, 0
-        while not chain.segments or chain.end.index < wanted:
-            following = start + max(1, len(chain.segments))
-            if following < len(listing) and listing[following].first_index <= wanted + 1:
-                start = following
-                chain = self._follow(start)
-            else:
-                return self._resume_at_manifest() or first
-        chain.files_before = [path for _, path in listing[:start]]
+        listing = self._listing
+        manifest_index = self._manifest_point.index
+        start = 0
+        chain = oldest_chain = self._follow(start)
+
+        while not chain.segments or chain.end.index < manifest_index:
+            # Try again from the next file, unless that would leave a gap after the manifest.
+            start += max(1, len(chain.segments))
+            if start >= len(listing) or listing[start].first_index > manifest_index + 1:
+                return self._resume_at_manifest() or oldest_chain
+            chain = self._follow(start)
+
+        chain.files_before = [entry.path for entry in listing[:start]]
         return chain
 
     def find_end_after_mark(self) -> LogPoint | None:
@@ -140,11 +138,13 @@ class Finder:
         if mark.clean:
             return point  # An orderly stop left nothing after the mark.
 
-        number = next((n for n, entry in enumerate(self._listing) if entry[0] == mark.segment_first), None)
+        number = next(
+            (n for n, entry in enumerate(self._listing) if entry.first_index == mark.segment_first), None
+        )
         if number is None:
             return None
         data = self._read(self._listing[number].path)
-        if isinstance(data, Corrupt) or len(data) < mark.offset or not _stands_before(data, mark):
+        if isinstance(data, Corrupt) or len(data) < mark.offset or not search.reaches_mark(data, mark):
             return None
 
         head = self._segment_from(number, data, point, mark.offset)
@@ -163,12 +163,17 @@ class Finder:
         if isinstance(data, Corrupt):
             return None
 
-        offset = _offset_of(data, point)
-        mark = self._mark
-        if offset is None and (mark.index, mark.term, mark.chain) == point and len(data) >= mark.offset:
-            is_here = mark.segment_first == self._listing[number].first_index
-            offset = mark.offset if is_here else None
-        head = self._segment_from(number, data, point, offset) if offset is not None else None
+        offset = search.offset_of(data, point)
+        if offset is None:
+            # No frame header shows the offset, but the sync mark may name the same point in this file.
+            mark = self._mark
+            is_same_point = (mark.index, mark.term, mark.chain) == point
+            is_same_file = mark.segment_first == self._listing[number].first_index
+            if not (is_same_point and is_same_file and len(data) >= mark.offset):
+                return None
+            offset = mark.offset
+
+        head = self._segment_from(number, data, point, offset)
         if head is None:
             return None
         chain = self._follow(number, head)
@@ -181,49 +186,54 @@ class Finder:
         Returns None if the file ends there, as a sealed one does, but nothing shows whether it was sealed.
         That is never guessed: on every other node, a frame after a seal would be in another file.
         """
+        is_sealed = search.is_seal_at(data, point)
+        if is_sealed is None:
+            later_files = self._listing[number + 1 :]
+            is_sealed = any(entry.first_index == point.index + 1 for entry in later_files)
+            if not is_sealed and len(data) == offset:
+                return None
+
         first_index, path = self._listing[number]
-        head, sealed = Segment(path, point, first_index, offset), _is_seal(data, point)
-        if sealed is None and any(
-            entry.first_index == point.index + 1 for entry in self._listing[number + 1 :]
-        ):
-            sealed = True
-        if sealed is None and len(data) == offset:
-            return None
-        head.closed = sealed is True
-        return head
+        segment = Segment(path, point, first_index, offset)
+        segment.closed = is_sealed
+        return segment
 
     def _follow(self, start: int, head: Segment | None = None) -> SegmentChain:
         """Read segments from file number `start` on, for as long as each continues the previous one.
 
         With `head`, start there, in the middle of the first file, instead of at that file's header.
         """
-        chain, listing = SegmentChain(), self._listing
-        for number in range(start, len(listing)):
-            first_index, path = listing[number]
-            data = self._read(path)
+        chain = SegmentChain()
+        for number in range(start, len(self._listing)):
+            entry = self._listing[number]
+            data = self._read(entry.path)
             if isinstance(data, Corrupt):
-                chain.stop_reason, chain.stop_path = data.message, path
-                chain.files_after = [entry.path for entry in listing[number:]]
+                chain.stop_reason, chain.stop_path = data.message, entry.path
+                chain.files_after = self._paths_from(number)
                 break
-            if number == len(listing) - 1 and not used_bytes(data):
-                chain.empty_files.append(path)
+            if number == len(self._listing) - 1 and not used_bytes(data):
+                chain.empty_files.append(entry.path)
                 break
-            segment, head = head, None
-            if segment is None:
-                expected = chain.end if chain.segments else None
-                previous = self._check_header(chain, first_index, path, data, expected)
-                if previous is None:
-                    chain.files_after = [entry.path for entry in listing[number:]]
-                    break
-                segment = Segment(path, previous)
+
+            if number == start and head is not None:
+                segment = head
+            elif (previous := self._check_header(chain, entry, data)) is not None:
+                segment = Segment(entry.path, previous)
+            else:
+                chain.files_after = self._paths_from(number)
+                break
             self._add_segment(chain, segment, data)
+
+            # The log continues in another file only after a seal that nothing follows.
             if not segment.closed or chain.torn:
-                chain.files_after = [entry.path for entry in listing[number + 1 :] if self._is_used(entry)]
-                chain.empty_files = [
-                    entry.path for entry in listing[number + 1 :] if not self._is_used(entry)
-                ]
+                later_files = self._listing[number + 1 :]
+                chain.files_after = [later.path for later in later_files if self._is_used(later)]
+                chain.empty_files = [later.path for later in later_files if not self._is_used(later)]
                 break
         return chain
+
+    def _paths_from(self, number: int) -> list[str]:
+        return [entry.path for entry in self._listing[number:]]
 
     def _is_used(self, entry: SegmentPath) -> bool:
         """Return False only for the newest file, if it holds nothing but zeros."""
@@ -239,24 +249,16 @@ class Finder:
         except Corrupt as error:
             return error
 
-    def _check_header(
-        self, chain: SegmentChain, first_index: int, path: str, data: bytes, expected: LogPoint | None
-    ) -> LogPoint | None:
+    def _check_header(self, chain: SegmentChain, entry: SegmentPath, data: bytes) -> LogPoint | None:
         """Return the point that a file continues, or None, with the reason in `chain`, if it does not fit."""
+        first_index, path = entry
         try:
             header = segment_format.decode_header(data, path)
         except Corrupt as error:
-            point = self._manifest_point
-            if expected is None and point.index + 1 == first_index:
-                expected = point
-            known = expected is not None and expected.index + 1 == first_index
-            if known and first_index <= self._mark.segment_first and len(data) >= SEGMENT_HEADER_BYTES:
-                assert expected is not None
-                made = SegmentHeader(*self._files[2:], first_index, *expected[1:])
-                chain.rebuilt_headers.append((path, segment_format.encode_header(made)))
-                return expected
-            chain.stop_reason, chain.stop_path = error.message, path
-            return None
+            previous = self._rebuild_header(chain, entry, len(data))
+            if previous is None:
+                chain.stop_reason, chain.stop_path = error.message, path
+            return previous
 
         _, _, cluster_id, timeline = self._files
         if (header.cluster_id, header.timeline) != (cluster_id, timeline):
@@ -266,20 +268,40 @@ class Finder:
                 remedy="move that file out of the data directory",
             )
 
-        continues = expected is None or header.previous == expected
+        continues = not chain.segments or header.previous == chain.end
         if header.first_index != first_index or not continues:
             chain.stop_path = chain.stop_path or path
             return None
         return header.previous
 
+    def _rebuild_header(self, chain: SegmentChain, entry: SegmentPath, file_bytes: int) -> LogPoint | None:
+        """Add a replacement for a corrupt header to `chain`, and return the point that the file continues.
+
+        Returns None unless the header was once durable, and the chain or the manifest supplies that point.
+        """
+        previous = chain.end if chain.segments else self._manifest_point
+        was_durable = entry.first_index <= self._mark.segment_first
+        if previous.index + 1 != entry.first_index or not was_durable or file_bytes < SEGMENT_HEADER_BYTES:
+            return None
+
+        _, _, cluster_id, timeline = self._files
+        header = SegmentHeader(cluster_id, timeline, entry.first_index, previous.term, previous.chain)
+        chain.rebuilt_headers.append((entry.path, segment_format.encode_header(header)))
+        return previous
+
     def _add_segment(self, chain: SegmentChain, segment: Segment, data: bytes) -> None:
         """Scan the frames of `data` into `segment`, and make that segment the end of `chain`."""
         time_ns = chain.headers[-1].time_ns if chain.headers else 0
-        result = scan(data, segment, time_ns, self._manifest_point.index)
+        result = scan(data, segment, time_ns, bodies_after=self._manifest_point.index)
+
         chain.segments.append(segment)
         chain.headers.extend(result.headers)
-        chain.configurations.extend(_configurations(result, data))
-        chain.stop_reason, chain.stop_path, chain.corrupt_frame = result.why, segment.path, result.corrupt
+        chain.configurations.extend(
+            frame_format.walk(data, segment.start_bytes, result.headers, Kind.CONFIGURATION)
+        )
+
+        chain.stop_reason, chain.stop_path = result.why, segment.path
+        chain.corrupt_frame = result.corrupt
         end = segment.end_bytes
         chain.torn = data[end : end + result.bytes_after]
 
@@ -289,57 +311,13 @@ def list_segments(files: LogFiles) -> tuple[list[SegmentPath], list[str]]:
     listing, strays = [], []
     for name in files.disk.list(files.directory):
         parsed = names.parse_segment(name)
+        if parsed is None:
+            continue
+
+        timeline, first_index = parsed
         path = posixpath.join(files.directory, name)
-        if parsed is not None and parsed[0] == files.timeline:
-            listing.append(SegmentPath(parsed[1], path))
-        elif parsed is not None:
+        if timeline == files.timeline:
+            listing.append(SegmentPath(first_index, path))
+        else:
             strays.append(path)
     return listing, strays
-
-
-def _configurations(result: Scan, data: bytes) -> list[Frame]:
-    return list(frame_format.walk(data, result.segment.start_bytes, result.headers, Kind.CONFIGURATION))
-
-
-def _stands_before(data: bytes, mark: SyncMark) -> bool:
-    """Whether a frame, or the segment's header, shows that the file once reached the mark's position."""
-    if mark.offset == SEGMENT_HEADER_BYTES:
-        return used_bytes(data[: mark.offset]) > 0
-    return _offset_of(data, LogPoint(mark.index, mark.term, mark.chain)) == mark.offset
-
-
-def _offset_of(data: bytes, point: LogPoint) -> int | None:
-    """The offset where the frame that ends at `point` ends: from its listing header or from the next frame's."""
-    for offset, header in _headers_at(data, point):
-        return offset + header.frame_bytes if header.end == point else offset
-    return None
-
-
-def _is_seal(data: bytes, point: LogPoint) -> bool | None:
-    """Whether the frame that ends at `point` is a seal; None if it is corrupt and no frame follows it."""
-    for offset, header in _headers_at(data, point):
-        if header.end != point or header.kind is not Kind.MARKER:
-            return False
-        try:
-            return is_seal(frame_format.decode(data, offset))
-        except CorruptFrame:
-            continue
-    return None
-
-
-def _headers_at(data: bytes, point: LogPoint) -> Iterator[tuple[int, FrameHeader]]:
-    """(offset, header) of the frame that ends at `point` and of the next one, if their headers are good."""
-    chain = _CHAIN.pack(point.chain)
-    at = data.find(chain)
-    while at >= 0:
-        for offset in (at, at - _PARENT_OFFSET):
-            if offset < SEGMENT_HEADER_BYTES:
-                continue
-            try:
-                header = frame_format.decode_header(data, offset)
-            except CorruptFrame:
-                continue
-            is_next = (header.first_index, header.parent) == (point.index + 1, point.chain)
-            if (offset == at and header.end == point) or (offset != at and is_next):
-                yield offset, header
-        at = data.find(chain, at + 1)

@@ -16,10 +16,8 @@ from neumann.format import segment as segment_format
 from neumann.format.ids import LogPoint
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.storage.wal.discover import LogFiles, list_segments
-from neumann.storage.wal.scan import scan
+from neumann.storage.wal.scan import NO_BODIES, scan
 from neumann.storage.wal.segment import Segment
-
-_NO_BODIES = (1 << 64) - 1
 
 
 def read_front(files: LogFiles, oldest: Segment) -> list[Segment]:
@@ -29,19 +27,24 @@ def read_front(files: LogFiles, oldest: Segment) -> list[Segment]:
     """
     listed, _ = list_segments(files)
     front: list[Segment] = []
-    known = oldest
-    for entry in reversed([p for p in listed if p.first_index <= oldest.first_index]):
-        is_first = entry.first_index == oldest.first_index
-        if is_first and (oldest.is_intact or not oldest.closed):
+    required_end = oldest.previous
+
+    # Walk backwards, for as long as each file ends where the next one starts.
+    for entry in reversed(listed):
+        if entry.first_index > oldest.first_index:
+            continue
+        if entry.first_index == oldest.first_index:
             if oldest.is_intact:
                 continue
-            break
+            if not oldest.closed:
+                break  # The file is still being written.
+            required_end = oldest.end
+
         segment = _read_segment(files.disk, entry.path)
-        wanted = oldest.point(len(oldest.last_indexes)) if is_first else known.previous
-        if segment is None or not segment.closed or segment.point(len(segment.last_indexes)) != wanted:
+        if segment is None or not segment.closed or segment.end != required_end:
             break
         front.insert(0, segment)
-        known = segment
+        required_end = segment.previous
     return front
 
 
@@ -73,4 +76,4 @@ def _read_segment(disk: Disk, path: str) -> Segment | None:
         header = segment_format.decode_header(data, path)
     except (FileNotFoundError, Corrupt):
         return None
-    return scan(data, Segment(path, header.previous), 0, _NO_BODIES).segment
+    return scan(data, Segment(path, header.previous), bodies_after=NO_BODIES).segment

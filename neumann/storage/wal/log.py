@@ -45,6 +45,8 @@ from neumann.storage.wal.writer import (
     Writer,
 )
 
+_NO_FRAME = (0, 0, b"")
+
 
 class Log:
     """The frames from `base` to `last`. Use `create` or `recover` to get one."""
@@ -75,9 +77,10 @@ class Log:
         self._truncations = 0
         """How many truncations were ever staged. The writer counts those that it has carried out."""
 
-        tail = segments[-1]
-        self.last: LogPoint = tail.point(len(tail.last_indexes))
-        self._newest_frame = (0, 0, b"")
+        self.last: LogPoint = segments[-1].end
+        """The end of the last staged frame, which may not be durable yet."""
+        self._newest_frame = _NO_FRAME
+        """(index before it, last index, bytes) of the last frame from `stage`, for a fast path in `read`."""
         self._cache = TailCache(self.last.index, cache_bytes_max)
 
     @classmethod
@@ -92,7 +95,7 @@ class Log:
         position = Synced(base.index + 1, 0, base)
         first = Segment(posixpath.join(directory, names.segment_name(timeline, base.index + 1)), base)
         log = cls(files, [first], Writer(disk, directory, segment_bytes, position))
-        log._writer.run([log._plan_create(log._segments[0])])
+        log._writer.run([log._plan_create(first)])
         return log
 
     @classmethod
@@ -115,7 +118,7 @@ class Log:
         """
         segments, recovery = recover(files, expected, aside_directory, lose)
         tail = segments[-1]
-        position = Synced(tail.first_index, tail.end_bytes, tail.point(len(tail.last_indexes)))
+        position = Synced(tail.first_index, tail.end_bytes, tail.end)
         writer = Writer(files.disk, files.directory, segment_bytes, position)
         writer.open(tail.path)
 
@@ -123,6 +126,24 @@ class Log:
         if tail.closed:  # The log ends with a seal, so it needs a new open segment.
             writer.run([log._plan_create(log._add_segment_after(tail))])
         return log, recovery
+
+    @property
+    def cluster_id(self) -> bytes:
+        return self.files.cluster_id
+
+    @property
+    def timeline(self) -> Timeline:
+        return self.files.timeline
+
+    def close(self) -> None:
+        """Close the open segment, after the last batch. Acknowledged frames need no further sync."""
+        self._writer.close()
+
+    def release(self) -> None:
+        """After `close`, forget all frames. A later read raises Unavailable."""
+        self._replace_segments([Segment(self._segments[-1].path, self.last)])
+        self._newest_frame = _NO_FRAME
+        self._cache = TailCache(self.last.index, bytes_max=0)
 
     # --- writing ---------------------------------------------------------------------------------
 
@@ -134,18 +155,17 @@ class Log:
         if truncate_after is not None:
             self._truncate(truncate_after)
 
-        cache, chunks = self._cache, self._pending_frames
+        cache = self._cache
         segment = self._segments[-1]
         for frame in frames:
             header, data = frame
-            if not chunks:
+            if not self._pending_frames:
                 self._pending_offset = segment.end_bytes
             segment.append(header)
-            cache.add(header[1], data)
-            chunks.append(data)
+            cache.add(header.last_index, data)
+            self._pending_frames.append(data)
             if header.kind is Kind.MARKER and is_seal(frame):
                 segment = self._seal(segment)
-                chunks = self._pending_frames
 
         if frames:
             header, data = frames[-1]
@@ -240,14 +260,6 @@ class Log:
         self._cache.forget_through(index)
         return Drop(self.files, index)
 
-    @property
-    def cluster_id(self) -> bytes:
-        return self.files.cluster_id
-
-    @property
-    def timeline(self) -> Timeline:
-        return self.files.timeline
-
     def has_dropped(self, first_index: int) -> bool:
         """Return whether the segment that begins at `first_index` was dropped. Its file may still exist."""
         return first_index <= self._dropped_through
@@ -268,22 +280,12 @@ class Log:
 
         # If the log has only the end of its first file, the repaired segment replaces that part.
         rest = self._segments[1:] if front[-1].first_index == first.first_index else self._segments
-        end = front[-1].point(len(front[-1].last_indexes))
-        if not rest or rest[0].previous != end:
+        if not rest or rest[0].previous != front[-1].end:
             return False
         self._replace_segments([*front, *rest])
         return True
 
-    def close(self) -> None:
-        """Close the open segment, after the I/O thread's last batch. Syncs nothing: what is acknowledged is
-        synced."""
-        self._writer.close()
-
-    def release(self) -> None:
-        """After `close`, forget all frames. A later read raises Unavailable."""
-        self._replace_segments([Segment(self._segments[-1].path, self.last)])
-        self._newest_frame = (0, 0, b"")
-        self._cache = TailCache(self.last.index, 0)
+    # --- staging file operations -----------------------------------------------------------------
 
     def _take_operations(self) -> list[Operation]:
         self._stage_append()
@@ -313,7 +315,7 @@ class Log:
 
     def _add_segment_after(self, segment: Segment) -> Segment:
         """Add an empty segment after `segment`, in memory only."""
-        point = segment.point(len(segment.last_indexes))
+        point = segment.end
         path = posixpath.join(self.files.directory, names.segment_name(self.timeline, point.index + 1))
         following = Segment(path, point)
         self._segments = [*self._segments, following]
@@ -322,7 +324,9 @@ class Log:
 
     def _plan_create(self, segment: Segment) -> Create:
         previous = segment.previous
-        header = SegmentHeader(*self.files[2:], segment.first_index, previous.term, previous.chain)
+        header = SegmentHeader(
+            self.cluster_id, self.timeline, segment.first_index, previous.term, previous.chain
+        )
         end = Synced(segment.first_index, SEGMENT_HEADER_BYTES, previous)
         return Create(segment.path, segment_format.encode_header(header), end)
 
@@ -347,7 +351,7 @@ class Log:
             self._lower_to = position
 
         self.last = position.point
-        self._newest_frame = (0, 0, b"")
+        self._newest_frame = _NO_FRAME
         self._cache.cut(index)
 
     # --- reading ---------------------------------------------------------------------------------
@@ -432,8 +436,8 @@ class Log:
         while data is None:
             split = min(max(after_index, self._cache.after), last_index)
             pieces = self.locate(after_index, split) if after_index < split else []
-            read = [self._read_piece(*piece) for piece in pieces]
-            data = self._join_cached(read, split, last_index)
+            from_disk = [self._read_piece(*piece) for piece in pieces]
+            data = self._join_cached(from_disk, split, last_index)
 
         if truncations != self._truncations:
             raise Unavailable(f"entries {after_index + 1}..{last_index} were truncated while they were read")
@@ -459,12 +463,13 @@ class Log:
     def _corrupt_path(self, after_index: int, last_index: int) -> str:
         """Return the first file in which these frames are corrupt, or else the first file that has any."""
         pieces = self.locate(after_index, last_index)
-        for piece in pieces:
+        for path, offset, length in pieces:
             try:
-                frame_format.decode_run(self._read_piece(*piece))
+                frame_format.decode_run(self._read_piece(path, offset, length))
             except Corrupt:
-                return piece[0]
-        return pieces[0][0]
+                return path
+        first_path, _, _ = pieces[0]
+        return first_path
 
     def locate(self, after_index: int, last_index: int) -> list[tuple[str, int, int]]:
         """Return (path, offset, length) of the frames in (after_index, last_index], for each segment.

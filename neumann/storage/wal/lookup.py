@@ -77,7 +77,8 @@ def runs(segments: Segments, after_index: int, last_index: int) -> list[SegmentR
     covered_through = after_index
     for number in range(number_of(segments, after_index + 1), len(segments)):
         segment = segments[number]
-        low, high = segment.count_through(after_index), segment.count_through(last_index)
+        low = segment.count_through(after_index)
+        high = segment.count_through(last_index)
         if segment.point(low).index != covered_through:
             break  # This run would not start where the range does, or where the previous run ended.
         if low < high:

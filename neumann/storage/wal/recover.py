@@ -102,7 +102,24 @@ def recover(
     """Repair the log's files, and return its segments with a report. `Log.recover` lists the errors."""
     listing, strays = list_segments(files)
     chain, rule = examine(files, listing, expected, lose)
-    return chain.segments, _settle(files, chain, rule, strays, expected.mark, aside_directory)
+
+    disk = files.disk
+    for path in strays:
+        _set_aside(disk, path, aside_directory)
+    cut = None
+    if chain.torn or chain.files_after:
+        cut = _set_aside_rest(disk, chain, aside_directory)
+        assert rule.verdict is not Verdict.INTACT
+    _make_durable(disk, files.directory, chain, expected.mark)
+
+    return chain.segments, Recovery(
+        headers=chain.headers,
+        base=chain.segments[0].previous,
+        cut=cut,
+        strays=tuple(posixpath.basename(path) for path in strays),
+        before=tuple(chain.files_before),
+        repaired=tuple(path for path, _ in chain.rebuilt_headers),
+    )
 
 
 def examine(
@@ -138,61 +155,49 @@ def examine(
     return chain, rule
 
 
-def _settle(
-    files: LogFiles, chain: SegmentChain, rule: Rule, strays: list[str], mark: SyncMark, aside: str
-) -> Recovery:
-    disk = files.disk
-    for path in strays:
-        _set_aside(disk, path, aside)
-    cut = _set_aside_rest(disk, chain, aside) if chain.torn or chain.files_after else None
-    assert cut is None or rule.verdict is not Verdict.INTACT
-    _make_durable(disk, files.directory, chain, mark)
-    return Recovery(
-        chain.headers,
-        chain.segments[0].previous,
-        cut,
-        tuple(posixpath.basename(path) for path in strays),
-        tuple(chain.files_before),
-        tuple(path for path, _ in chain.rebuilt_headers),
-    )
-
-
 def _log_state(chain: SegmentChain, expected: Expected, tail: LogPoint | None) -> LogState:
     """Collect the facts that the rules in classify.py need."""
     mark, manifest_point, durable_index = expected
     mark_point = LogPoint(mark.index, mark.term, mark.chain)
     base = chain.segments[0].previous
+
+    starts_at_mark = mark.segment_first <= base.index and base == mark_point
+    contains_mark = any(
+        segment.first_index == mark.segment_first
+        and _has_point(segment, mark_point)
+        and segment.offset(segment.count_through(mark.index)) == mark.offset
+        for segment in chain.segments
+    )
+    is_sealed_at_mark = chain.end == mark_point and chain.segments[-1].closed
+
     return LogState(
         base_index=base.index,
         end_index=chain.end.index,
         mark_index=max(mark.index, durable_index),
         manifest_index=manifest_point.index,
-        mark_found=(mark.segment_first <= base.index and base == mark_point)
-        or any(
-            segment.first_index == mark.segment_first
-            and segment.point(segment.count_through(mark.index)) == mark_point
-            and segment.offset(segment.count_through(mark.index)) == mark.offset
-            for segment in chain.segments
-        ),
-        mark_segment_lost=chain.end == mark_point
-        and chain.segments[-1].closed
-        and mark.segment_first == mark.index + 1,
-        manifest_found=any(
-            segment.point(segment.count_through(manifest_point.index)) == manifest_point
-            for segment in chain.segments
-        ),
+        mark_found=starts_at_mark or contains_mark,
+        mark_segment_lost=is_sealed_at_mark and mark.segment_first == mark.index + 1,
+        manifest_found=any(_has_point(segment, manifest_point) for segment in chain.segments),
         tail_known=tail is not None,
         bytes_after=bool(chain.torn),
         files_after=bool(chain.files_after),
     )
 
 
+def _has_point(segment: Segment, point: LogPoint) -> bool:
+    return segment.point(segment.count_through(point.index)) == point
+
+
 def _describe(chain: SegmentChain, mark: SyncMark) -> str:
     """Describe where and why the readable log ends, and which entries are affected."""
-    tail, end = chain.segments[-1], chain.end
-    first, last = end.index + 1, max(mark.index, end.index)
+    tail = chain.segments[-1]
+    end = chain.end
+    first = end.index + 1
+    last = max(mark.index, end.index)
     if chain.corrupt_frame is not None:
-        first, last = chain.corrupt_frame.first_index, max(last, chain.corrupt_frame.last_index)
+        first = chain.corrupt_frame.first_index
+        last = max(last, chain.corrupt_frame.last_index)
+
     what = f"entries {first}..{last} are concerned" if first <= last else "no known entry is concerned"
     files = f"; {chain.files_after[0]} does not continue it" if chain.files_after else ""
     return (
@@ -215,11 +220,11 @@ def _set_aside_rest(disk: Disk, chain: SegmentChain, aside_directory: str) -> Cu
     sizes = [disk.stat(path).size_bytes for path in chain.files_after]
     kept += [_set_aside(disk, path, aside_directory) for path in reversed(chain.files_after)]
     return Cut(
-        tail.path,
-        tail.end_bytes,
-        chain.end.index + 1,
-        len(chain.torn) + sum(sizes),
-        tuple(kept),
+        path=tail.path,
+        offset=tail.end_bytes,
+        first_index=chain.end.index + 1,
+        bytes=len(chain.torn) + sum(sizes),
+        kept=tuple(kept),
     )
 
 
@@ -252,9 +257,11 @@ def _make_durable(disk: Disk, directory: str, chain: SegmentChain, mark: SyncMar
 
     headers = dict(chain.rebuilt_headers)
     for segment in chain.segments:
-        is_tail, header = segment is chain.segments[-1], headers.get(segment.path)
-        if segment.first_index < mark.segment_first and not is_tail and header is None:
-            continue
+        is_last = segment is chain.segments[-1]
+        header = headers.get(segment.path)
+        if segment.first_index < mark.segment_first and not is_last and header is None:
+            continue  # This file is durable, and needs no repair.
+
         begin = mark.offset if segment.first_index == mark.segment_first else 0
         file = disk.open(segment.path, write=True)
         try:

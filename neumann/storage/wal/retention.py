@@ -19,11 +19,13 @@ def entries_within(segments: Sequence[SegmentInfo], bytes_max: int) -> int:
 
     Further segments count until at least RECENT_BYTES are kept.
     """
-    kept_bytes, first_index = 0, segments[-1].last_index + 1
+    kept_bytes = 0
+    first_index = segments[-1].last_index + 1
     for segment in reversed(segments):
         if kept_bytes >= RECENT_BYTES and kept_bytes + segment.bytes > bytes_max:
             break
-        kept_bytes, first_index = kept_bytes + segment.bytes, segment.first_index
+        kept_bytes += segment.bytes
+        first_index = segment.first_index
     return segments[-1].last_index + 1 - first_index
 
 

@@ -14,6 +14,10 @@ from neumann.format.checksum import crc32c
 from neumann.format.frame import HEADER_BYTES, CorruptFrame, Frame, FrameHeader, Kind
 from neumann.storage.wal.segment import Segment, is_seal
 
+# Values for the `bodies_after` of `scan`.
+ALL_BODIES = 0
+NO_BODIES = (1 << 64) - 1
+
 _PIECE_BYTES = 1024 * 1024
 _ZEROS = bytes(_PIECE_BYTES)
 
@@ -34,7 +38,7 @@ class Scan(NamedTuple):
     bytes_after: int
 
 
-def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0) -> Scan:
+def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = ALL_BODIES) -> Scan:
     """Fill `segment` with the good frames of its file.
 
     Args:
@@ -48,7 +52,8 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0)
     decode_header = frame_format.decode_header
     last_index, term, chain = segment.previous
     offset = segment.start_bytes
-    why, corrupt = "a seal, which ends a segment", None
+    why = "a seal, which ends a segment"  # unless the loop breaks
+    corrupt = None
     is_closed = segment.closed
 
     while not is_closed:
@@ -58,7 +63,6 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0)
         except CorruptFrame as error:
             why = error.message
             break
-        end = offset + HEADER_BYTES + header.body_bytes
         if header.parent != chain or header.first_index != last_index + 1:
             why = f"the frame at offset {offset} does not continue the frame before it"
             break
@@ -68,23 +72,22 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = 0)
 
         # The body must be complete, and match its checksum.
         last_index = header.last_index
+        end = offset + HEADER_BYTES + header.body_bytes
         if end > len(data):
-            why, corrupt = (
-                f"entries {header.first_index}..{last_index} at offset {offset} are cut short",
-                header,
-            )
+            why = f"entries {header.first_index}..{last_index} at offset {offset} are cut short"
+            corrupt = header
             break
         is_marker = header.kind is Kind.MARKER
-        if (is_marker or last_index > bodies_after) and (
-            crc32c(data[offset + HEADER_BYTES : end]) != header.body_crc
-        ):
+        checks_body = is_marker or last_index > bodies_after
+        if checks_body and crc32c(data[offset + HEADER_BYTES : end]) != header.body_crc:
             why = f"entries {header.first_index}..{last_index} at offset {offset} fail their checksum"
             corrupt = header
             break
 
         headers.append(header)
         is_closed = is_marker and is_seal(Frame(header, data[offset:end]))
-        term, chain, time_ns, offset = header.term, header.chain, header.time_ns, end
+        term, chain, time_ns = header.term, header.chain, header.time_ns
+        offset = end
 
     segment.extend(headers)
     segment.closed = is_closed

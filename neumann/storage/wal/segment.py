@@ -91,25 +91,27 @@ class Segment:
         self.first_index = previous.index + 1 if first_index is None else first_index
         self.start_bytes = start_bytes
         self.closed = False
-        self.last_indexes, self.terms, self.times, self.end_offsets = (
-            array("Q"),
-            array("Q"),
-            array("Q"),
-            array("Q"),
-        )
+
+        self.last_indexes = array("Q")
+        self.terms = array("Q")
         self.chains = array("I")
+        self.times = array("Q")
+        self.end_offsets = array("Q")
 
     def append(self, header: FrameHeader) -> None:
         """Add the next frame."""
         first, last, term, _, time_ns, parent, chain, _, body_bytes = header
         assert not self.closed, "a frame after the seal of its segment"
         if self.last_indexes:
-            before, before_chain, end_bytes = self.last_indexes[-1], self.chains[-1], self.end_offsets[-1]
+            previous_index, previous_chain = self.last_indexes[-1], self.chains[-1]
+            offset = self.end_offsets[-1]
             assert term >= self.terms[-1] and time_ns > self.times[-1], "a frame that goes back"
         else:
-            before, before_chain, end_bytes = self.previous.index, self.previous.chain, self.start_bytes
-        assert first == before + 1 and parent == before_chain, "a frame that does not follow"
-        self.end_offsets.append(end_bytes + HEADER_BYTES + body_bytes)
+            previous_index, previous_chain = self.previous.index, self.previous.chain
+            offset = self.start_bytes
+        assert first == previous_index + 1 and parent == previous_chain, "a frame that does not follow"
+
+        self.end_offsets.append(offset + HEADER_BYTES + body_bytes)
         self.terms.append(term)
         self.chains.append(chain)
         self.times.append(time_ns)
@@ -128,12 +130,11 @@ class Segment:
     def trimmed(self, count: int) -> Segment:
         """Return a copy with the first `count` frames. It is open again if that removes the seal."""
         copy = Segment(self.path, self.previous, self.first_index, self.start_bytes)
-        copy.end_offsets, copy.terms, copy.chains = (
-            self.end_offsets[:count],
-            self.terms[:count],
-            self.chains[:count],
-        )
-        copy.times, copy.last_indexes = self.times[:count], self.last_indexes[:count]
+        copy.end_offsets = self.end_offsets[:count]
+        copy.terms = self.terms[:count]
+        copy.chains = self.chains[:count]
+        copy.times = self.times[:count]
+        copy.last_indexes = self.last_indexes[:count]
         copy.closed = self.closed and count == len(self.last_indexes)
         return copy
 
@@ -146,6 +147,11 @@ class Segment:
     def last_index(self) -> int:
         """The last index of the last frame, or of the point that the segment continues."""
         return self.last_indexes[-1] if self.last_indexes else self.previous.index
+
+    @property
+    def end(self) -> LogPoint:
+        """The end of the last frame, or the point that the segment continues."""
+        return self.point(len(self.last_indexes))
 
     @property
     def end_bytes(self) -> int:

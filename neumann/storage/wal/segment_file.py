@@ -24,14 +24,14 @@ from neumann.format.frame import HEADER_BYTES, CorruptFrame, Frame, FrameHeader,
 from neumann.format.ids import Configuration, LogPoint
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from neumann.format.special import Marker
-from neumann.storage.wal.scan import scan as scan_frames
-from neumann.storage.wal.scan import used_bytes
+from neumann.storage.wal.scan import ALL_BODIES, NO_BODIES, Scan, scan, used_bytes
 from neumann.storage.wal.segment import Segment
 
 SEAL_BYTES_MAX = 512
 """An upper bound on the size of a marker's frame."""
 _SECTOR_BYTES = 512
-_ALL_BODIES, _NO_BODIES = 0, (1 << 64) - 1
+_BODY_SIZE_OFFSET = 12
+"""Where a frame's header stores the size of its body, in four bytes."""
 
 
 class End(Enum):
@@ -107,10 +107,11 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
     """
     if not data:
         raise Corrupt(f"{where}: the file is empty")
-    header = segment_format.decode_header(data, where)
-    scanned = scan_frames(data, Segment(where, header.previous), 0, _ALL_BODIES if bodies else _NO_BODIES)
+
+    header, scanned = _scan_file(data, where, ALL_BODIES if bodies else NO_BODIES)
     segment, frames = scanned.segment, scanned.headers
-    last = segment.point(len(frames))
+    last = segment.end
+
     location = f"{where}, offset {segment.end_bytes}, index {last.index + 1}"
     if scanned.bytes_after:
         end, corruption = End.BROKEN, f"{location}: {scanned.why}"
@@ -122,17 +123,17 @@ def scan_segment(data: bytes, where: str, *, bodies: bool, may_be_open: bool = F
         end, corruption = End.BROKEN, f"{location}: it ends here and is not sealed, so it is a part of a file"
 
     return SegmentScan(
-        header,
-        last,
-        frames[0].time_ns if frames else 0,
-        frames[-1].time_ns if frames else 0,
-        sum(f.last_index - f.first_index + 1 for f in frames if f.kind is Kind.DATA),
-        end,
-        corruption,
-        tuple(_restore_points(data, frames)),
-        next((frame.time_ns for frame in frames if frame.kind is Kind.ENDED), None),
-        seal_in(data[-SEAL_BYTES_MAX:]) if end is End.SEALED else None,
-        any(frame.kind is Kind.CONFIGURATION for frame in frames),
+        header=header,
+        last=last,
+        first_time_ns=frames[0].time_ns if frames else 0,
+        last_time_ns=frames[-1].time_ns if frames else 0,
+        entries=sum(frame.last_index - frame.first_index + 1 for frame in frames if frame.kind is Kind.DATA),
+        end=end,
+        corruption=corruption,
+        points=tuple(_restore_points(data, frames)),
+        ended_ns=next((frame.time_ns for frame in frames if frame.kind is Kind.ENDED), None),
+        seal=seal_in(data[-SEAL_BYTES_MAX:]) if end is End.SEALED else None,
+        may_change_members=any(frame.kind is Kind.CONFIGURATION for frame in frames),
     )
 
 
@@ -143,14 +144,20 @@ def scan_part(data: bytes, where: str) -> SegmentScan:
     boundary on. Any other fault makes it BROKEN.
     """
     scanned = scan_segment(data, where, bodies=True, may_be_open=True)
-    if scanned.end is End.BROKEN:
-        written = data[: -(-used_bytes(data) // _SECTOR_BYTES) * _SECTOR_BYTES]
-        try:
-            frame_format.decode(written, intact_frames(data, where).bytes)
-        except CorruptFrame as error:
-            if error.what == "short":
-                return scanned._replace(end=End.OPEN)
+    if scanned.end is End.BROKEN and _has_torn_append(data, where):
+        return scanned._replace(end=End.OPEN)
     return scanned
+
+
+def _has_torn_append(data: bytes, where: str) -> bool:
+    """Return whether the first bad frame is merely incomplete, once trailing sectors of zeros are removed."""
+    used_sectors = (used_bytes(data) + _SECTOR_BYTES - 1) // _SECTOR_BYTES
+    written = data[: used_sectors * _SECTOR_BYTES]
+    try:
+        frame_format.decode(written, intact_frames(data, where).bytes)
+    except CorruptFrame as error:
+        return error.what == "short"
+    return False
 
 
 def seal_frame(end: bytes) -> Frame | None:
@@ -160,7 +167,8 @@ def seal_frame(end: bytes) -> Frame | None:
     """
     # Search backwards for a header whose frame would end exactly at the end of the file.
     for offset in range(len(end) - HEADER_BYTES - 1, -1, -1):
-        body_bytes = int.from_bytes(end[offset + 12 : offset + 16], "little")
+        size_offset = offset + _BODY_SIZE_OFFSET
+        body_bytes = int.from_bytes(end[size_offset : size_offset + 4], "little")
         if offset + HEADER_BYTES + body_bytes == len(end):
             with contextlib.suppress(CorruptFrame):
                 frame = frame_format.decode(end, offset)
@@ -197,15 +205,15 @@ def intact_frames(data: bytes, where: str) -> IntactPrefix:
 
     Raises Corrupt or FormatTooNew if the file's header is unreadable.
     """
-    header = segment_format.decode_header(data, where)
-    segment = scan_frames(data, Segment(where, header.previous), 0, _ALL_BODIES).segment
-    return IntactPrefix(header, segment.point(len(segment.last_indexes)), segment.end_bytes, segment.closed)
+    header, scanned = _scan_file(data, where, ALL_BODIES)
+    segment = scanned.segment
+    return IntactPrefix(header, segment.end, segment.end_bytes, segment.closed)
 
 
 def headers_of(data: bytes, where: str) -> list[FrameHeader]:
     """Return the headers of a file's good frames. Only the bodies of markers are checked."""
-    header = segment_format.decode_header(data, where)
-    return scan_frames(data, Segment(where, header.previous), 0, _NO_BODIES).headers
+    _, scanned = _scan_file(data, where, NO_BODIES)
+    return scanned.headers
 
 
 def configurations_of(data: bytes, where: str, through_index: int | None = None) -> list[Configuration]:
@@ -218,6 +226,11 @@ def configuration_entries(data: bytes, where: str) -> list[tuple[FrameHeader, Co
     """Return all configurations like `configurations_of`, each with the header of its frame."""
     specials = _specials(data, headers_of(data, where), Kind.CONFIGURATION)
     return [(header, entry) for header, entry in specials if isinstance(entry, Configuration)]
+
+
+def _scan_file(data: bytes, where: str, bodies_after: int) -> tuple[SegmentHeader, Scan]:
+    header = segment_format.decode_header(data, where)
+    return header, scan(data, Segment(where, header.previous), bodies_after=bodies_after)
 
 
 def _restore_points(data: bytes, frames: list[FrameHeader]) -> list[RestorePoint]:

@@ -111,10 +111,12 @@ class TwoSlotFile(Generic[T]):
 
     def _slot_sequence(self, data: bytes, slot: int) -> int:
         """Return the sequence number in one slot, or 0 if that slot is corrupt."""
+        slot_data = data[slot * SLOT_BYTES : (slot + 1) * SLOT_BYTES]
         try:
-            return self._decode(data[slot * SLOT_BYTES : (slot + 1) * SLOT_BYTES], self._path)[0]
+            sequence, _ = self._decode(slot_data, self._path)
         except Corrupt:
             return 0
+        return sequence
 
     def _fail(self, error: OSError) -> StorageFailed:
         """Refuse all further writes, and return the error to raise."""

@@ -11,7 +11,7 @@ from neumann.format import segment as segment_format
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import LogPoint
 from neumann.format.segment import SegmentHeader
-from neumann.storage.wal.scan import scan
+from neumann.storage.wal.scan import ALL_BODIES, NO_BODIES, scan
 from neumann.storage.wal.segment import Segment
 
 
@@ -41,7 +41,7 @@ def verify_segment(disk: Disk, path: str, bodies: bool = True) -> SegmentSummary
     """
     data = read_file(disk, path)
     header = segment_format.decode_header(data, path)
-    scanned = scan(data, Segment(path, header.previous), 0, 0 if bodies else (1 << 64) - 1)
+    scanned = scan(data, Segment(path, header.previous), bodies_after=ALL_BODIES if bodies else NO_BODIES)
     segment = scanned.segment
     if scanned.bytes_after or scanned.corrupt is not None:
         raise Corrupt(
@@ -51,10 +51,10 @@ def verify_segment(disk: Disk, path: str, bodies: bool = True) -> SegmentSummary
         )
 
     return SegmentSummary(
-        path,
-        header,
-        tuple(scanned.headers),
-        segment.point(len(segment.last_indexes)),
-        segment.end_bytes,
-        segment.closed and len(data) == segment.end_bytes,
+        path=path,
+        header=header,
+        headers=tuple(scanned.headers),
+        end=segment.end,
+        bytes=segment.end_bytes,
+        sealed=segment.closed and len(data) == segment.end_bytes,
     )
