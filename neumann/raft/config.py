@@ -59,7 +59,7 @@ class InitialState:
         commit_index: If it is above `applied_index`, the first Ready reports it.
         applied_index: How far the log is applied, according to the manifest.
         later_configurations: (index, configuration) of each later one in the log, committed or not.
-        floor: The (term, index) that the log had reached before corruption shortened it, or (0, 0).
+        floor: The (term, index) that the log must reach after losing entries to corruption, or (0, 0).
         can_vote: False if the disk has no vote record. The core then neither votes nor campaigns until a vote
             is durable (R10 in docs/internals/architecture.md).
     """

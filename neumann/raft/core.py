@@ -192,9 +192,9 @@ class Raft:
 
     @property
     def floor(self) -> tuple[int, int]:
-        """The (term, index) that the log had reached before corruption shortened it, or (0, 0).
+        """The (term, index) that the log must reach after losing entries to corruption, or (0, 0).
 
-        The node does not campaign until its log has reached that position again.
+        The node does not campaign until its log has reached that position.
         """
         return self._state.floor
 

@@ -7,13 +7,13 @@ Starting an election:
 * A *pre-vote* tests whether a node could win, and changes no term or vote. Only its winner enters a new term.
 * A voter that heard from a leader within the shortest election timeout (its *lease*) ignores candidates,
   except in a leadership transfer. So a node that returns from a partition disturbs no other node.
-* If the leader's process is known to be gone, the voters do not wait for that timeout. They start *early*
+* If the leader's process seems to be gone, the voters do not wait for that timeout. They start *early*
   pre-votes, one tick apart, in the order of their ids.
 
 Voting:
 
 * A node votes once in a term, and replies only once the vote is durable. The candidate's log must be at least
-  as up to date as the voter's log, and as its *floor*: where that log ended before corruption shortened it.
+  as up to date as the voter's log, and as its *floor*: a bound on the entries that it lost to corruption.
 * A candidate requests votes, and counts itself, only once its own vote is durable. So the log position that
   it reports survives a crash, and a leadership begins with a durable term (R15 in
   docs/internals/architecture.md).

@@ -67,7 +67,8 @@ class Leadership:
         self._round_confirmed = 0
         """The newest round that a majority has acknowledged."""
         self._is_round_due = True
-        """Whether the next flush starts a round even without reads. The first one announces the leader."""
+        """Whether the next flush starts a periodic round: one for the heartbeat timer, as opposed to one for
+        reads. The first one announces the new leader."""
         self._heartbeat_ticks = 0
         """Ticks since a periodic round was last due."""
 

@@ -73,9 +73,10 @@ class State:
         self.durable_vote = (self.term, self.voted_for)
         """The term and vote that are synced. They trail the current ones while the driver writes."""
         self.floor = initial.floor
-        """The (term, index) that the log had reached before corruption cut it short.
+        """The (term, index) that the log must reach after losing entries to corruption, or NO_FLOOR.
 
-        Until the log is that long again, the node votes as if it still were, and does not campaign.
+        It is the log's former end or, if that is unknown, the start of a later term. Until the log reaches
+        it, the node votes as if the log ended there, and does not campaign.
         """
         self.can_vote = initial.can_vote
         """False while there is no vote record, because the node may have voted and forgotten it (R10)."""

@@ -5,7 +5,7 @@ records how far it was durable, and the store's *manifest* how far the table fil
 
 1. Read the segments (discover.py), and classify the result (classify.py).
 2. If entries that were once durable must be given up, call the callback `lose` before any change. It either
-   refuses, or records how far the log once reached (the node's *floor*) and lowers the sync mark.
+   refuses, or records how far the log may have reached (the node's *floor*) and lowers the sync mark.
 3. Save *strays* (segments of other timelines) and everything that will be cut off in aside/, durably.
 4. Truncate the log after its last good frame. Good frames after the sync mark stay, and are written again and
    synced before the node reports them.
@@ -136,8 +136,8 @@ def examine(
             remedy=REMEDY,
         )
 
-    # Find the last frame that may have been acknowledged. It is unknown if the log was once durable beyond
-    # both the readable frames and the sync mark.
+    # Find the last frame that may have been acknowledged. If the log was once durable beyond both the
+    # readable frames and the sync mark, that frame is unknown.
     tail = finder.find_end_after_mark() if chain.end.index <= mark.index else chain.end
     if chain.end.index < durable_index and mark.index < durable_index:
         tail = None

@@ -1,6 +1,6 @@
 """Computes how much of the write-ahead log may be dropped. No I/O.
 
-The log is dropped in whole segment files, and not before it is archived (R7 in
+The log is dropped in whole segment files and, if archiving is on, not before it is archived (R7 in
 docs/internals/architecture.md). `archived_through` is the last archived index, or None if archiving is off.
 """
 
