@@ -1,7 +1,8 @@
-"""Finds the files of published snapshots that `find raft/snapshots -mtime +7 -delete` would soon delete.
+"""Finds the files of published snapshots that an operator's clean-up job would soon delete.
 
-Hard links share their modification time, so that job also matches old table files in today's snapshots.
-The scrub (node/replica/files/scrub.py) verifies these files, and then refreshes their time.
+The job in question is `find raft/snapshots -mtime +7 -delete`. Hard links share their modification time, so
+it also matches old table files in today's snapshots. The scrub (node/replica/scrub.py) verifies the files
+found here, and then refreshes their time.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ REFRESH_AGE_NS = 6 * 86_400 * 1_000_000_000
 
 
 def old_files(disk: Disk, paths: Paths, now_ns: int) -> list[str]:
-    """The files, directories and the link `latest` that are due. A table file is listed under one name."""
+    """Return the paths whose time is due for a refresh: files, directories and the link `latest`.
+
+    A table file is listed under only one of its hard links.
+    """
     due: dict[int | str, str] = {}
     for path in _own_paths(disk, paths):
         with suppress(FileNotFoundError):  # pruned or merged since the listing
@@ -29,8 +33,11 @@ def old_files(disk: Disk, paths: Paths, now_ns: int) -> list[str]:
 
 
 def _own_paths(disk: Disk, paths: Paths) -> list[str]:
-    """Includes the table files in store/, which the next snapshot will link, and the directories, because
-    `find` fails on an old one that is not empty. Files that a user has put there are left out."""
+    """List the paths that the node maintains, without the files that a user has put among them.
+
+    This includes the table files in store/, which the next snapshot will link. It also includes directories,
+    because `find` fails on an old one that is not empty.
+    """
     own = [f"{paths.snapshots}/{names.LATEST}", paths.snapshots]
     for snapshot in filter(names.parse_snapshot, disk.list(paths.snapshots)):
         directory = f"{paths.snapshots}/{snapshot}"

@@ -1,11 +1,13 @@
-"""Fetches one file from a peer, in chunks, under a temporary name. The file gets its own once it is verified.
+"""Downloads one file from a peer, for the install of a snapshot or the repair of a corrupt file.
 
-Fetched files never change (tables are named by their digest, sealed segments by their first index). So after
-a broken connection or a restart, the part that is already here is not fetched again. But it is written again,
-because its fsync may have failed, or may not have happened. A file that fails its check is deleted.
+The file keeps a temporary name until it is verified, and is deleted if it fails that check.
 
-The chunks grow and shrink with the speed of the link, so that a round of them takes about a second. On a slow
-link, large ones would delay the other calls on the connection, and be lost if it breaks.
+A download can resume after a broken connection or a restart, because these files never change: table files
+are named by their digest, and sealed segments by their first index.
+
+Each *round* requests a few chunks concurrently. The chunk size follows the speed of the link, so that a round
+takes about a second. On a slow link, large chunks would delay the other calls on the connection, and be lost
+if it breaks.
 """
 
 from __future__ import annotations
@@ -25,15 +27,21 @@ _CHUNK_BYTES_MIN = 16 * 1024
 _CHUNKS_AT_ONCE = 4
 _ROUND_S = 1.0
 _GROWTH_MAX = 4
+"""The largest factor by which the chunk size grows from one round to the next."""
 _CALL_TIMEOUT_S = 10.0
 _TRIES = 3
 _RETRY_S = 0.5
 
 
 class Part(NamedTuple):
-    """One file, fetched with `method`(*params, offset, length). `bytes` is its size, None if that is unknown.
+    """A file to download. It is unrelated to the parts of a WAL archive.
 
-    `verify`(path) raises Corrupt if the file is not the requested one.
+    Attributes:
+        method: The peer's RPC method, which is called with `(*params, offset, length)`.
+        params: The arguments that identify the file.
+        bytes: The file's size, or None if that is unknown.
+        path: The local destination.
+        verify: Takes a path, and raises Corrupt if the file there is not the requested one.
     """
 
     method: str
@@ -44,13 +52,17 @@ class Part(NamedTuple):
 
 
 class HighWaterMarks:
-    """How far the work on each file has come in any attempt. Repeating that work is not progress."""
+    """The furthest position that any attempt has reached in each file, to tell progress from repetition."""
 
     def __init__(self) -> None:
         self._marks: dict[str, list[int]] = {}
 
     def advance(self, name: str, position: int, readers: int = 1) -> bool:
-        """Whether this position may be new for one of so many readers, which cannot be told apart."""
+        """Record that a reader of `name` has reached `position`, and return whether that may be progress.
+
+        There is one mark for each of the `readers`. They cannot be told apart, so the position is credited to
+        the one whose mark is closest below it.
+        """
         marks = self._marks.setdefault(name, [])
         marks += [0] * (readers - len(marks))
         below = [mark for mark in marks if mark < position]
@@ -62,13 +74,19 @@ class HighWaterMarks:
 async def fetch_part(
     net: Net, address: str, disk: Disk, io_thread: IoThread, part: Part
 ) -> AsyncIterator[range]:
-    """Fetch the file; yields the offsets that each round has stored. Unavailable or OutcomeUnknown: what has
-    arrived is kept. Corrupt: the peer does not send the requested file."""
+    """Download and verify a file, and yield the range of offsets that each round has stored.
+
+    Raises Unavailable or OutcomeUnknown if the peer cannot be reached; the bytes that have arrived are kept.
+    Raises Corrupt if the peer does not send the requested file.
+    """
     building = part.path + names.TEMPORARY
     offset = await io_thread.run(partial(_begin, disk, building, part.bytes))
+
+    # Write the bytes of an earlier attempt again, because their fsync may have failed or never happened.
     step = CHUNK_BYTES * _CHUNKS_AT_ONCE
     for start in range(0, offset, step):
         await io_thread.run(partial(_again, disk, building, start, min(offset, start + step)))
+
     loop = asyncio.get_running_loop()
     is_short, wanted_bytes = False, 0
     while not is_short and (part.bytes is None or offset < part.bytes):
@@ -92,6 +110,7 @@ async def fetch_part(
         await io_thread.run(partial(_append, disk, building, data, offset))
         yield range(offset, offset + len(data))
         offset += len(data)
+
     await io_thread.run(partial(_finish, disk, building, part))
 
 
@@ -108,12 +127,16 @@ async def call(net: Net, address: str, method: str, params: list[object]) -> obj
 
 
 def _begin(disk: Disk, path: str, size: int | None) -> int:
-    """The offset at which to continue: the end of what is already there."""
+    """Prepare the temporary file, and return the offset at which the download continues.
+
+    An existing file is resumed only if the final `size` is known, and the file does not exceed it.
+    """
     if disk.exists(path):
         there = disk.stat(path).size_bytes
         if size is not None and there <= size:
             return there
         disk.unlink(path)
+
     disk.open(path, write=True, create=True).close()
     disk.sync_dir(path.rpartition("/")[0])
     return 0

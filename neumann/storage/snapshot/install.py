@@ -1,12 +1,15 @@
-"""Install: a published snapshot of the leader becomes this node's state.
+"""Replaces this node's state with a published snapshot of the leader: Raft's InstallSnapshot.
 
-`fetch` brings it into `scratch/install/`. It fetches only the tables that this node lacks; tables with the
-same digest are reused. It also fetches every sealed segment above archived-through, so that this node could
-continue the archive. Everything is verified there. An interrupted fetch continues with what is there and
-verified. `activate` then moves it into place with a journaled swap: the old state stays intact until the new
-one is durable, and the vote is not touched.
+An install has two steps:
 
-The leader serves `snapshot.describe`, `snapshot.read` and `segment.read` (snapshot/transfer.py).
+1. `fetch` assembles and verifies the snapshot in `scratch/install/`. It downloads only the table files that
+   this node lacks, and reuses those with the same digest. It also downloads the sealed segments that are not
+   archived yet, so that this node could continue the WAL archive. An interrupted fetch resumes with the files
+   that it has verified.
+2. `activate` moves the result into place with journaled renames (renames.py). The old state stays intact
+   until the new one is durable, and the node's Raft vote is not touched.
+
+The leader's side is transfer.py, which serves `snapshot.describe`, `snapshot.read` and `segment.read`.
 """
 
 from __future__ import annotations
@@ -38,7 +41,12 @@ _Verify = Callable[[TableRef, str], None]
 
 
 class FetchedSnapshot(NamedTuple):
-    """A complete, verified snapshot in `scratch/install/`. `segments` are names, oldest first."""
+    """A complete, verified snapshot in `scratch/install/`.
+
+    Attributes:
+        segments: The file names of the sealed segments that came with it, oldest first.
+        bytes: How many bytes this attempt has downloaded.
+    """
 
     manifest: Manifest
     segments: tuple[str, ...]
@@ -46,7 +54,7 @@ class FetchedSnapshot(NamedTuple):
 
 
 def scratch_directory(paths: Paths) -> str:
-    """The directory in which an install is prepared."""
+    """Return the directory in which an install is prepared."""
     return f"{paths.scratch}/install"
 
 
@@ -61,24 +69,31 @@ async def fetch(
     reuse: Sequence[str] = (),
     marks: HighWaterMarks | None = None,
 ) -> FetchedSnapshot:
-    """Fetch the offered snapshot or, without an offer, the leader's newest.
+    """Fetch the offered snapshot from the leader at `address` or, without an offer, its newest.
 
-    `reuse`: more directories with tables that may be reused, such as a store that was set aside. Unavailable
-    or OutcomeUnknown: try again later. Corrupt: the leader sent something else than it promised.
-    `progress` counts bytes. An I/O thread repeats its last call while a table file is verified. It is not
-    called for work that an earlier attempt with the same `marks` has done.
+    Table files are reused from store/, and from the directories in `reuse`, such as a store that was set
+    aside.
+
+    `progress` receives the bytes downloaded and the total. While a table file is verified, an I/O thread
+    repeats the last call. Work that an earlier attempt with the same `marks` has done is not reported.
+
+    Raises:
+        Unavailable, OutcomeUnknown: The fetch should be tried again later.
+        Corrupt: The leader sent something other than it promised.
     """
     wanted = names.snapshot_name(offer.index, offer.snapshot_term) if offer else ""
     described = await call(net, address, "snapshot.describe", [wanted])
     manifest, tables, segments = _understand(described, offer, address)
     scratch = scratch_directory(paths)
     await io_thread.run(partial(_prepare, disk, scratch, {name for name, _ in segments}))
+
     done = total = 0
 
     def report(work: str, position: int) -> None:
         if progress is not None and (marks is None or marks.advance(work, position)):
             progress(done, total)
 
+    # List the files that must be downloaded.
     verify = partial(_verify_table, disk, report)
     directories = paths.store, *reuse
     missing = await io_thread.run(partial(_reuse, disk, scratch, directories, manifest.tables, verify))
@@ -87,31 +102,36 @@ async def fetch(
         path = f"{scratch}/{names.WAL}/{name}"
         if not await io_thread.run(partial(disk.exists, path)):
             parts.append(Part("segment.read", [name], size, path, partial(_check_segment, disk)))
+
     total = sum(part.bytes or 0 for part in parts)
     for part in parts:
         async for stored in fetch_part(net, address, disk, io_thread, part):
             done += len(stored)
             report(f"fetch {part.path}", stored.stop)
+
     ordered = tuple(sorted(name for name, _ in segments))
     await io_thread.run(partial(_check_chain, disk, scratch, manifest, ordered))
     return FetchedSnapshot(manifest, ordered, done)
 
 
 def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: int) -> None:
-    """Make a fetched snapshot this node's store and log. The log begins after it, as in a new member; the
-    vote stays.
+    """Make a fetched snapshot this node's store and log, without publishing it.
 
-    If this is interrupted at any point, the next start's renames.finish completes it. It does not publish the
-    snapshot.
+    The log begins after the snapshot, as in a new member, and the vote stays. If the swap is interrupted at
+    any point, `renames.finish` completes it at the next start.
     """
     scratch = scratch_directory(paths)
     manifest = fetched.manifest
     disk.make_dirs(paths.store)
     disk.make_dirs(paths.raft)
+
+    # Table files are named by their content, so adding them does not disturb the old state.
     for ref in manifest.tables:
         name = names.table_name(ref.digest)
         link_over(disk, f"{scratch}/{names.STORE}/{name}", f"{paths.store}/{name}")
     disk.sync_dir(paths.store)
+
+    # Prepare the new log and manifest. An earlier attempt may have left files of that log.
     head = names.segment_name(manifest.history.timeline, manifest.point.index + 1)
     for leftover in (f"{scratch}/{names.WAL}/{head}", f"{scratch}/{names.SYNC_MARK}"):
         if disk.exists(leftover):
@@ -139,6 +159,10 @@ def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: 
 def _understand(
     response: object, offer: SnapshotOffer | None, address: str
 ) -> tuple[Manifest, dict[str, int], list[tuple[str, int]]]:
+    """Parse the response to `snapshot.describe`, and raise Corrupt if it is invalid or not the offered one.
+
+    Returns the manifest, the sizes of the table files by name, and (name, size) for each segment.
+    """
     invalid = f"invalid response from {address} to snapshot.describe"
     if not isinstance(response, dict):
         raise Corrupt(invalid)
@@ -150,6 +174,7 @@ def _understand(
         segments = [(str(name), int(size)) for name, size in described["segments"]]
     except (KeyError, TypeError, ValueError) as error:
         raise Corrupt(invalid) from error
+
     if offer and manifest.point != LogPoint(offer.index, offer.snapshot_term, offer.chain):
         raise Corrupt(f"{address} offered snapshot {offer.index} and described {manifest.snapshot_id}")
     for name, _ in segments:
@@ -160,7 +185,7 @@ def _understand(
 
 
 def _prepare(disk: Disk, scratch: str, segments: set[str]) -> None:
-    """Make the directories, and remove segments of an earlier fetch that this snapshot does not need."""
+    """Create the directories, and remove segments of an earlier fetch that this snapshot does not need."""
     for part in (names.STORE, names.WAL):
         disk.make_dirs(f"{scratch}/{part}")
     for name in disk.list(f"{scratch}/{names.WAL}"):
@@ -176,12 +201,12 @@ def _verify_table(disk: Disk, on_step: Callable[[str, int], None], ref: TableRef
 def _reuse(
     disk: Disk, scratch: str, directories: Sequence[str], refs: Sequence[TableRef], verify: _Verify
 ) -> list[TableRef]:
-    """Link the tables that this node already has, after reading and verifying them; return the others."""
+    """Verify and link the table files that this node has in `directories`, and return the missing ones."""
     missing = []
     for ref in refs:
         name = names.table_name(ref.digest)
         path = f"{scratch}/{names.STORE}/{name}"
-        if disk.exists(path):
+        if disk.exists(path):  # An earlier attempt has verified it.
             continue
         for directory in directories:
             if disk.exists(f"{directory}/{name}") and _is_good(verify, f"{directory}/{name}", ref):
@@ -212,13 +237,17 @@ def _table_part(scratch: str, manifest: Manifest, ref: TableRef, size: int, veri
 async def fetch_segment(
     net: Net, address: str, disk: Disk, io_thread: IoThread, path: str, name: str, size: int
 ) -> None:
-    """Fetch one sealed segment of a peer's log to `path`; every byte is verified. Corrupt or Unavailable."""
+    """Download one sealed segment of a peer's log to `path`, and verify every byte.
+
+    Raises the errors of `fetch_part`, such as Corrupt or Unavailable.
+    """
     part = Part("segment.read", [name], size, path, partial(_check_segment, disk))
     async for _ in fetch_part(net, address, disk, io_thread, part):
         pass
 
 
 def _check_segment(disk: Disk, path: str) -> None:
+    """Raise Corrupt unless the file is an intact, sealed segment."""
     scanned = scan_segment(read_file(disk, path), path, bodies=True)
     if scanned.end is not End.SEALED:
         raise Corrupt(scanned.corruption)

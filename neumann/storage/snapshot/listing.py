@@ -1,4 +1,4 @@
-"""A published snapshot as all interfaces show it: plain mappings that fit into JSON."""
+"""Describes a published snapshot as a JSON object, in the form that all interfaces show."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ if TYPE_CHECKING:
 
 
 def summary(published: Published) -> ListedSnapshotJson:
-    """The short form, for lists. The first snapshot of a restored cluster has the time of the restore: it was
-    the state from then on."""
+    """Return the short description of a snapshot, for lists."""
     manifest, time_ns = published.manifest, published.time_ns
     if manifest is not None and time_ns and manifest.point == manifest.history.base:
+        # The first snapshot of a restored cluster shows the time of the restore, when it became the state.
         time_ns = manifest.history.records[-1].time_ns
+
     summary: ListedSnapshotJson = {
         "id": published.id,
         "index": published.index,
@@ -32,10 +33,11 @@ def summary(published: Published) -> ListedSnapshotJson:
 
 
 def detail(published: Published) -> SnapshotDetailReply:
-    """The same, with the contents of its manifest."""
+    """Return the summary together with the contents of the manifest, if that is readable."""
     manifest = published.manifest
     if manifest is None:
         return cast("SnapshotDetailReply", summary(published))
+
     tables: list[TableFileJson] = [
         {"digest": t.name, "rows": t.rows, "tombstones": t.tombstones, "raw_bytes": t.raw_bytes}
         for t in manifest.tables

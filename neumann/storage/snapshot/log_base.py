@@ -1,7 +1,7 @@
-"""The empty log that begins after a snapshot: its first segment and its sync mark.
+"""Creates the empty log that begins after a snapshot: its first segment and its sync mark.
 
-It is made wherever a snapshot replaces a log: in an install, and wherever a new member is made
-(data_directory/adopt.py).
+This is needed wherever a snapshot replaces a log: in an install (install.py), and when a new member is
+created (backup/restore/adopt.py).
 """
 
 from __future__ import annotations
@@ -17,14 +17,16 @@ from neumann.storage.wal.slots import TwoSlotFile
 
 
 def create_log(disk: Disk, raft_directory: str, manifest: Manifest, segment_bytes: int) -> None:
-    """Make `wal/`, with the open segment after the manifest's point, and `sync-mark`, all durable.
+    """Durably create `wal/`, with an open segment that follows the snapshot, and `sync-mark`.
 
-    `wal/` may already have sealed segments that end at that point, and nothing else.
+    `wal/` may already hold sealed segments that end at the snapshot, but nothing else.
     """
     history, point = manifest.history, manifest.point
     files = LogFiles(disk, f"{raft_directory}/{names.WAL}", history.cluster_id, history.timeline)
     log = Log.create(files, point, segment_bytes)
     log.close()
+
+    # The log is synced up to the end of the new segment's header.
     mark = SyncMark(point.index + 1, SEGMENT_HEADER_BYTES, *point, point.index, point.term)
     mark_file = TwoSlotFile(
         disk, f"{raft_directory}/{names.SYNC_MARK}", node_files.encode_mark_slot, node_files.decode_mark

@@ -1,12 +1,15 @@
-"""Chooses the published snapshots that are no longer needed, and removes them.
+"""The retention of published snapshots: chooses those that are no longer needed, and removes them.
 
-These are kept: every snapshot younger than `keep_age_min_s`; one that was requested, for a day; the newest
-`keep_newest`; and the newest of each day for `keep_hourly_days`. The newest of each hour is kept as long, if
-it fits into a budget. The newest complete one is always kept, whatever the settings say. Ages are counted on
-a clock that never jumps. What a request for a snapshot leaves stays for up to an hour, for the copy that
-follows it.
+`prune` keeps a snapshot if it is in use, or belongs to one of these groups:
 
-`spare` lists the snapshots that may go early when disk space is short.
+- Essential, whatever the settings say: the newest complete snapshot, and for a day each one that was
+  requested (`Published.asked`) instead of taken automatically.
+- Recent: the newest `keep_newest`, and all that are younger than `keep_age_min_s`.
+- Daily: the newest of each day, for `keep_hourly_days`.
+- Hourly: the newest of each hour, for just as long, if it fits into a budget of disk space.
+- Possibly being copied: those that remained after the last request, for up to an hour (`left_by_request`).
+
+When disk space is short, `spare` lists the snapshots that may be removed early.
 """
 
 from __future__ import annotations
@@ -27,11 +30,17 @@ _HOUR_NS = 3600 * _SECOND_NS
 _DAY_NS = 24 * _HOUR_NS
 HOURLY_BUDGET_BYTES_MIN = 32 * 1024 * 1024
 COPY_NS_MAX = _HOUR_NS
-"""How long the copy that follows a request may take."""
+"""How long a user's copy of the snapshots may take after the request for a snapshot."""
 
 
 class Policy(NamedTuple):
-    """The keys of [snapshot] that matter here, and the last index that archive_command has passed."""
+    """The retention settings from the configuration's [snapshot] section, and the archive's progress.
+
+    Attributes:
+        keep_hourly_ratio_max: The budget for hourly snapshots, as a multiple of the store's size. 0 means no
+            limit.
+        archived_index: The last log index that `archive_command` has passed.
+    """
 
     keep_newest: int = 3
     keep_hourly_days: int = 7
@@ -41,14 +50,19 @@ class Policy(NamedTuple):
 
 
 class TableSizes(NamedTuple):
-    """The size on disk of each table file, by file name: in the store, and in each snapshot, by its id."""
+    """The sizes of table files on disk: `store[file name]`, and `snapshots[snapshot id][file name]`."""
 
     store: Mapping[str, int]
     snapshots: Mapping[str, Mapping[str, int]]
 
 
 class SpareSnapshot(NamedTuple):
-    """A snapshot that may go early. `is_recent`: `keep_newest` or `keep_age_min_s` would keep it."""
+    """A snapshot that may be removed early.
+
+    Attributes:
+        frees_bytes: The disk space that its removal frees, once those before it in `spare` are gone.
+        is_recent: Whether `keep_newest` or `keep_age_min_s` would keep it.
+    """
 
     id: str
     frees_bytes: int
@@ -56,11 +70,12 @@ class SpareSnapshot(NamedTuple):
 
 
 class Ages:
-    """How old snapshots are. All times but log times are of Clock.elapsed_ns.
+    """Measures the ages of snapshots on a clock that never jumps: `now_ns` is from `Clock.elapsed_ns`.
 
-    For a snapshot from before this start, log time shows how old it was then; `newest_ns` is the newest
-    one's. The time in which the node was down does not count: it can't be distinguished from a clock that was
-    set."""
+    A new snapshot ages from when it is first seen. One from before this start begins with the age that the
+    log's timestamps give it, relative to `newest_ns`, the timestamp of the newest snapshot at the start. The
+    node's downtime does not count, because it can't be distinguished from a clock that was set.
+    """
 
     def __init__(self, newest_ns: int, now_ns: int) -> None:
         self._newest_ns = newest_ns
@@ -68,7 +83,7 @@ class Ages:
         self._seen: dict[str, int] = {}
 
     def of(self, published: Sequence[Published], now_ns: int) -> dict[str, int]:
-        """The age of each snapshot by its id, in ns."""
+        """Return the age of each snapshot in nanoseconds, by id, and forget the snapshots that are gone."""
         ids = {one.id for one in published}
         self._seen = {known: seen_ns for known, seen_ns in self._seen.items() if known in ids}
         return {
@@ -82,7 +97,7 @@ class Ages:
 def choose(
     published: Sequence[Published], policy: Policy, ages: Mapping[str, int], sizes: TableSizes
 ) -> list[str]:
-    """Return the ids of the snapshots to remove, oldest first. No I/O."""
+    """Return the ids of the snapshots that the policy does not keep, oldest first."""
     newest_first = _newest_first(published)
     hourly = [
         snapshot
@@ -99,7 +114,7 @@ def _newest_first(published: Sequence[Published]) -> list[Published]:
 
 
 def _essential(newest_first: Sequence[Published], ages: Mapping[str, int]) -> set[str]:
-    """The snapshots that stay with any settings, and on a full disk. If none is complete, all of them do."""
+    """Return the ids that stay with any settings, even on a full disk. If none is complete, all stay."""
     newest = next((snapshot for snapshot in newest_first if snapshot.complete), None)
     if newest is None:
         return {snapshot.id for snapshot in newest_first}
@@ -108,7 +123,7 @@ def _essential(newest_first: Sequence[Published], ages: Mapping[str, int]) -> se
 
 
 def _recent(newest_first: Sequence[Published], policy: Policy, ages: Mapping[str, int]) -> set[str]:
-    """The snapshots of `keep_newest` and `keep_age_min_s`."""
+    """Return the ids that `keep_newest` and `keep_age_min_s` keep."""
     complete = [snapshot.id for snapshot in newest_first if snapshot.complete]
     age_min_ns = policy.keep_age_min_s * _SECOND_NS
     young = (snapshot.id for snapshot in newest_first if ages[snapshot.id] < age_min_ns)
@@ -116,7 +131,7 @@ def _recent(newest_first: Sequence[Published], policy: Policy, ages: Mapping[str
 
 
 def _newest_of_each(period_ns: int, newest_first: Sequence[Published]) -> list[Published]:
-    """The newest complete snapshot of each hour or day in UTC, newest first."""
+    """Return the newest complete snapshot of each hour or day in UTC, newest first."""
     by_period: dict[int, Published] = {}
     for snapshot in newest_first:
         if snapshot.complete:
@@ -125,17 +140,20 @@ def _newest_of_each(period_ns: int, newest_first: Sequence[Published]) -> list[P
 
 
 def _within_budget(hourly: Sequence[Published], policy: Policy, sizes: TableSizes) -> set[str]:
-    """The daily snapshots, and each other one that still fits into the budget, newest first.
+    """Return the ids of the daily snapshots, and of the other hourly ones that fit into the budget.
 
-    A file counts once, and only if neither the store nor a daily snapshot has it. But once the archive has
-    passed its index, a snapshot counts with its whole size, which is its cost in a copy without hard links.
+    Newer snapshots get the budget first. A file is charged once, and only if neither the store nor a daily
+    snapshot has it. But once the archive has passed a snapshot's index, that snapshot is charged its whole
+    size, which is its cost in a copy without hard links.
     """
     ratio_max = policy.keep_hourly_ratio_max
     if not ratio_max:
         return {snapshot.id for snapshot in hourly}
+
     kept = {daily.id for daily in _newest_of_each(_DAY_NS, hourly)}
     kept_files = set(sizes.store).union(*(sizes.snapshots[daily] for daily in kept))
     left_bytes = max(HOURLY_BUDGET_BYTES_MIN, ratio_max * sum(sizes.store.values()))
+
     for snapshot in hourly:
         files = sizes.snapshots[snapshot.id]
         is_archived = snapshot.index <= policy.archived_index
@@ -150,24 +168,31 @@ def _within_budget(hourly: Sequence[Published], policy: Policy, sizes: TableSize
 def left_by_request(
     published: Sequence[Published], policy: Policy, ages: Mapping[str, int], new_id: str
 ) -> set[str]:
-    """The snapshots that an rsync after the last request may still be reading when `new_id` is published.
+    """Return the ids of the snapshots that a copy may still be reading when `new_id` is published.
 
-    A request itself prunes as usual, or frequent requests would keep everything. One during a pause prunes
-    nothing, so it counts only if there was time to prune since the previous one of its kind.
+    A backup script requests a snapshot, and then copies the directory, for example with rsync. So the last
+    requested snapshot and all older ones are held for up to COPY_NS_MAX.
     """
     new = next((snapshot for snapshot in published if snapshot.id == new_id), None)
+    # A request itself prunes as usual, or frequent requests would keep everything.
     if new is None or new.asked or not policy.keep_age_min_s:
         return set()
+
     requests = [one for one in _newest_first(published) if one.asked and one.index < new.index]
     if not requests:
         return set()
     request, *earlier = requests
-    # Log time also counts the time in which the node was down.
+
+    # Unlike `ages`, the log's timestamps include the time in which the node was down.
     if max(ages[request.id], new.time_ns - request.time_ns) >= COPY_NS_MAX:
         return set()
+
+    # A request prunes nothing while writes are paused. So such a request holds snapshots only if there was
+    # time to prune since the previous one of its kind.
     shortly_before = (one for one in earlier if request.time_ns - one.time_ns < 2 * COPY_NS_MAX)
     if _is_paused(request) and any(map(_is_paused, shortly_before)):
         return set()
+
     return {snapshot.id for snapshot in published if snapshot.index <= request.index}
 
 
@@ -185,17 +210,22 @@ def prune(
     in_use: Collection[str] = (),
     new_id: str = "",
 ) -> list[str]:
-    """Remove what the policy does not keep, unless it is in use; return the ids. `new_id` is the snapshot
-    that was just published."""
+    """Remove the snapshots that are no longer needed, and return their ids.
+
+    `store_sizes` has the sizes of the store's table files by name. The snapshots `in_use` stay in any case.
+    `new_id` is the snapshot that was just published.
+    """
     own = _own(disk, paths)
     snapshot_sizes = {
         snapshot.id: {name: stat.size_bytes for name, stat in _table_files(disk, snapshot).items()}
         for snapshot in own
     }
+
     ages_ns = ages.of(own, now_ns)
     held = {*in_use, *left_by_request(own, policy, ages_ns, new_id)}
     chosen = choose(own, policy, ages_ns, TableSizes(store_sizes, snapshot_sizes))
     gone = [snapshot_id for snapshot_id in chosen if snapshot_id not in held]
+
     for snapshot_id in gone:
         remove(disk, paths, snapshot_id)
     return gone
@@ -204,15 +234,17 @@ def prune(
 def spare(
     disk: Disk, paths: Paths, policy: Policy, ages: Ages, now_ns: int, in_use: Collection[str]
 ) -> list[SpareSnapshot]:
-    """The snapshots that may go early: the hourly and daily ones, then the recent ones, each oldest first.
+    """List the snapshots that may be removed early, in the order in which they should go.
 
-    Each comes with the bytes that its removal frees, once those before it are gone. A table file is freed
-    with its last hard link, so one that the store, a kept snapshot or a local backup shares frees nothing.
+    The hourly and daily ones come before the recent ones, and each group is sorted oldest first.
     """
     newest_first = _newest_first(_own(disk, paths))
     ages_ns = ages.of(newest_first, now_ns)
     kept = {*_essential(newest_first, ages_ns), *in_use}
     recent = _recent(newest_first, policy, ages_ns)
+
+    # A table file is freed with its last hard link. So a file that the store, a kept snapshot or a local
+    # backup shares frees nothing.
     removed_links: Counter[int] = Counter()
     candidates = []
     for snapshot in sorted(newest_first, key=lambda snapshot: (snapshot.id in recent, snapshot.index)):
@@ -228,8 +260,9 @@ def spare(
 
 
 def _table_files(disk: Disk, snapshot: Published) -> dict[str, FileStat]:
-    """Users may delete a snapshot or its files at any time, or put a plain file in its place."""
+    """Return the status of each table file in a snapshot, by file name."""
     files = {}
+    # Users may delete a snapshot or its files at any time, or put a plain file in its place.
     with suppress(FileNotFoundError, NotADirectoryError):
         for name in filter(names.parse_table, disk.list(snapshot.path)):
             with suppress(FileNotFoundError):
@@ -238,16 +271,13 @@ def _table_files(disk: Disk, snapshot: Published) -> dict[str, FileStat]:
 
 
 def _own(disk: Disk, paths: Paths) -> list[Published]:
-    """The snapshots that may be pruned. A flat copy, which a person made, stays."""
+    """List the snapshots in directories named by their id. Others, such as a user's flat copy, stay."""
     listed = list_published(disk, paths.snapshots, with_sessions=False)
     return [p for p in listed if p.path == f"{paths.snapshots}/{p.id}"]
 
 
 def remove(disk: Disk, paths: Paths, snapshot_id: str) -> None:
-    """Rename it first, so that a half-removed snapshot is never listed.
-
-    A directory in a container image's layer cannot be renamed, and is removed in place. A crash then leaves
-    an incomplete snapshot, which is never used, and is pruned again."""
+    """Remove a snapshot. It is renamed first, so that a half-removed snapshot is never listed."""
     path = f"{paths.snapshots}/{snapshot_id}"
     going = path + names.TEMPORARY
     disk.remove_tree(going)
@@ -256,6 +286,9 @@ def remove(disk: Disk, paths: Paths, snapshot_id: str) -> None:
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
+        # A directory in a container image's layer cannot be renamed, so remove it in place. A crash then
+        # leaves an incomplete snapshot, which is never used, and is pruned again.
         going = path
+
     disk.sync_dir(paths.snapshots)
     disk.remove_tree(going)

@@ -1,17 +1,23 @@
-"""Published snapshots on disk: `raft/snapshots/<index>-<term>/` holds a manifest and its tables.
+"""Publishes snapshots as directories that users and peers can copy, and reads such directories.
 
-The tables are hard links to those in store/, so publishing costs no space. A directory is built under a
-temporary name, synced and renamed, so it appears atomically. `latest`, a relative link, is
-switched last.
+    raft/snapshots/
+        <index>-<term>/    a manifest, and hard links to its table files in store/
+        latest             a relative symbolic link to the newest complete snapshot
 
-Users copy from here and delete here. So a node never needs these files for its own restart, and never chooses
-an incomplete snapshot. `audit` links missing files of the newest one again, and aging.py keeps them all out
-of the reach of `find -mtime +7 -delete`. Users also put other snapshots here. If one has the name of the
-node's own, it is renamed; it is never mixed with the own one, and never lost.
+Thanks to the hard links, publishing costs no disk space. A directory is built under a temporary name, synced
+and renamed, so it appears atomically. `latest` is switched last.
 
-Readers also accept a flat copy (manifest and tables directly in the directory) and subdirectories with any
-name, as `scp` and `rsync` leave them. In a repository that is, or was, in an object store, tables may be
-stored in `tables/` beside `snapshots/`, once for all snapshots: `table_path` finds them.
+Users may delete files here. So a node never needs them for its own restart, and never chooses an incomplete
+snapshot. `audit` restores missing files of the newest snapshot, and aging.py keeps all of them out of the
+reach of `find -mtime +7 -delete`. Users may also put other snapshots here. If one has the name of a snapshot
+of this node, it is renamed, so that it is neither lost nor mixed with the node's.
+
+The reading functions also serve copies and repositories, and therefore accept further layouts:
+
+- Subdirectories with any name, or a *flat copy* with the manifest and the table files directly in the
+  directory. `scp` and `rsync` leave these.
+- A *pool*: `tables/` beside `snapshots/` holds each table file once for all snapshots. A repository that is,
+  or was, in an object store may have one.
 """
 
 from __future__ import annotations
@@ -34,14 +40,19 @@ from neumann.format.names import Paths
 from neumann.format.system_files import is_system_file
 
 REQUESTED = "asked"
-"""An empty file in a snapshot that was, or may have been, requested. It is pruned later."""
+"""The name of an empty file that marks a snapshot as requested, or possibly so. Pruning keeps it longer."""
 
 
 class Published(NamedTuple):
-    """A snapshot in some directory.
+    """A snapshot as it was found in a directory.
 
-    `complete`: its manifest is readable, and every table is there. `manifest` is None if it is not readable;
-    then `time_ns` is 0, and `corruption` gives the reason. `bytes` is the size of the files that are there.
+    Attributes:
+        time_ns: The time in the manifest, or 0 if that is unreadable.
+        bytes: The size of the files that are present.
+        complete: Whether the manifest is readable, and every table file is present.
+        asked: Whether the snapshot has the file REQUESTED.
+        manifest: None if it is unreadable.
+        corruption: Why the snapshot is not complete, or "".
     """
 
     id: str
@@ -57,10 +68,14 @@ class Published(NamedTuple):
 
 
 def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False) -> str:
-    """Publish a snapshot whose tables are in store/; return its directory. May be repeated."""
+    """Publish a snapshot whose table files are in store/, and return its directory. Idempotent.
+
+    `asked` marks the snapshot as requested.
+    """
     snapshot_id = manifest.snapshot_id
     final = f"{paths.snapshots}/{snapshot_id}"
     disk.make_dirs(paths.snapshots)
+
     if _is_there(disk, final, manifest):
         _repair_file(disk, paths, manifest)
         if asked and not disk.exists(f"{final}/{REQUESTED}"):
@@ -86,11 +101,14 @@ def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False
 def list_published(
     disk: Files, directory: str, only: Sequence[str] | None = None, *, with_sessions: bool = True
 ) -> list[Published]:
-    """Every snapshot in that directory, newest first. If one is there twice, it is listed once. `only` limits
-    that to some names of the directory's listing.
+    """List the snapshots in a directory, newest first. Of two copies, a complete one is preferred.
 
-    The sessions can take megabytes in each manifest. Without them, a manifest only describes its snapshot:
-    use `open_published` to get one that can be stored, sent or compared."""
+    Each snapshot is listed once. `only` limits the search to these names of the directory's listing.
+
+    The client sessions can take megabytes in each manifest, and `with_sessions=False` drops them. Such a
+    manifest only describes its snapshot: use `open_published` to get one that can be stored, sent or
+    compared.
+    """
     by_id: dict[str, Published] = {}
     pool = _pool(directory)
     pooled = frozenset(disk.list(pool))
@@ -109,19 +127,22 @@ def list_published(
 
 
 def table_path(disk: Files, directory: str, digest: bytes) -> str:
-    """Where the table of the snapshot in `directory` is. If it is nowhere, the path in that directory."""
+    """Return the path of a table file of the snapshot in `directory`, which may be in a pool.
+
+    If the file exists nowhere, returns the path that it would have in `directory`.
+    """
     paths = possible_table_paths(directory, digest)
     return next(filter(disk.exists, paths), paths[0])
 
 
 def possible_table_paths(directory: str, digest: bytes) -> list[str]:
-    """Where a table file of the snapshot in `directory` may be. The first one that exists counts."""
+    """Return the paths at which a snapshot's table file may be. The first one that exists counts."""
     pools = _pool(posixpath.dirname(directory)), _pool(directory)  # the second one for a flat copy
     return [f"{parent}/{names.table_name(digest)}" for parent in (directory, *pools)]
 
 
 def _pool(snapshots: str) -> str:
-    """The directory with the tables of all snapshots in this one, if there is such a directory."""
+    """Return the path of the pool for a directory of snapshots. The pool need not exist."""
     return f"{posixpath.dirname(snapshots)}/{names.TABLES}"
 
 
@@ -130,7 +151,10 @@ def newest_complete(disk: Files, directory: str) -> Published | None:
 
 
 def open_published(disk: Files, directory: str) -> Manifest:
-    """The manifest of the snapshot in that directory; NotFound if there is none, Corrupt if incomplete."""
+    """Return the manifest of the snapshot in `directory`.
+
+    Raises NotFound if there is no snapshot, and Corrupt if it is incomplete.
+    """
     try:
         data = read_file(disk, f"{directory}/{names.MANIFEST}")
     except (FileNotFoundError, NotADirectoryError):
@@ -143,7 +167,7 @@ def open_published(disk: Files, directory: str) -> Manifest:
 
 
 def put_back(disk: Disk, paths: Paths, published: Published) -> None:
-    """Link a complete snapshot's tables into store/, which lacks them. The caller writes the manifest."""
+    """Link the table files that store/ lacks from a complete snapshot. The caller writes the manifest."""
     assert published.complete and published.manifest is not None
     disk.make_dirs(paths.store)
     for ref in published.manifest.tables:
@@ -154,7 +178,7 @@ def put_back(disk: Disk, paths: Paths, published: Published) -> None:
 
 
 def relink(disk: Disk, paths: Paths, name: str) -> None:
-    """The table in store/ was replaced: link every published snapshot that has it to the new file."""
+    """Link every published snapshot with the table file `name` to the file that has replaced it in store/."""
     for snapshot in filter(names.parse_snapshot, disk.list(paths.snapshots)):
         path = f"{paths.snapshots}/{snapshot}/{name}"
         if disk.exists(path) and link_over(disk, f"{paths.store}/{name}", path):
@@ -162,7 +186,7 @@ def relink(disk: Disk, paths: Paths, name: str) -> None:
 
 
 def audit(disk: Disk, paths: Paths, manifest: Manifest) -> int:
-    """Complete the newest published snapshot, which has this `manifest`; return the number of missing files.
+    """Repair the newest published snapshot, which has this `manifest`; return how many files were missing.
 
     This also removes what a crash left half-built. It runs at start and every minute.
     """
@@ -170,6 +194,7 @@ def audit(disk: Disk, paths: Paths, manifest: Manifest) -> int:
     for name in disk.list(paths.snapshots):
         if name.endswith(names.TEMPORARY):
             _remove_any(disk, f"{paths.snapshots}/{name}")
+
     if not _is_there(disk, f"{paths.snapshots}/{manifest.snapshot_id}", manifest):
         publish(disk, paths, manifest)
         return 1 + len(manifest.tables)
@@ -179,8 +204,11 @@ def audit(disk: Disk, paths: Paths, manifest: Manifest) -> int:
 
 
 def _is_there(disk: Disk, path: str, manifest: Manifest) -> bool:
-    """Whether that snapshot's directory exists, complete or not. A different snapshot with its name is
-    renamed: snapshots of two clusters may well have the same index and term."""
+    """Return whether `path` already holds this snapshot, complete or not. Move anything else out of the way.
+
+    A different snapshot is renamed to `<path>.<n>`: those of two clusters may well have the same index and
+    term. A directory without a readable manifest counts as this snapshot.
+    """
     if not disk.exists(path):
         return False
     try:
@@ -191,6 +219,7 @@ def _is_there(disk: Disk, path: str, manifest: Manifest) -> bool:
         return True
     except NotADirectoryError:
         pass  # a user's file with that name
+
     beside = next(name for n in itertools.count(1) if not disk.exists(name := f"{path}.{n}"))
     disk.rename(path, beside)
     disk.sync_dir(posixpath.dirname(path))
@@ -198,7 +227,7 @@ def _is_there(disk: Disk, path: str, manifest: Manifest) -> bool:
 
 
 def _repair_file(disk: Disk, paths: Paths, manifest: Manifest) -> int:
-    """Restore missing tables (as links) and a missing manifest in the snapshot's directory."""
+    """Restore the table files and the manifest that a published snapshot lacks, and return their number."""
     directory = f"{paths.snapshots}/{manifest.snapshot_id}"
     missing = 0
     for ref in manifest.tables:
@@ -206,6 +235,7 @@ def _repair_file(disk: Disk, paths: Paths, manifest: Manifest) -> int:
         if not disk.exists(f"{directory}/{name}"):
             hard_link(disk, f"{paths.store}/{name}", f"{directory}/{name}")
             missing += 1
+
     if not disk.exists(f"{directory}/{names.MANIFEST}"):
         building = f"{directory}/{names.MANIFEST}{names.TEMPORARY}"
         if disk.exists(building):
@@ -213,6 +243,7 @@ def _repair_file(disk: Disk, paths: Paths, manifest: Manifest) -> int:
         write_new(disk, building, manifest_format.encode(manifest))
         disk.rename(building, f"{directory}/{names.MANIFEST}")
         missing += 1
+
     if missing:
         disk.sync_dir(directory)
     return missing
@@ -225,7 +256,8 @@ def _point_latest(disk: Disk, paths: Paths) -> None:
     if newest is None or _link_target(disk, link) == posixpath.basename(newest.path):
         return
     if disk.exists(link) and _link_target(disk, link) is None:
-        return
+        return  # Something other than a link has that name, and is left alone.
+
     building = link + names.TEMPORARY
     if disk.exists(building):
         disk.unlink(building)
@@ -235,15 +267,12 @@ def _point_latest(disk: Disk, paths: Paths) -> None:
 
 
 def latest(disk: Files, directory: str) -> str:
-    """The id of the snapshot that `latest` points to; "" if there is no such link."""
+    """Return the id of the snapshot that `latest` points to, or "" if there is no such link."""
     return _link_target(disk, f"{directory}/{names.LATEST}") or ""
 
 
 def _newest_own(disk: Files, directory: str) -> Published | None:
-    """The newest complete snapshot that has a directory of its own.
-
-    Usually the names of the directories are enough to find it, without reading older manifests.
-    """
+    """Return the newest complete snapshot that has a directory of its own, unlike a flat copy."""
     candidates = [path for path in _candidates(disk, directory) if path != directory]
     named = {path: point for path in candidates if (point := names.parse_snapshot(posixpath.basename(path)))}
     newest_first = sorted(named, key=named.__getitem__, reverse=True)
@@ -255,7 +284,7 @@ def _newest_own(disk: Files, directory: str) -> Published | None:
 
 
 def _link_target(disk: Files, path: str) -> str | None:
-    """The content of a symbolic link; None if there is nothing, or no link."""
+    """Return the target of a symbolic link, or None if `path` is missing or not a link."""
     try:
         return disk.read_link(path)
     except OSError as error:
@@ -265,7 +294,7 @@ def _link_target(disk: Files, path: str) -> str | None:
 
 
 def _candidates(disk: Files, directory: str, only: Sequence[str] | None = None) -> Iterator[str]:
-    """Directories that may hold a snapshot: those in this one, without links, and then this one."""
+    """Yield the paths that may hold a snapshot: subdirectories, but no links, and then a flat copy."""
     listed = disk.list(directory) if only is None else only
     for name in listed:
         path = f"{directory}/{name}"
@@ -278,7 +307,8 @@ def _candidates(disk: Files, directory: str, only: Sequence[str] | None = None) 
 
 
 def _is_renamed_snapshot(disk: Files, path: str) -> bool:
-    """The path may instead belong to another program, which can remove it or keep it private."""
+    """Return whether `path` is a directory with a manifest."""
+    # The path may instead belong to another program, which can remove it or keep it private.
     try:
         return disk.stat(path).is_directory and disk.exists(f"{path}/{names.MANIFEST}")
     except FileNotFoundError:
@@ -290,7 +320,7 @@ def _is_renamed_snapshot(disk: Files, path: str) -> bool:
 
 
 def _names(disk: Files, path: str) -> list[str]:
-    """The names in a directory; none if it is not a directory."""
+    """List a directory, or return [] if `path` is not a directory."""
     try:
         return disk.list(path)
     except NotADirectoryError:
@@ -298,8 +328,10 @@ def _names(disk: Files, path: str) -> list[str]:
 
 
 def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = frozenset()) -> Published:
-    """Describe a snapshot from its manifest and from the names and sizes of its files. `pooled` are the names
-    in `pool`."""
+    """Describe the snapshot at `path` from its manifest, and from the names and sizes of its files.
+
+    `pooled` has the names of the files in the directory `pool`.
+    """
     size = 0
     present: set[str] = set()
     listed = _names(disk, path)
@@ -310,6 +342,7 @@ def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = fr
                 size += stat.size_bytes
                 present.add(name)
     asked = REQUESTED in listed
+
     try:
         data = read_file(disk, f"{path}/{names.MANIFEST}")
         manifest = manifest_format.decode(data, f"{path}/{names.MANIFEST}")
@@ -323,6 +356,8 @@ def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = fr
         return Published(
             names.snapshot_name(index, term), index, term, 0, path, size, False, asked, None, corruption
         )
+
+    # Table files that are not in the snapshot's directory may be in the pool.
     absent = {names.table_name(ref.digest) for ref in manifest.tables} - present
     for name in absent & pooled:
         with contextlib.suppress(FileNotFoundError):

@@ -1,13 +1,17 @@
-"""Journaled renames: old state goes aside and new state takes its place, in one step.
+"""Swaps the state of a data directory for a new one, with renames that a journal makes crash-safe.
 
-The order: all new state is complete and synced; the journal becomes durable; the old state goes aside; the
-new state takes its place; the journal is removed. A crash before the journal is durable changes nothing.
-After a later crash, `finish` continues where the swap stopped. If the new state was deleted meanwhile, or
-the file system refuses a rename, the old state is moved back. Nothing is deleted except what the journal
-lists in `remove`.
+The install of a snapshot uses this (install.py), and so does everything else that replaces a data directory's
+state (backup/restore/swap.py). Once the caller has completed and synced the new state, `run` takes these
+steps:
 
-An install uses this (snapshot/install.py), and so does everything else that replaces a data directory's state
-(data_directory/swap.py). `finish` must run before anything else looks at the directory.
+1. Write the journal durably. It lists all moves, relative to the data directory.
+2. Move the old state out of the way (`journal.aside`).
+3. Move the new state into place (`journal.place`).
+4. Delete the trees in `journal.remove`, and then the journal. No other data is deleted.
+
+A crash before the journal is durable changes nothing. After a later crash, `finish` continues where the swap
+stopped, so it must run before anything else looks at the directory. If the new state was deleted in the
+meantime, or the file system refuses a rename, the old state is moved back.
 """
 
 from __future__ import annotations
@@ -29,9 +33,11 @@ is a mount point, or belongs to another user."""
 
 
 def run(disk: Disk, paths: Paths, journal: Journal) -> None:
-    """Do the swap. The sources of `place` must exist and be synced; the sources of `aside` must exist.
+    """Perform the swap that `journal` describes.
 
-    RefusedByState, with the old state in place, if the file system refuses a rename."""
+    The sources of all moves must exist, and those of the new state must be synced. Raises RefusedByState,
+    with the old state in place, if the file system refuses a rename.
+    """
     assert not disk.exists(paths.journal), "finish the interrupted swap first"
     assert all(disk.exists(f"{paths.root}/{source}") for source, _ in (*journal.aside, *journal.place))
     write_durable(disk, paths.journal, journal_format.encode(journal))
@@ -39,12 +45,12 @@ def run(disk: Disk, paths: Paths, journal: Journal) -> None:
 
 
 def finish(disk: Disk, paths: Paths) -> str:
-    """Finish or undo the swap in the journal. Returns a message that reports which, or "" without a
-    journal."""
+    """Finish or undo an interrupted swap. Return a message that reports which, or "" if there was none."""
     try:
         data = read_file(disk, paths.journal)
     except FileNotFoundError:
         return ""
+
     journal = journal_format.decode(data, paths.journal)
     try:
         return _swap(disk, paths, journal)
@@ -53,13 +59,16 @@ def finish(disk: Disk, paths: Paths) -> str:
 
 
 def _swap(disk: Disk, paths: Paths, journal: Journal) -> str:
+    """Perform the steps that are not done yet, and return the message for `finish`."""
     for source, target in journal.aside:
         if not disk.exists(f"{paths.root}/{target}") and disk.exists(f"{paths.root}/{source}"):
             _move_or_give_up(disk, paths, journal, source, target)
     _sync_parents(disk, paths, journal.aside)
+
     if lost := _move_new_state(disk, paths, journal):
         _undo(disk, paths, journal, lost)
         return f"undid the interrupted {journal.purpose}: {lost} was gone"
+
     for tree in journal.remove:
         disk.remove_tree(f"{paths.root}/{tree}")
     _remove_journal(disk, paths)
@@ -67,7 +76,10 @@ def _swap(disk: Disk, paths: Paths, journal: Journal) -> str:
 
 
 def _move_new_state(disk: Disk, paths: Paths, journal: Journal) -> str:
-    """Move the new state into place. Returns the first source that is lost, or ""."""
+    """Move the new state into place, and return "".
+
+    If a move has neither its source nor its target, stop there and return the lost source.
+    """
     for source, target in journal.place:
         if disk.exists(f"{paths.root}/{source}"):
             _move_or_give_up(disk, paths, journal, source, target)
@@ -78,7 +90,10 @@ def _move_new_state(disk: Disk, paths: Paths, journal: Journal) -> str:
 
 
 def _undo(disk: Disk, paths: Paths, journal: Journal, lost: str) -> None:
-    """Move the old state back. That is possible only while none of the new state is in place."""
+    """Move the old state back, because the path `lost` of the new state has disappeared.
+
+    That is possible only while none of the new state has taken its place. Otherwise, raise Corrupt.
+    """
     for source, target in journal.aside:
         if disk.exists(f"{paths.root}/{source}"):
             raise Corrupt(
@@ -89,6 +104,7 @@ def _undo(disk: Disk, paths: Paths, journal: Journal, lost: str) -> None:
 
 
 def _move_or_give_up(disk: Disk, paths: Paths, journal: Journal, source: str, target: str) -> None:
+    """Perform one move. If it is refused permanently, reverse the earlier ones and raise RefusedByState."""
     try:
         _move(disk, paths, source, target)
     except OSError as error:
@@ -104,12 +120,14 @@ def _move_or_give_up(disk: Disk, paths: Paths, journal: Journal, source: str, ta
 
 
 def _give_up(disk: Disk, paths: Paths, journal: Journal, done: Sequence[Move]) -> None:
-    """Reverse the moves that are done. Each is synced before the next, so that a crash leaves a state from
-    which `finish` can continue."""
+    """Reverse the moves that are `done`, and remove the journal."""
     for source, target in reversed(done):
         _move(disk, paths, target, source)
+        # Sync each move before the next, so that a crash leaves a state from which `finish` can continue.
         _sync_parents(disk, paths, [(target, source)])
     _remove_journal(disk, paths)
+
+    # Remove the directories that were to hold the old state, if they are empty.
     for _, target in journal.aside:
         directory = posixpath.dirname(f"{paths.root}/{target}")
         if not disk.list(directory):
@@ -123,10 +141,10 @@ def _move(disk: Disk, paths: Paths, source: str, target: str) -> None:
 
 
 def _sync_parents(disk: Disk, paths: Paths, moves: Iterable[Move]) -> None:
-    """Sync targets first: a name must be durable at its new location before it disappears from the old
-    one."""
+    """Make the moves durable by syncing the directories of their targets and sources."""
     targets = {posixpath.dirname(f"{paths.root}/{target}") for _, target in moves}
     sources = {posixpath.dirname(f"{paths.root}/{source}") for source, _ in moves}
+    # Targets go first: a name must be durable at its new location before it disappears from the old one.
     for directory in (*sorted(targets), *sorted(sources - targets)):
         if disk.exists(directory):
             disk.sync_dir(directory)

@@ -1,7 +1,7 @@
-"""The leader's side of an install: describes a published snapshot, and returns its bytes.
+"""Serves the files that a peer needs to install a snapshot (install.py), or to repair a corrupt file.
 
-A peer names files only by their names. So it can open nothing but the files of a snapshot's directory, the
-tables of the live state, and the log's segments.
+A peer sends file names, never paths, and each name is validated. So it can open nothing but the files of a
+snapshot's directory, the table files of the live state, and the log's segments.
 """
 
 from __future__ import annotations
@@ -27,10 +27,12 @@ def describe(
     segments: list[SegmentInfo],
     archived_through: int | None,
 ) -> DescribeSnapshotReply:
-    """The manifest, its tables, and the sealed segments above archived-through, up to the snapshot.
+    """Return a snapshot's manifest, and the names and sizes of the files that a peer needs to install it.
 
-    Only snapshots that this node published on this timeline count, because users put copies of others beside
-    them.
+    Those are its table files, and the sealed `segments` that end after the index `archived_through`, up to
+    the snapshot. If `archived_through` is None, no segments are listed.
+
+    An empty `snapshot_id` selects the newest complete snapshot. Raises NotFound if none matches.
     """
     own = [
         p
@@ -41,6 +43,7 @@ def describe(
     chosen = next((p for p in own if snapshot_id in ("", p.id)), None)
     if chosen is None or chosen.manifest is None:
         raise NotFound(f"no complete published snapshot {snapshot_id or 'at all'} here")
+
     tables = [
         (ref.name, disk.stat(publish.table_path(disk, chosen.path, ref.digest)).size_bytes)
         for ref in chosen.manifest.tables
@@ -49,6 +52,7 @@ def describe(
     if archived_through is not None:
         through, index = archived_through, chosen.manifest.point.index
         needed = [s for s in segments if s.sealed and through < s.last_index <= index]
+
     return {
         "id": chosen.id,
         "manifest": manifest_format.encode(publish.open_published(disk, chosen.path)),
@@ -60,7 +64,7 @@ def describe(
 def read_snapshot_file(
     disk: Disk, paths: Paths, snapshot_id: str, name: str, offset: int, length: int
 ) -> bytes:
-    """Bytes of one table of a published snapshot."""
+    """Read a chunk of a table file of a published snapshot."""
     digest = names.parse_table(name)
     if names.parse_snapshot(snapshot_id) is None or digest is None:
         raise BadInput(f"{snapshot_id!r} / {name!r} is not a file of a snapshot")
@@ -69,13 +73,14 @@ def read_snapshot_file(
 
 
 def read_table(disk: Disk, paths: Paths, name: str, offset: int, length: int) -> bytes:
-    """Bytes of a table of the live state, with which a peer repairs its own copy."""
+    """Read a chunk of a table file of the live state, with which a peer repairs its own copy."""
     if names.parse_table(name) is None:
         raise BadInput(f"{name!r} is not a table file")
     return _read(disk, f"{paths.store}/{name}", offset, length)
 
 
 def read_segment(disk: Disk, paths: Paths, name: str, offset: int, length: int) -> bytes:
+    """Read a chunk of a segment of this node's log."""
     if names.parse_segment(name) is None:
         raise BadInput(f"{name!r} is not a segment")
     return _read(disk, f"{paths.wal}/{name}", offset, length)
@@ -84,6 +89,7 @@ def read_segment(disk: Disk, paths: Paths, name: str, offset: int, length: int) 
 def _read(disk: Disk, path: str, offset: int, length: int) -> bytes:
     if not 0 < length <= CHUNK_BYTES_MAX or offset < 0:
         raise BadInput(f"a read of {length} bytes at {offset}; at most {CHUNK_BYTES_MAX} at once")
+
     try:
         file = disk.open(path)
     except FileNotFoundError:

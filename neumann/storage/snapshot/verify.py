@@ -13,7 +13,13 @@ from neumann.storage.store.view import View
 
 
 class Summary(NamedTuple):
-    """A snapshot in which every byte was read and is good. `rows` counts tombstones too."""
+    """The result of verifying a snapshot in which every byte is intact.
+
+    Attributes:
+        tables: The number of table files.
+        rows: The rows in all those files, including tombstones and overwritten versions.
+        bytes: The size of those files.
+    """
 
     id: str
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused here
@@ -26,13 +32,16 @@ class Summary(NamedTuple):
 
 
 def verify_snapshot(disk: Files, directory: str) -> Summary:
-    """Read all of a snapshot. NotFound if there is none; Corrupt names the file and the offset."""
+    """Verify the manifest and all table files of the snapshot in `directory`.
+
+    Raises NotFound if there is no snapshot, and Corrupt, with the file and the offset, for corruption.
+    """
     manifest = open_published(disk, directory)
     return verify_tables(disk, directory, manifest)
 
 
 def verify_tables(disk: Files, directory: str, manifest: Manifest) -> Summary:
-    """Read every table of a manifest, wherever the manifest itself is."""
+    """Verify every table file that `manifest` lists. The manifest itself need not be in `directory`."""
     size = 0
     for ref in manifest.tables:
         table = Table(disk, table_path(disk, directory, ref.digest), ref)
@@ -42,7 +51,7 @@ def verify_tables(disk: Files, directory: str, manifest: Manifest) -> Summary:
 
 
 def summarize(manifest: Manifest, size: int) -> Summary:
-    """The summary of a snapshot that was verified."""
+    """Build the summary of a verified snapshot whose table files take `size` bytes."""
     return Summary(
         manifest.snapshot_id,
         manifest.point.index,
@@ -56,6 +65,6 @@ def summarize(manifest: Manifest, size: int) -> Summary:
 
 
 def open_view(disk: Files, directory: str, manifest: Manifest, cache: BlockCache | None = None) -> View:
-    """The rows of a snapshot, read directly from its tables."""
+    """Return a view that reads a snapshot's rows directly from its table files."""
     tables = [Table(disk, table_path(disk, directory, ref.digest), ref, cache) for ref in manifest.tables]
     return View({}, (), tables)
