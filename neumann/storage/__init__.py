@@ -1,4 +1,4 @@
-"""What a node keeps on its own disk.
+"""Everything that a node stores on its own disk, and the code that reads and changes it.
 
 query/     SQL over the rows
 snapshot/  published snapshots

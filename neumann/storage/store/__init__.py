@@ -1,5 +1,8 @@
-"""The rows: a memtable over sorted tables, and the manifests that name them (decisions: The store).
+"""The LSM tree that holds a node's rows: a memtable, sorted table files, and the manifests that list them.
 
-The store has no redo log of its own; the node's log serves as one. At a snapshot marker the memtable is
-frozen, and a helper process writes it as a table. `Checkpointer` directs that; reads use `LsmTree`.
+The store has no redo log of its own; the node's WAL serves as one. At a snapshot marker the memtable is
+frozen, and a helper process writes it as a table file.
+
+Start with `LsmTree` (store.py) for reads, and with `Checkpointer` (checkpoint.py) for flushes and merges.
+"The store" in docs/internals/decisions.md explains the design.
 """

@@ -1,9 +1,9 @@
-"""The part of the tables that is kept in memory, bounded in bytes: decoded blocks, filters and single rows.
+"""The two caches in front of the table files, each with a limit in bytes.
 
-`BlockCache` helps close gets and short scans; it drops the least recently used entry first. It takes a
-block only at the second lookup, so scattered reads displace nothing. `RowCache` helps rows that are read
-again and again, wherever they are: it pays only for the row, and not for the neighbours in its block. The
-event loop looks into both while I/O threads fill them; no mutex is held during a read.
+`BlockCache` holds decoded blocks, which speeds up short scans and gets of neighbouring keys. `RowCache` holds
+single rows, which suits frequently read rows that are scattered: it spends no memory on their neighbours.
+
+The event loop reads both caches while I/O threads fill them. No mutex is held during a disk read.
 """
 
 from __future__ import annotations
@@ -15,18 +15,24 @@ from neumann.env.mutex import Mutex
 from neumann.format.table import PRINT_BYTES, Columns, Version
 
 _BLOCK_ROW_BYTES = 200
-"""What a row of a decoded block costs CPython besides its bytes: four objects, and their slots."""
+"""CPython's overhead for a row of a decoded block: four objects, and their slots."""
 _ROW_BYTES = 320
-"""What a single row costs besides its bytes: five objects, and its slot in a dictionary."""
+"""The overhead for a row in `RowCache`: five objects, and its slot in a dictionary."""
 _FINGERPRINTS_BYTES = 82
-"""What the fingerprints of a block cost besides their bytes: an object, and its slot."""
+"""The overhead for the fingerprints of one block: an object, and its slot."""
 
 BlockId = tuple[bytes, int]
-"""(digest of the table, number of the block)."""
+"""(digest of the table file, number of the block)."""
 
 
 class BlockCache:
-    """At most `bytes_max` of decoded blocks and filters. `hits` and `misses` count lookups of blocks."""
+    """An LRU cache of decoded blocks, which also accounts for the filters that are in memory.
+
+    A block is admitted only at its second recent read (see `note_read`), so scattered reads evict nothing.
+
+    A filter holds a fingerprint, or short hash, of each key in a group of blocks (format/table.py). Blocks
+    and filters together take at most `bytes_max`. `hits` and `misses` count lookups of blocks.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         assert bytes_max >= 0
@@ -34,33 +40,39 @@ class BlockCache:
         self.size_bytes = 0
         self.hits = 0
         self.misses = 0
+
         self._entries: OrderedDict[BlockId, tuple[Columns, int]] = OrderedDict()
+        """The rows of each block and their cost in bytes, least recently used first."""
         self._read_lately: set[BlockId] = set()
+        """The candidates for admission. Cleared when they would no longer fit into the cache together."""
         self._read_lately_bytes = 0
         self._fingerprints: deque[tuple[list[str | None], int, int, int]] = deque()
         self._fingerprints_bytes = 0
+
         self._mutex = Mutex()
 
     def block(self, block: BlockId) -> Columns | None:
-        """The rows of the block; None if it is not cached."""
+        """Return the rows of a block, or None if it is not cached."""
         if block not in self._entries:
             return None
+
         with self._mutex:
             entry = self._entries.get(block)
-            if entry is None:
+            if entry is None:  # Another thread has just evicted it.
                 return None
             self._entries.move_to_end(block)
         self.hits += 1
         return entry[0]
 
     def note_read(self, block: BlockId, raw_bytes: int) -> bool:
-        """A lookup had to read this block. True if that also happened recently: then it is worth keeping.
+        """Count a miss, and return whether the block is worth caching because it was also read recently.
 
-        It needs no mutex. A race between threads can only make a block come in one lookup sooner or later.
+        This needs no mutex. A race between threads can only admit a block one lookup sooner or later.
         """
         self.misses += 1
         if block in self._read_lately:
             return True
+
         self._read_lately.add(block)
         self._read_lately_bytes += raw_bytes
         if self._read_lately_bytes > self.bytes_max - self._fingerprints_bytes:
@@ -68,7 +80,7 @@ class BlockCache:
         return False
 
     def put_rows(self, block: BlockId, rows: Columns, raw_bytes: int) -> None:
-        """Keep the rows of a block. The least recently used blocks are evicted."""
+        """Cache the rows of a block, and evict the least recently used blocks if necessary."""
         cost = raw_bytes + _BLOCK_ROW_BYTES * len(rows.keys)
         with self._mutex:
             if cost <= self.bytes_max and block not in self._entries:
@@ -77,17 +89,22 @@ class BlockCache:
                 self._evict()
 
     def keep_fingerprints(self, kept: list[str | None], first: int, fingerprints: Sequence[str]) -> None:
-        """Put the fingerprints of some blocks into a table's own list, from position `first` on, where a
-        lookup finds them without a search. They get at most half of the cache. The oldest are evicted first,
-        and their slots are None again."""
+        """Cache the fingerprints of consecutive blocks, starting with block number `first`.
+
+        They are stored in `kept`, the table file's own list with a slot for each block, so a lookup finds
+        them without a search. Filters get at most half of the cache. The oldest are evicted first, which
+        resets their slots to None.
+        """
         cost = PRINT_BYTES * sum(map(len, fingerprints)) + _FINGERPRINTS_BYTES * len(fingerprints)
         with self._mutex:
             if cost > self.bytes_max // 2:
                 return
+
             kept[first : first + len(fingerprints)] = fingerprints
             self._fingerprints.append((kept, first, len(fingerprints), cost))
             self._fingerprints_bytes += cost
             self.size_bytes += cost
+
             while self._fingerprints_bytes > self.bytes_max // 2:
                 old, position, count, old_bytes = self._fingerprints.popleft()
                 old[position : position + count] = [None] * count
@@ -102,14 +119,15 @@ class BlockCache:
 
 
 class RowCache:
-    """At most `bytes_max` of rows that were found in tables. `hits` counts successful lookups.
+    """A cache of at most `bytes_max` of single rows that were found in table files.
 
-    There are two generations. New entries go to the young one. When that fills half of the cache, it becomes
-    the old one, and the previous old one is dropped. So a lookup is one or two dictionary lookups, without
-    the mutex.
+    It approximates LRU with two generations. New entries go to the young one. When that fills half of the
+    cache, it replaces the old one. So a lookup is one or two dictionary lookups, without the mutex.
 
-    When a newer table with a changed row comes into use, the row is dropped from the cache and `version` goes
-    up. So a reader that still used the older tables can't put the old row back.
+    Attributes:
+        hits: The number of successful lookups.
+        version: Counts the calls of `forget`, and is unrelated to a row's `Version`. It keeps a reader that
+            still uses older table files from putting an outdated row back.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -122,26 +140,31 @@ class RowCache:
         self._mutex = Mutex()
 
     def get(self, row: str) -> Version | None:
-        """The row's version in the tables, or None if it is not cached."""
+        """Return the row's version in the table files, or None if it is not cached."""
         version = self.version
         cached = self._young.get(row)
         if cached is None:
             cached = self._old.get(row)
             if cached is None:
                 return None
+            # The row is still in use, so promote it to the young generation.
             self.put(row, cached, version)
         self.hits += 1
         return cached
 
     def young(self) -> Mapping[str, Version]:
-        """The rows that were read recently. A caller that finds one here adds to `hits`."""
+        """Return the young generation for direct lookups. The caller adds its own hits to `hits`."""
         return self._young
 
     def put(self, row: str, cached: Version, version: int) -> None:
-        """Keep a row. `version` is this cache's version from before the caller took the tables."""
+        """Cache a row, unless `forget` was called while the row was being read.
+
+        `version` is the value that `self.version` had before the caller obtained the table files.
+        """
         cost = len(row) + len(cached[0] or b"") + _ROW_BYTES
         if cost > self._half_bytes:
             return
+
         with self._mutex:
             if version != self.version or row in self._young:
                 return
@@ -151,13 +174,17 @@ class RowCache:
             self._young_bytes += cost
 
     def forget(self, rows: Mapping[str, object] | None) -> None:
-        """Drop these rows, because newer tables have them. Call this before those tables come into use.
-        None: all, because the memtable was never read, so the changed rows are unknown."""
+        """Invalidate the rows that newer table files have changed, before those files come into use.
+
+        Pass None to invalidate everything. That is for a memtable that was never read, whose rows are
+        therefore unknown.
+        """
         with self._mutex:
             self.version += 1
             if rows is None:
                 self._old, self._young, self._young_bytes = {}, {}, 0
                 return
+
             for generation in (self._young, self._old):
                 for row in generation.keys() & rows.keys():
                     del generation[row]

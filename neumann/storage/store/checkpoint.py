@@ -1,17 +1,23 @@
-"""The pipeline after a snapshot marker: a frozen memtable becomes a table, and a manifest names it.
+"""Turns frozen memtables into durable snapshots, and runs compactions in the background.
 
-Markers are processed in order, one at a time:
+The replica submits each snapshot marker to `Checkpointer`, whose pipeline processes them in order, one at a
+time. Each such checkpoint has these steps:
 
-    flush job  ->  wait for the merge, if the marker installs it  ->  build the manifest, make it durable
-               ->  store adopts it  ->  `snapshot_made`  ->  unlink unneeded files  ->  begin the next merge
+1. Flush: write the rows since the previous marker as a table file.
+2. If the marker installs the pending compaction, wait for the output of its merge.
+3. Write the new manifest durably, switch the store to it, and notify the replica.
+4. Unlink the files that are no longer needed, and begin the next merge.
 
-The content of a manifest never depends on when a job ends (compaction.py); only the time until it is made
-does. So a slow node falls behind, but does not diverge. Everything here runs on the event loop; jobs run in
-the helper process, and disk work in the I/O thread.
+A *compaction* is a manifest's plan to replace some table files by one, and a *merge* is this node's work on
+that plan. A later marker *installs* the result (compaction.py). So the speed of a node decides when a
+manifest is written, but never what it contains: a slow node falls behind, but does not diverge.
 
-A job runs again if its helper died, or if it found corruption that a peer's copy has repaired. On a full disk
-the pipeline waits for disk space, and a merge backs off. Any other error ends the pipeline: it calls `failed`
-once, and makes no more snapshots. A member that stops also stops it immediately.
+The pipeline runs on the event loop. Flushes and merges are *jobs* in a helper process (helper_jobs.py), and
+other disk work runs in the I/O thread.
+
+A job is retried if its helper died, or if it found corruption that a peer's copy has repaired. On a full disk
+the pipeline waits for disk space, and a merge backs off. Any other error ends the pipeline: it calls
+`Owner.failed` once, and takes no more snapshots. A member that stops also stops the pipeline immediately.
 """
 
 from __future__ import annotations
@@ -54,37 +60,39 @@ DISK_FULL_RETRY_S = 2.0
 _BACKOFF_POLLS_MAX = 256
 """A merge that lacks disk space waits for at most this many times DISK_FULL_RETRY_S."""
 _BACKOFF_GAIN_SHARE = 0.1
-"""It runs again earlier when the free space has grown by this share of its inputs."""
+"""A waiting merge is retried early when the free space has grown by this share of its inputs' size."""
 
 Piece = tuple[str, int, int]
-"""A part of a segment: (path, offset, length)."""
+"""A byte range of a WAL segment: (path, offset, length)."""
 
 
 class Owner(Protocol):
-    """The replica for which the snapshots are made."""
+    """The callbacks into the replica for which the snapshots are taken."""
 
     def snapshot_made(self, manifest: Manifest, digest: bytes, marker: Marker) -> None:
-        """A snapshot is durable: its manifest, its layout digest, its marker."""
+        """Handle a snapshot that has become durable. `digest` is its layout digest."""
         ...
 
     def pinned(self) -> list[bytes]:
-        """Digests of tables that stay, although no manifest of the store names them."""
+        """Return the digests of table files to keep even if no manifest of the store lists them."""
         ...
 
     async def repair_file(self, error: Corrupt) -> bool:
-        """True once the corrupt file that the error names has been replaced by a good one."""
+        """Try to replace the corrupt file that `error` names by an intact one, and return whether it was."""
         ...
 
     def merged(self, seconds: float, written_bytes: int) -> None:
-        """A merge has ended."""
+        """Record the duration and the output size of a finished merge."""
         ...
 
     def failed(self, error: Exception) -> None:
-        """The pipeline has ended: no snapshot is made any more."""
+        """Handle the error that has ended the pipeline. No further snapshot is taken."""
         ...
 
 
 class _Work(NamedTuple):
+    """The arguments of one call of `Checkpointer.submit`."""
+
     marker: Marker
     frozen: FrozenMemtable
     state: MachineState
@@ -93,12 +101,14 @@ class _Work(NamedTuple):
 
 
 class _Merge(NamedTuple):
+    """A running or finished merge. Its task returns the output, or None if no row was left."""
+
     compaction: Compaction
     task: asyncio.Task[TableRef | None]
 
 
 class Checkpointer:
-    """One for each LsmTree. Work that is submitted before `start` has cleaned up waits until then."""
+    """Runs the flushes and merges of one `LsmTree`, and unlinks its obsolete files."""
 
     def __init__(self, disk: Disk, jobs: Jobs, io_thread: IoThread, store: LsmTree, owner: Owner) -> None:
         self.merge_lacks_space = False
@@ -108,21 +118,30 @@ class Checkpointer:
         self._io_thread = io_thread
         self._store = store
         self._owner = owner
+
         self._waiting: deque[_Work] = deque()
+        """The unfinished checkpoints, oldest first, including the one in progress."""
         self._pipeline: asyncio.Task[None] | None = None
         """The task that writes the waiting checkpoints, one at a time."""
         self._merge: _Merge | None = None
+        """The current merge. It stays here after it has finished, until a marker installs it."""
         self._inherited = store.manifest.compaction
         """The merge that was already pending when the store was opened, if any."""
         self._cleared = asyncio.Event()
         """Set once the leftover files of the previous run are removed, so that jobs may write new ones."""
         self._more_waits = asyncio.Event()
+        """Set when a further checkpoint is queued, which cuts the delay of the first one short."""
         self._has_ended = False
-        self._previous: list[bytes] = []  # the tables of the manifest before the newest
-        self._outputs: dict[str, bytes] = {}  # by job: its table, until a manifest names it
+
+        # The state that decides which table files may be unlinked, and when.
+        self._previous: list[bytes] = []
+        """The table files of the manifest before the newest. After `start`, those of both kept manifests."""
+        self._outputs: dict[str, bytes] = {}
+        """The digest of each job's output, by the job's name, until a manifest lists it."""
         self._running_jobs = 0
         self._is_unlink_due = False
         self._unlinking = asyncio.Lock()
+        """Held while unneeded files are unlinked, so that no job starts in that time."""
 
     @property
     def is_busy(self) -> bool:
@@ -131,35 +150,41 @@ class Checkpointer:
 
     @property
     def finished_compaction(self) -> int:
-        """The marker that chose the compaction in progress, once this node's merge is done; else 0."""
+        """The `chosen_index` of the pending compaction if this node has finished its merge, or else 0."""
         compaction, merge = self._store.manifest.compaction, self._merge
         is_done = merge is not None and merge.compaction == compaction and merge.task.done()
         return compaction.chosen_index if compaction and is_done and not self._has_ended else 0
 
     @property
     def inherited_compaction(self) -> int:
-        """The marker that chose the compaction in progress, if an earlier run has left it; else 0."""
+        """The `chosen_index` of the pending compaction if it dates from before this start, or else 0."""
         compaction = self._store.manifest.compaction
         is_inherited = compaction == self._inherited and not self._has_ended
         return compaction.chosen_index if compaction and is_inherited else 0
 
     @property
     def installable_compaction(self) -> int:
-        """The compaction that the leader's next marker names, or 0. A small one that an earlier run has left
-        need not be finished: a short run takes its only snapshot too early, and would never install any.
-        Waiting for a large one would eventually stall writes."""
+        """The `chosen_index` of the compaction that the leader's next marker should install, or 0.
+
+        Normally its merge must have finished. A small inherited compaction is the exception, because a
+        short-lived process takes its only snapshot too early, and would never install any. A large one gets
+        no exception, because waiting for it would eventually stall writes.
+        """
         if self.inherited_compaction and is_small(inputs_of(self._store.manifest)):
             return self.inherited_compaction
         return self.finished_compaction
 
     @property
     def keeps_replaced_tables(self) -> bool:
-        """Whether one more snapshot may unlink table files: those of the previous manifest, or of a pause."""
+        """Whether a further snapshot may free table files, kept for the previous manifest or by a pause."""
         manifest = self._store.manifest
         return manifest.pause is not None or not set(self._previous) <= set(_digests(manifest))
 
     async def start(self) -> None:
-        """Remove what a crash left, and continue the compaction that is in progress."""
+        """Remove the leftovers of a crash, and resume the pending compaction.
+
+        Checkpoints that are submitted earlier wait until the leftovers are gone.
+        """
         await self._io_thread.run(partial(self._clear_away, self._owner.pinned()))
         self._cleared.set()
         self._begin_merge()
@@ -172,13 +197,20 @@ class Checkpointer:
         pieces: Sequence[Piece],
         wait_s: float = 0.0,
     ) -> None:
-        """Make the snapshot of a marker. `state` is a copy of the machine's state at the marker. `pieces` is
-        the log after frozen.first, up to frozen.point; the log keeps it until the snapshot is made. It begins
-        after `wait_s`, or when the next one is submitted.
+        """Queue the checkpoint for a snapshot marker. Does nothing if the pipeline has ended.
+
+        Args:
+            marker: The marker at which the memtable was frozen.
+            frozen: The memtable to flush.
+            state: A copy of the state machine's state at the marker.
+            pieces: The WAL after `frozen.first`, up to `frozen.point`. The flush reads its rows from there,
+                so the WAL keeps these bytes until the snapshot is durable.
+            wait_s: A delay that staggers the flushes of the members. The next `submit` ends it early.
         """
         assert marker.snapshot and state.applied == frozen.point
         if self._has_ended:
             return
+
         self._waiting.append(_Work(marker, frozen, state, pieces, wait_s))
         if len(self._waiting) > 1:
             self._more_waits.set()
@@ -186,8 +218,11 @@ class Checkpointer:
             self._pipeline = asyncio.create_task(self._work_off())
 
     async def drop_table(self, digest: bytes) -> bool:
-        """Unlink a table, which may be missing, and the older manifests that name it. False if the table is
-        needed, or if a job may have written it for the next manifest."""
+        """Unlink a table file, which may already be missing, and the older manifests that list it.
+
+        Returns False, and does nothing, if the file is needed or if a job may have written it for the next
+        manifest.
+        """
         disk, directory = self._disk, self._store.directory
         if self.is_busy or self._has_ended:
             return False
@@ -205,8 +240,10 @@ class Checkpointer:
         return bool(await self._io_thread.run(unlink))
 
     async def unlink_unneeded(self) -> None:
-        """Unlink the files that are no longer needed. While a job runs, this is postponed until it ends,
-        because the name of its output is not known yet."""
+        """Unlink the files that are no longer needed.
+
+        While a job runs, this is postponed until it ends, because the name of its output is not known yet.
+        """
         self._is_unlink_due = True
         await self._unlink_if_due()
 
@@ -219,18 +256,18 @@ class Checkpointer:
                 await self._on_disk(partial(self._unlink_except, keep))
 
     async def drain(self) -> None:
-        """Wait until every submitted snapshot is made, or the pipeline has failed."""
+        """Wait until every submitted snapshot is durable, or the pipeline has failed."""
         if self._pipeline is not None:
             await asyncio.wait([self._pipeline])
 
     def stop(self) -> None:
-        """Stop immediately, and accept no more work. The log still has whatever is in no snapshot."""
+        """Stop immediately, and accept no more work. Writes that no snapshot has are still in the WAL."""
         self._has_ended = True
         for task in self._running():
             task.cancel()
 
     async def close(self) -> None:
-        """Stop, and wait until nothing runs any more."""
+        """Stop, and wait until the cancelled tasks have ended."""
         self.stop()
         if running := self._running():
             await asyncio.wait(running)
@@ -243,7 +280,7 @@ class Checkpointer:
 
     async def _work_off(self) -> None:
         try:
-            await self._cleared.wait()  # the clean-up would also remove what a job has written by then
+            await self._cleared.wait()  # Otherwise the clean-up in `start` could remove a job's output.
             while self._waiting and not self._has_ended:
                 await self._let_others_first(self._waiting[0].wait_s)
                 await self._checkpoint(self._waiting[0])
@@ -252,14 +289,17 @@ class Checkpointer:
             self._fail(error)
 
     async def _let_others_first(self, wait_s: float) -> None:
+        """Sleep for `wait_s`, but only as long as no further checkpoint is queued."""
         if wait_s and len(self._waiting) == 1:
             self._more_waits.clear()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._more_waits.wait(), wait_s)
 
     async def _checkpoint(self, work: _Work) -> None:
+        """Take one snapshot, in the steps that the module's docstring lists."""
         before = self._store.manifest
         assert work.frozen.first == before.point, "markers are worked off in order, each once"
+
         flushed = await self._flush(work, before.block_bytes)
         merged = None
         if installs(before, work.marker):
@@ -274,16 +314,22 @@ class Checkpointer:
 
         self._store.adopt(manifest, await self._on_disk(make_durable))
         self._previous = _digests(before)
+
+        # The manifest now protects the outputs that it lists.
         self._outputs.pop(store_jobs.FLUSH, None)
         if merged is not None:
             del self._outputs[store_jobs.MERGE]
+
         self._owner.snapshot_made(manifest, layout_digest(manifest), work.marker)
         if self._has_ended:
-            return  # the new snapshot differs from the majority's (R5): keep the ones before it
+            # The owner stops the pipeline if the new snapshot differs from the majority's. Keep the earlier
+            # snapshots then (rule R5 in docs/internals/architecture.md).
+            return
         await self.unlink_unneeded()
         self._begin_merge()
 
     async def _flush(self, work: _Work, block_bytes: int) -> TableRef | None:
+        """Write the frozen rows as a table file, waiting for disk space. Return None if there are none."""
         frozen = work.frozen
         if not frozen.size_bytes:
             return None
@@ -295,6 +341,7 @@ class Checkpointer:
             "last": frozen.point.index,
             "skipped": frozen.skipped,
         }
+
         while True:
             try:
                 return await self._job(store_jobs.FLUSH, params)
@@ -303,10 +350,11 @@ class Checkpointer:
                 await asyncio.sleep(DISK_FULL_RETRY_S)
 
     def _begin_merge(self) -> None:
-        """Begin the compaction in the manifest, unless it is running already."""
+        """Start the merge for the manifest's pending compaction, unless it was started already."""
         manifest = self._store.manifest
         if manifest.compaction is None or self._merge is not None or self._has_ended:
             return
+
         params: MergeRequest = {
             "directory": self._store.directory,
             "block_bytes": manifest.block_bytes,
@@ -318,6 +366,7 @@ class Checkpointer:
         self._merge = _Merge(manifest.compaction, task)
 
     async def _merging(self, params: MergeRequest) -> TableRef | None:
+        """Run the merge job, with exponential backoff while the disk is too full for it."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         polls, free_bytes = 1, 0
@@ -329,20 +378,24 @@ class Checkpointer:
                 await self._unlink_if_due()
                 free_bytes = await self._back_off(polls, free_bytes)
                 polls = min(2 * polls, _BACKOFF_POLLS_MAX)
+
         self._owner.merged(loop.time() - began_s, output.raw_bytes if output else 0)
         await self._unlink_if_due()
         return output
 
     async def _back_off(self, polls: int, free_bytes: int) -> int:
-        """Wait before the next attempt at a merge, because each one fills the disk for the log too.
+        """Wait until disk space is freed, checking at most `polls` times, and return the free bytes.
 
-        `free_bytes` was measured before the failed attempt. Returns the newest measurement."""
+        A merge must not be retried eagerly, because each attempt fills the disk for the WAL too. `free_bytes`
+        is the measurement from before the failed attempt.
+        """
         directory, inputs = self._store.directory, inputs_of(self._store.manifest)
         input_bytes = sum(table.file_bytes for table in self._store.tables if table.ref in inputs)
         log.warning(
             "a merge of %d bytes does not fit into %s; retrying in %g s, or when disk space is freed",
             *(input_bytes, directory, polls * DISK_FULL_RETRY_S),
         )
+
         self.merge_lacks_space = True
         lowest_bytes = free_bytes
         for _ in range(polls):
@@ -362,8 +415,10 @@ class Checkpointer:
             self._fail(error)
 
     async def _job(self, job: HelperJob[RequestT, TableResult], params: RequestT) -> TableRef | None:
-        """Run a job that writes a table. Run it again if its helper died, or if a file that it reads was
-        corrupt and is repaired. Attempts are counted for each file, because many may be corrupt."""
+        """Run a job that writes a table file, and retry if its helper died or a corrupt input was repaired.
+
+        Attempts are counted separately for each corrupt file, because many may be corrupt.
+        """
         attempts: Counter[object] = Counter()
         while True:
             try:
@@ -380,12 +435,14 @@ class Checkpointer:
                     raise
 
     async def _attempt(self, job: HelperJob[RequestT, TableResult], params: RequestT) -> TableRef | None:
+        """Run a job once, and protect its output from being unlinked."""
         async with self._unlinking:
             self._running_jobs += 1
         try:
             fields = (await self._jobs.run(job, params))["table"]
         finally:
             self._running_jobs -= 1
+
         if not fields:
             return None
         output = TableRef(*fields)
@@ -393,8 +450,10 @@ class Checkpointer:
         return output
 
     async def _on_disk(self, work: Callable[[], Any]) -> Any:
-        """Do small disk work in the I/O thread. Repeat it if the disk was full, and once if a corrupt table
-        was repaired."""
+        """Run short disk work in the I/O thread, and return its result.
+
+        The work is repeated as long as the disk is full, and once if a corrupt table file was repaired.
+        """
         is_repaired = False
         while True:
             try:
@@ -415,11 +474,11 @@ class Checkpointer:
         self._unlink_except([*keep, *self._previous])
 
     def _unlink_except(self, keep: list[bytes]) -> None:
-        """Unlink old manifests, and the tables that are neither in the newest one nor in `keep`, which has
-        those of the one before.
+        """Unlink old manifests, and the table files that are neither in the newest manifest nor in `keep`.
 
-        Unlink nothing while writes are paused: an operator may be copying the directory.
+        `keep` must include the table files of the previous manifest.
         """
+        # While writes are paused, an operator may be copying the directory.
         if self._store.manifest.pause is None:
             remove_old(self._disk, self._store.directory)
             self._store.collect(keep)

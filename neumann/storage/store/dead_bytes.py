@@ -1,7 +1,9 @@
-"""Estimates how much of the table files a full merge would free, from a sample of fixed size.
+"""Estimates how much disk space a merge of all table files would free, from a sample of fixed size.
 
-A row is dead if it is a tombstone, or if a newer table file has the same key. The sample picks bytes of the
-files, not rows, so a few large dead rows weigh as much as the disk space that they take.
+The leader uses the estimate to decide when to order such a merge (node/replica/full_merge.py).
+
+A row is *dead* if it is a tombstone, or if a newer table file has the same key. The sample picks random bytes
+of the files, not random rows, so each row counts in proportion to the disk space that it takes.
 """
 
 from __future__ import annotations
@@ -18,8 +20,9 @@ from neumann.format.table import fingerprint_of, stored_weight
 from neumann.storage.store.table_reader import Table
 
 SAMPLES = 128
-"""The standard error is at most 4.4% of the table files. A sample costs about two block reads."""
+"""Gives a standard error of at most 4.4% of the files' size. Each sample costs about two block reads."""
 _RESOLUTION = 2**32
+"""The number of possible points in each part of `draw_points`."""
 _MARGIN_ERRORS = 3
 
 
@@ -33,25 +36,27 @@ class Estimate(NamedTuple):
 
     @property
     def dead_bytes(self) -> int:
-        """What a merge of these files is expected to free."""
+        """The number of bytes that a merge of these files is expected to free."""
         return self.total_bytes * self.dead_samples // self.samples
 
     @property
     def dead_bytes_min(self) -> int:
-        """What it frees even if the sample was unlucky."""
+        """A lower bound on `dead_bytes` that allows for an unlucky sample."""
         error = math.sqrt(1 + self.dead_samples * (self.samples - self.dead_samples) / self.samples)
         return max(0, int(self.total_bytes * (self.dead_samples - _MARGIN_ERRORS * error) / self.samples))
 
 
 def draw_points(entropy: Entropy) -> list[float]:
-    """Where to sample: one random point in each of SAMPLES equal parts of [0, 1)."""
+    """Draw a stratified sample: one random point in each of SAMPLES equal parts of [0, 1)."""
     return [(part + entropy.randrange(_RESOLUTION) / _RESOLUTION) / SAMPLES for part in range(SAMPLES)]
 
 
 def estimate(tables: Sequence[Table], points: Sequence[float]) -> Estimate:
-    """Sample these table files, which come newest first. This blocks on the disk."""
+    """Sample `tables`, given newest first, at the `points` from `draw_points`. This blocks on the disk."""
     if not tables:
         return Estimate()
+
+    # Treat the files as one sequence of bytes, in which each point selects an offset.
     starts = [0, *accumulate(table.file_bytes for table in tables)]
     dead_samples = 0
     for point in points:
@@ -63,6 +68,7 @@ def estimate(tables: Sequence[Table], points: Sequence[float]) -> Estimate:
 
 
 def _row_at(table: Table, fraction: float) -> tuple[str, bytes | None]:
+    """Return the key and the value of the row that is stored at about this fraction of the file."""
     rows, fraction_of_block = table.block_at(fraction)
     ends = list(accumulate(map(stored_weight, rows.keys, rows.values)))
     position = bisect_left(ends, fraction_of_block * ends[-1])
@@ -70,6 +76,7 @@ def _row_at(table: Table, fraction: float) -> tuple[str, bytes | None]:
 
 
 def _is_in_any(tables: Sequence[Table], key: str) -> bool:
-    """Unlike `get`, `get_many` displaces no block in the cache."""
+    """Return whether any of these files has a version of `key`."""
     marks = [fingerprint_of(key)]
+    # Unlike `get`, `get_many` evicts no block from the cache.
     return any(any(table.get_many([key], marks)) for table in tables)

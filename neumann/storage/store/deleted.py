@@ -15,12 +15,12 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 TOMBSTONES_MIN = 256
-"""Fewer tombstones in a row are cheaper to read than to remember."""
+"""Fewer consecutive tombstones than this are cheaper to read again than to remember."""
 RANGES_MAX = 256
 
 
 class DeletedRange(NamedTuple):
-    """The row keys [start, stop)."""
+    """The row keys [start, stop), which had no live row at some log index at or after `as_of`."""
 
     start: str
     stop: str
@@ -46,7 +46,10 @@ class DeletedRanges:
 def subtract(
     start: str, stop: str | None, ranges: Iterable[DeletedRange]
 ) -> Iterator[tuple[str, str | None]]:
-    """The parts of [start, stop) outside `ranges`, in order. `ranges` are sorted and may overlap."""
+    """Yield the parts of [start, stop) that are outside `ranges`, in order.
+
+    `ranges` must be sorted, and may overlap. A `stop` of None means that there is no upper bound.
+    """
     for deleted in ranges:
         if stop is not None and deleted.start >= stop:
             break

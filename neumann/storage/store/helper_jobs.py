@@ -1,8 +1,11 @@
-"""What helper processes do for the store: flush, merge and verify (env/worker.py calls them by name).
+"""The store's jobs that run in helper processes: flushing, merging and verifying table files.
 
-A job gets plain values and the disk. A flush or a merge writes one table under its digest, and returns its
-TableRef. It may run again at any time: a job that died leaves only a temporary file, which the next one
-replaces. A full disk raises DiskFull, any other disk error OSError.
+env/worker.py calls a job by its name, with the disk and plain values. A flush or a merge writes one table
+file, named by its digest, and returns its TableRef. A helper cannot see the node's memtable, so a flush
+derives the rows again from the frames of the log.
+
+A job may be repeated at any time: one that died leaves only a temporary file, which the next one replaces. A
+full disk raises DiskFull, and any other disk error OSError.
 """
 
 from __future__ import annotations
@@ -62,7 +65,7 @@ def flush(disk: Disk, params: FlushRequest) -> TableResult:
 
 
 def flush_frames(disk: Disk, params: FlushFramesRequest) -> TableResult:
-    """The same for a replay, whose log may be on another machine."""
+    """Write a table file from the given frames, for a replay whose log may be on another machine."""
     runs = sorted_runs(rows_of(params["frames"]))
     if params["drop_tombstones"]:
         runs = map(without_tombstones, runs)
@@ -72,7 +75,10 @@ def flush_frames(disk: Disk, params: FlushFramesRequest) -> TableResult:
 
 
 def rows_of(frames: Iterable[tuple[bytes, Sequence[int]]]) -> Rows:
-    """The rows that were written by DATA frames: (bytes of the frame, indexes of entries without effect)."""
+    """Return the rows that these DATA frames wrote.
+
+    Each item is an encoded frame, and the indexes of its entries that had no effect.
+    """
     rows: Rows = {}
     for data, skipped in frames:
         frame = frame_format.decode(data)
@@ -115,8 +121,11 @@ def _job_result(write: Callable[[], TableRef | None]) -> TableResult:
 
 
 def _frames(disk: Disk, pieces: Iterable[tuple[str, int, int]], first: int) -> Iterator[Frame]:
-    """The frames in these parts of segments; together they continue the log from entry `first` on. Any
-    corruption raises Corrupt, with the path."""
+    """Yield the frames in `pieces`, and check that they form a gapless log from index `first` on.
+
+    Each piece is a byte range of a segment: (path, offset, length). Any corruption raises Corrupt, with the
+    path in its detail.
+    """
     before: FrameHeader | None = None
     for path, offset, length in pieces:
         position = offset
@@ -132,7 +141,10 @@ def _frames(disk: Disk, pieces: Iterable[tuple[str, int, int]], first: int) -> I
 
 
 def _read_frames(file: ReadableFile, offset: int, end: int) -> Iterator[Frame]:
-    """In small reads, because the whole log of a flush would take as much memory again as its rows."""
+    """Yield the frames in the bytes [offset, end) of a segment.
+
+    The reads are small, because the whole log of a flush would take as much memory again as its rows.
+    """
     data, position = b"", 0
     while position < len(data) or offset < end:
         try:
@@ -147,6 +159,7 @@ def _read_frames(file: ReadableFile, offset: int, end: int) -> Iterator[Frame]:
 
 
 def _check_position(before: FrameHeader | None, header: FrameHeader, first: int) -> None:
+    """Raise Corrupt unless a frame follows the previous one or, without one, starts at index `first`."""
     if before is not None:
         frame_format.check_follows(before, header)
     elif header.first_index != first:

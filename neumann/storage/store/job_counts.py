@@ -1,4 +1,14 @@
-"""Counts the jobs in a view. It needs only their keys, so it decodes no value."""
+"""Counts the jobs of the job queues by state: waiting, delayed, running and failed.
+
+Jobs are rows in system tables (format/job_rows.py), whose keys begin with the name of the queue:
+
+    DUE     jobs that no worker has taken, in the order of their due times, and the timers of running jobs
+    TAKEN   jobs that a worker has taken
+    LEASES  the workers' leases, under the same keys as in TAKEN
+    FAILED  jobs that have failed
+
+Keys and write times are enough for counting, so no value is decoded.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +32,14 @@ if TYPE_CHECKING:
 
 @dataclass
 class Tally:
-    """The jobs of one queue. Unless a row changes, the numbers hold until `next_due_ns`."""
+    """The job counts of one queue.
+
+    Attributes:
+        waiting: Jobs that are due, and have no worker.
+        delayed: Jobs that are not due yet.
+        waiting_since_ns: Since when the oldest waiting job has waited, or infinity if none waits.
+        next_due_ns: When the next delayed job is due. Unless a row changes, the counts hold until then.
+    """
 
     waiting: int = 0
     delayed: int = 0
@@ -45,7 +62,7 @@ class Tally:
 
 
 class _Group(NamedTuple):
-    """Consecutive rows of one queue: their addresses, and when they were written."""
+    """Consecutive rows of one queue: their addresses (table and key), and when they were written."""
 
     queue: str
     rows: Sequence[str]
@@ -57,20 +74,25 @@ def tally_jobs(view: View, now_ns: int, queue: str = "") -> dict[str, Tally]:
     tallies: defaultdict[str, Tally] = defaultdict(Tally)
     if queue:
         tallies[queue] = Tally()
+
     for group in _groups(view, DUE, queue):
         jobs = [row for row in group.rows if not is_timer(row)]
+        # The keys sort by due time, so the waiting jobs come before the delayed ones.
         waiting = bisect_left(jobs, row_key(DUE, key(group.queue, now_ns + 1)))
         if waiting:
             tallies[group.queue].add_waiting(waiting, _due_ns(jobs[0]))
         if delayed := len(jobs) - waiting:
             tallies[group.queue].add_delayed(delayed, _due_ns(jobs[waiting]))
+
     leased = {_key_of(row) for group in _groups(view, LEASES, queue) for row in group.rows}
     for group in _groups(view, TAKEN, queue):
         for row, taken_ns in zip(group.rows, group.times, strict=True):
             if _key_of(row) in leased:
                 tallies[group.queue].running += 1
-            else:  # Its worker has died. If that was the last one, the job must not seem to run forever.
+            else:
+                # Its worker has died. Even if no other worker is left, the job must not seem to run forever.
                 tallies[group.queue].add_waiting(1, taken_ns)
+
     for group in _groups(view, FAILED, queue):
         tallies[group.queue].failed += len(group.rows)
     return dict(tallies)
@@ -100,10 +122,11 @@ def counts_to_json(queues: dict[str, JobCounts]) -> JobsReply:
 
 
 def _groups(view: View, table: str, queue: str) -> Iterator[_Group]:
-    """Parse only the first key of each group, because parsing a key costs far more than reading it."""
+    """Yield the rows of `table` for one queue, or for all if `queue` is "". A queue may have many groups."""
     for run in view.runs(*scan_range(table, "", "", key(queue) if queue else "")):
         start = 0
         while start < len(run.keys):
+            # Parse only the first key of each group, because parsing a key costs far more than reading it.
             name, *_ = split_key(_key_of(run.keys[start]))
             stop = bisect_left(run.keys, row_key(table, prefix_end(key(name))), start)
             yield _Group(name, run.keys[start:stop], run.times[start:stop])

@@ -1,6 +1,9 @@
-"""The manifests in a store's directory. Each snapshot writes one, and the newest two are kept.
+"""Reads, writes and removes the manifest files in a store's directory.
 
-A manifest appears atomically (temporary name, sync, rename), and its tables are durable before it.
+A manifest describes one snapshot, and lists its table files. Each snapshot writes one, and the newest two are
+kept. A manifest is *usable* if it is readable and all its table files exist.
+
+A manifest appears atomically (temporary name, sync, rename), after its table files are durable.
 """
 
 from __future__ import annotations
@@ -18,22 +21,25 @@ KEPT = 2
 
 
 def write_manifest(disk: Disk, directory: str, manifest: Manifest) -> None:
-    """Make the manifest durable. Its tables must already be there."""
+    """Write a manifest durably. Its table files must already be in `directory`."""
     name = names.manifest_name(manifest.point.index, manifest.point.term)
     write_durable(disk, posixpath.join(directory, name), manifest_format.encode(manifest))
 
 
 def read_manifest(disk: Disk, path: str) -> Manifest:
-    """Read one manifest. Corrupt, with the path in its detail, or FormatTooNew names the file."""
+    """Read one manifest.
+
+    Raises Corrupt, with the path in its detail, or FormatTooNew. Both messages name the file.
+    """
     with naming(path):
         return manifest_format.decode(read_file(disk, path), path)
 
 
 def load_newest(disk: Disk, directory: str, below: int | None = None) -> Manifest | None:
-    """The newest manifest that is readable and has all its tables; None if the directory has no manifest.
-    With `below`, only manifests below that index count.
+    """Return the newest usable manifest, or None if the directory has no manifest.
 
-    Corrupt, with the problem of the newest one, if there are manifests and none is usable.
+    With `below`, only manifests with a lower index count. If there are manifests but none is usable, raises
+    the Corrupt error of the newest one.
     """
     reason: Corrupt | None = None
     for name in _newest_first(disk, directory):
@@ -48,6 +54,7 @@ def load_newest(disk: Disk, directory: str, below: int | None = None) -> Manifes
             reason = reason or error
         else:
             return manifest
+
     if reason is not None:
         raise reason
     return None
@@ -61,7 +68,10 @@ def check_usable(disk: Disk, directory: str, index: int, term: int) -> None:
 
 
 def kept_manifests(disk: Disk, directory: str) -> list[Manifest]:
-    """The newest two that are readable, newest first. Their tables must be kept."""
+    """Return those of the newest two manifests that are readable, newest first.
+
+    The caller must keep their table files.
+    """
     kept = []
     for name in _newest_first(disk, directory)[:KEPT]:
         try:
@@ -72,11 +82,15 @@ def kept_manifests(disk: Disk, directory: str) -> list[Manifest]:
 
 
 def unlink_naming(disk: Disk, directory: str, digest: bytes) -> bool:
-    """Unlink the older manifests that name a table. If the newest one does, do nothing and return False."""
+    """Unlink the older manifests that list the table file `digest`, and return True.
+
+    If the newest manifest lists that file, unlink nothing and return False.
+    """
     paths = [posixpath.join(directory, name) for name in _newest_first(disk, directory)]
     naming = [path for path in paths if _names_table(disk, path, digest)]
     if paths[0] in naming:
         return False
+
     for path in naming:
         disk.unlink(path)
     disk.sync_dir(directory)
@@ -90,11 +104,13 @@ def remove_old(disk: Disk, directory: str) -> None:
 
 
 def _newest_first(disk: Disk, directory: str) -> list[str]:
+    """Return the file names of the manifests, by descending index and term."""
     parsed = [(point, name) for name in disk.list(directory) if (point := names.parse_manifest(name))]
     return [name for _, name in sorted(parsed, reverse=True)]
 
 
 def _names_table(disk: Disk, path: str, digest: bytes) -> bool:
+    """Return whether the manifest at `path` can be decoded, and lists the table file `digest`."""
     try:
         return any(ref.digest == digest for ref in read_manifest(disk, path).tables)
     except (Corrupt, FormatTooNew):
@@ -102,6 +118,7 @@ def _names_table(disk: Disk, path: str, digest: bytes) -> bool:
 
 
 def _check_tables(disk: Disk, directory: str, manifest: Manifest, path: str) -> None:
+    """Raise Corrupt if a table file of `manifest`, which was read from `path`, is missing."""
     for ref in manifest.tables:
         table = posixpath.join(directory, names.table_name(ref.digest))
         if not disk.exists(table):

@@ -1,10 +1,13 @@
-"""The memtable: what was written since the last snapshot marker.
+"""The memtable: the rows that were written since the last snapshot marker, in memory.
 
-Until the first read, it only keeps the frames. To keep rows instead, four new objects each, costs more than
-all else that a follower does for them, and a flush takes its rows from the log. The first reader makes the
-rows. From then on `apply` writes them immediately, until the next marker.
+A memtable is lazy. Until its first read, it only collects the applied frames of the log. Building rows takes
+four new objects each, which costs more than everything else that a follower does for them, and a flush does
+not need them because it reads the log. The first reader decodes the frames into rows. From then until the
+next marker, applying a frame writes its rows immediately.
 
-While it is active, only the event loop writes. Once frozen, it never changes. Any thread may read both.
+Only the event loop writes to the active memtable, and a frozen one never changes. Any thread may read both.
+
+Scans and flushes get the rows in *runs*: batches in key order, stored as columns.
 """
 
 from __future__ import annotations
@@ -27,20 +30,21 @@ _SCAN_RUN_ROWS_MIN, _SCAN_RUN_ROWS_MAX = 32, 512
 
 
 class KeyOrder:
-    """The sorted keys of one memtable. Scans maintain them, so a write pays nothing.
+    """A cache of one memtable's keys in sorted order. Scans update it, so a write pays nothing.
 
-    A memtable never removes a key, and a dictionary keeps the order of insertion. So the length of the sorted
-    list tells which keys it lacks. A list is never changed, only replaced, so threads need no lock: a lost
-    update only repeats some work.
+    The list of keys is never changed, only replaced, so threads need no lock: a lost update only repeats some
+    work.
     """
 
     def __init__(self) -> None:
         self._keys: list[str] = []
 
     def runs(self, rows: Rows, start: str, stop: str | None, reverse: bool) -> Iterator[Columns]:
-        """The rows of [start, stop) as a source for `merge`. The first runs are short, as most scans are.
+        """Yield the rows of [start, stop) in runs, as a source for `merge`.
 
-        `rows` is the frozen memtable, or a copy of the active one from any time."""
+        `rows` belongs to the frozen memtable, or is a copy of the active one from any time. The runs start
+        short and then grow, because most scans are short.
+        """
         keys, size = self._including(rows), _SCAN_RUN_ROWS_MIN
         low, high = bisect_left(keys, start), len(keys) if stop is None else bisect_left(keys, stop)
         while low < high:
@@ -56,9 +60,13 @@ class KeyOrder:
             size = min(2 * size, _SCAN_RUN_ROWS_MAX)
 
     def _including(self, rows: Rows) -> list[str]:
+        """Return a sorted list with at least the keys of `rows`, and cache it."""
         known = self._keys
         if len(known) >= len(rows):
             return known
+
+        # A memtable never removes a key, and a dictionary keeps the order of insertion. So the keys that the
+        # cache lacks are the last ones of `rows`.
         added = sorted(islice(reversed(rows), len(rows) - len(known)))
         if 16 * len(added) > len(known):  # comparing every key is cheaper than so many searches
             keys = sorted(known + added)
@@ -70,14 +78,20 @@ class KeyOrder:
                 keys.append(key)
                 low = high
             keys += known[low:]
+
+        # Another thread may have cached a longer list in the meantime.
         self._keys = max(self._keys, keys, key=len)
         return keys
 
 
 class Memtable:
-    """The rows of the frames after `first`, the previous marker. `skipped`: entries without effect.
+    """The active memtable, which receives the applied frames.
 
-    `size_bytes` is an estimate: the size of those frames' bodies. `is_read`: `rows` was read.
+    Attributes:
+        first: The log position of the previous marker. The memtable holds the frames after it.
+        skipped: The indexes of the entries that had no effect, which a flush must skip too.
+        size_bytes: An estimate of its size: the total size of the frames' bodies.
+        is_read: Whether `rows` was ever read.
     """
 
     def __init__(self, first: LogPoint) -> None:
@@ -88,23 +102,28 @@ class Memtable:
         self.order = KeyOrder()
         self._rows: Rows = {}
         self._unread: deque[tuple[Frame, Sequence[int]]] = deque()
+        """The frames whose rows are not in `_rows` yet, each with the indexes of its skipped entries."""
         self._mutex = Mutex()
 
     @property
     def rows(self) -> Rows:
-        """All rows. It takes some milliseconds for 10,000 unread rows."""
+        """All rows. Pending frames are decoded first, which takes some milliseconds for 10,000 rows."""
         self.is_read = True
         if self._unread:
             with self._mutex:
                 while self._unread:  # the event loop may add one concurrently
                     frame, skipped = self._unread[0]
                     derive_rows(frame.header, decode_body(frame.body), frozenset(skipped), self._rows)
+                    # Remove the frame only now, because other readers skip the mutex if none is pending.
                     self._unread.popleft()
         return self._rows
 
     def note(self, frame: Frame, skipped: Sequence[int], *, is_written: bool = True) -> None:
-        """A DATA frame was applied, and its rows are written to `rows` or not. `skipped` is what
-        machine.apply_data returned."""
+        """Record that a DATA frame was applied.
+
+        `skipped` is the result of `apply_data` (machine/apply.py). `is_written` tells whether the caller has
+        already written the frame's rows to `rows`. If not, the frame is kept for the next reader.
+        """
         self.size_bytes += frame.header.body_bytes
         if skipped:
             self.skipped.extend(skipped)
@@ -136,13 +155,15 @@ class FrozenMemtable:
 
 
 def sorted_runs(rows: Rows) -> Iterator[Columns]:
-    """All rows in key order. Runs that fit into the processor's cache are written a third faster."""
+    """Yield all rows in key order, in runs that fit into the CPU cache and so are written a third faster."""
     keys = sorted(rows)
     for start in range(0, len(keys), _RUN_ROWS):
         yield _columns(rows, keys[start : start + _RUN_ROWS])
 
 
 def _columns(rows: Rows, keys: list[str]) -> Columns:
-    """One tight loop for each step lets the processor fetch many rows from memory at once."""
+    """Return the rows with these keys as columns."""
+    # One tight loop for each step lets the processor fetch many rows from memory at once. A single key is a
+    # special case, because `itemgetter` then returns the item instead of a tuple of items.
     versions = itemgetter(*keys)(rows) if len(keys) > 1 else [rows[keys[0]]]
     return Columns(keys, *[tuple(map(itemgetter(field), versions)) for field in range(3)])

@@ -1,11 +1,17 @@
-"""Merges sorted sources of rows, newest first. The result has the newest version of each address, in order.
+"""The k-way merge of sorted rows that scans and compactions use. The newest version of each key wins.
 
-It merges whole runs, not single rows. Each source has a current run. The smallest of these runs' last
-addresses is a bound: up to it, all rows are at hand. Those rows are joined, oldest source first, and their
-positions are sorted by address. The sort benefits from stretches that are sorted already, and it is stable,
-so the newest of equal addresses comes last. Measured, this is three times as fast as a heap, because C does
-all the work on rows, and runs of a few blocks stay in the processor's cache. In reverse it works the same
-from the other end.
+A source, such as a memtable or a table file, yields *runs*: batches of rows in key order, stored as columns.
+The merge works on whole runs instead of single rows, and repeats these steps:
+
+1. Find the bound: the smallest of the last keys of the sources' current runs. All rows up to that key are
+   already in memory.
+2. Take those rows from every source.
+3. Sort them together, and keep the newest version of each key.
+
+A reverse merge does the same from the other end.
+
+This was measured to be three times as fast as a heap: C code does all the work on rows, the sort benefits
+from stretches that are already sorted, and runs of a few blocks stay in the CPU cache.
 """
 
 from __future__ import annotations
@@ -24,13 +30,18 @@ BLOCKS_PER_READ = 4
 def merge(
     sources: Sequence[Iterator[Columns]], *, drop_tombstones: bool, reverse: bool = False
 ) -> Iterator[Columns]:
-    """Yield runs of rows; each run ascends. In reverse the runs descend; so must those of the sources."""
+    """Merge `sources`, given newest first, and yield the result in non-empty runs.
+
+    The keys within a run always ascend. With `reverse`, the runs come from the highest to the lowest, and the
+    sources must yield theirs in that order too.
+    """
     waiting = [_Source(source, reverse) for source in sources]
     while waiting := [source for source in waiting if source.has_rows()]:
         if reverse:
             bound = max(source.rows.keys[0] for source in waiting)
         else:
             bound = min(source.rows.keys[-1] for source in waiting)
+
         complete = [taken for source in waiting if (taken := source.take(bound)).keys]
         merged = complete[0] if len(complete) == 1 else _newest(complete)
         if drop_tombstones:
@@ -40,7 +51,7 @@ def merge(
 
 
 class _Source:
-    """One source. Of its current run, the rows low to high-1 are left."""
+    """A cursor in one source. `rows` is its current run, of which the positions [low, high) are left."""
 
     __slots__ = ("_reverse", "_runs", "high", "low", "rows")
 
@@ -50,14 +61,20 @@ class _Source:
         self.rows, self.low, self.high = NO_ROWS, 0, 0
 
     def has_rows(self) -> bool:
-        """Reads the next run only now, because a short scan often ends before it."""
+        """Read the next run if the current one is used up, and return whether any rows are left.
+
+        `take` does not read ahead, because a short scan often ends before it needs the next run.
+        """
         if self.low == self.high:
             self.rows = next(self._runs, NO_ROWS)
             self.low, self.high = 0, len(self.rows.keys)
         return self.low < self.high
 
     def take(self, bound: str) -> Columns:
-        """Remove and return the rows up to the bound, the bound included. Each row is copied only once."""
+        """Remove and return the rows up to and including `bound`, or in reverse down to it.
+
+        Only the cursor moves over the remaining rows, so each row is copied only once.
+        """
         rows, low, high = self.rows, self.low, self.high
         if self._reverse:
             low = self.high = bisect_left(rows.keys, bound, low, high)
@@ -67,15 +84,18 @@ class _Source:
 
 
 def _newest(runs: list[Columns]) -> Columns:
-    """One run, with the newest version of each address. `runs` come newest first."""
+    """Combine two or more runs, given newest first, into one with the newest version of each key."""
+    # The oldest run goes first and the sort is stable, so the newest of equal keys comes last.
     joined = concatenate(runs[::-1])
     positions = sorted(range(len(joined.keys)), key=joined.keys.__getitem__)
     keys = itemgetter(*positions)(joined.keys)
+
     if any(map(eq, keys, keys[1:])):
         is_newest = [*map(ne, keys, keys[1:]), True]
         positions, keys = list(compress(positions, is_newest)), tuple(compress(keys, is_newest))
         if len(keys) == 1:
             return joined.cut(positions[0], positions[0] + 1)
+
     gather = itemgetter(*positions)
     return Columns(keys, gather(joined.values), gather(joined.revisions), gather(joined.times))
 
@@ -83,6 +103,7 @@ def _newest(runs: list[Columns]) -> Columns:
 def without_tombstones(rows: Columns) -> Columns:
     if not rows.count_tombstones():
         return rows
+
     is_live = [value is not None for value in rows.values]
     keys, values, revisions, times = rows
     return Columns(

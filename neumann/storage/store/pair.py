@@ -26,14 +26,14 @@ def renew(disk: Disk, paths: Paths, token: bytes) -> None:
 
 
 def is_copied(disk: Disk, paths: Paths) -> bool:
-    """Whether store/ comes from a different point in time than raft/."""
+    """Return whether store/ comes from a different point in time than raft/. False if either has no token."""
     token = _read(disk, f"{paths.raft}/pair")[0]
     store_tokens = _read(disk, f"{paths.store}/pair")
     return bool(token) and bool(store_tokens[0]) and token not in store_tokens
 
 
 def _read(disk: Disk, path: str) -> list[str]:
-    """The current token and the previous one. Both are empty if the file is missing or corrupt."""
+    """Return the current and the previous token. Both are empty if the file is missing or corrupt."""
     try:
         return decode_note(read_file(disk, path), path)
     except (FileNotFoundError, Corrupt):

@@ -1,13 +1,18 @@
-"""The live state of a node. A read checks these levels, from newest to oldest:
+"""`LsmTree` holds the live rows of a node, and serves its reads.
 
-    active memtable  ->  frozen memtables, newest first  ->  tables of the manifest, newest first
+A read searches these levels, from newest to oldest:
 
-The first level that has the row has its newest version; a tombstone means that the row is absent. A quarter
-of the cache is for single rows found in tables, the rest for blocks (cache.py).
+    active memtable  ->  frozen memtables, newest first  ->  table files of the manifest, newest first
 
-Only the event loop changes an LsmTree. It writes rows into `active`, freezes it at a snapshot marker, and
-adopts the manifest that a checkpoint made. All levels are in one immutable value, which is replaced as a
-whole. So an I/O thread that has taken it can read undisturbed while the loop continues.
+The first level that has a row has its newest `Version`: (packed value, revision, time). A version whose value
+is None is a tombstone, and means that the row is deleted. A `row` parameter is the row's address, which joins
+its table and its key.
+
+The `peek` methods never wait for the disk, so the event loop may call them. If a disk read is needed, they
+report that, and the caller can use a `get` method or a view in an I/O thread.
+
+Only the event loop changes the tree. It writes rows into `active`, calls `freeze` at a snapshot marker, and
+calls `adopt` once checkpoint.py has written that snapshot.
 """
 
 from __future__ import annotations
@@ -31,13 +36,21 @@ from neumann.storage.store.view import Skipping, View
 
 
 class _Levels(NamedTuple):
+    """All levels in one immutable value, which the event loop replaces as a whole.
+
+    An I/O thread that holds this value can therefore read undisturbed while the loop continues.
+    """
+
     active: Memtable
     frozen: tuple[FrozenMemtable, ...]
     tables: tuple[Table, ...]
 
 
 class _Released(Memtable):
-    """Every read begins at the active memtable, so none can mistake a released tree for an empty one."""
+    """The active memtable of a released tree, which refuses to be read.
+
+    Every read begins at the active memtable, so none can mistake a released tree for an empty one.
+    """
 
     @property
     def rows(self) -> NoReturn:
@@ -45,7 +58,13 @@ class _Released(Memtable):
 
 
 class LsmTree:
-    """Use `open` to make one. `manifest` is the newest adopted one: the snapshot that the tables form."""
+    """The memtables, table files and caches of one store. Create it with `open`.
+
+    Attributes:
+        manifest: The newest adopted manifest, which describes the snapshot that the table files form.
+        cache: The cache of blocks, with three quarters of `cache_bytes_max`.
+        rows: The cache of single rows from table files, with the remaining quarter.
+    """
 
     def __init__(self, disk: Disk, directory: str, manifest: Manifest, cache_bytes_max: int) -> None:
         self.directory = directory
@@ -60,24 +79,27 @@ class LsmTree:
 
     @classmethod
     def open(cls, disk: Disk, directory: str, manifest: Manifest, cache_bytes_max: int) -> LsmTree:
-        """The state of a manifest, without the log after it. Corrupt names a missing or wrong table."""
+        """Open the snapshot that `manifest` describes, without replaying the log after it.
+
+        Raises Corrupt if a table file is missing, or is not the one that the manifest lists.
+        """
         store = cls(disk, directory, manifest, cache_bytes_max)
         store._levels = store._levels._replace(tables=store.open_tables(manifest))
         return store
 
     @property
     def active(self) -> Memtable:
-        """The memtable that apply writes to. `freeze` replaces it."""
+        """The memtable that receives the applied writes. `freeze` replaces it."""
         return self._levels.active
 
     @property
     def tables(self) -> tuple[Table, ...]:
-        """The tables of the manifest, newest first."""
+        """The table files of the manifest, newest first."""
         return self._levels.tables
 
     @property
     def disk_bytes(self) -> int:
-        """The size of these tables on disk."""
+        """The size of the manifest's table files on disk."""
         return sum(table.file_bytes for table in self.tables)
 
     @property
@@ -96,15 +118,17 @@ class LsmTree:
         return max((frozen.size_bytes for frozen in self._levels.frozen), default=0)
 
     def peek(self, row: str, tries_page_cache: bool = False) -> PeekResult:
-        """The newest version; None if there surely is none; COLD if a disk read is needed.
+        """Return a row's newest version without waiting for the disk.
 
-        This never waits for the disk, so the event loop may call it. For a deleted row it returns the
-        tombstone. See `Table.peek` for `tries_page_cache`.
+        Returns the tombstone for a deleted row, None if there is certainly no version, and COLD if only a
+        disk read can tell. See `Table.peek` for `tries_page_cache`.
         """
+        # Read the cache's version before the levels, so that `RowCache.put` notices a concurrent `adopt`.
         version, levels = self.rows.version, self._levels
         newest = self._in_memory(row, levels)
         if newest is not None or not levels.tables:
             return newest
+
         mark = fingerprint_of(row)
         for table in levels.tables:
             peeked = table.peek(row, mark, tries_page_cache)
@@ -116,14 +140,17 @@ class LsmTree:
         return None
 
     def peek_some(self, rows: Sequence[str], bytes_max: int) -> tuple[list[Version | None], int] | None:
-        """HOT PATH. The versions of the first rows, and the size of their values. It stops after the row that
-        exceeds `bytes_max`, and returns None if one needs a disk read.
+        """Look up several rows without waiting for the disk, or return None if any needs a disk read.
 
-        A deleted row is None. A row that was written or read recently costs no call. A single row may come
-        from the page cache, which costs less than the switch to an I/O thread. Many would stall the loop."""
+        Returns their versions, with None for an absent or deleted row, and the total size of their values.
+        The list ends early, after the row that takes this size over `bytes_max`.
+        """
+        # HOT PATH. A row that was written or read recently costs no Python call.
         written = self._levels.active.rows.get
         read = self.rows.young().get
+        # A frozen memtable may have a newer version than the row cache.
         is_cache_current = not self._levels.frozen
+
         versions: list[Version | None] = []
         hits = size = 0
         for row in rows:
@@ -135,6 +162,7 @@ class LsmTree:
                     return None
                 else:
                     version = peeked
+
             if version is None or (value := version[0]) is None:
                 versions.append(None)
                 continue
@@ -142,11 +170,12 @@ class LsmTree:
             size += len(value)
             if size > bytes_max:
                 break
+
         self.rows.hits += hits
         return versions, size
 
     def get_some(self, rows: Sequence[str], bytes_max: int) -> list[Version | None]:
-        """The versions of `peek_some`, read from the disk if necessary. Any thread may call it."""
+        """Return the same versions as `peek_some`, but read the disk if necessary. Thread-safe."""
         versions: list[Version | None] = []
         size = 0
         for row in rows:
@@ -161,11 +190,12 @@ class LsmTree:
         return versions
 
     def get(self, row: str) -> Version | None:
-        """The same as `peek`, but it reads the disk if necessary. Any thread may call it."""
+        """Return the same version as `peek`, but read the disk if necessary. Thread-safe."""
         version, levels = self.rows.version, self._levels
         newest = self._in_memory(row, levels)
         if newest is not None or not levels.tables:
             return newest
+
         mark = fingerprint_of(row)
         for table in levels.tables:
             newest = table.get(row, mark)
@@ -175,6 +205,7 @@ class LsmTree:
         return None
 
     def _in_memory(self, row: str, levels: _Levels) -> Version | None:
+        """Look up a row in the memtables, and then in the row cache."""
         newest = levels.active.rows.get(row)
         if newest is not None:
             return newest
@@ -185,23 +216,26 @@ class LsmTree:
         return self.rows.get(row)
 
     def _keep(self, row: str, newest: Version, version: int) -> None:
-        """Cache a row from tables that were taken at `version`. Not a tombstone: a merge may drop it."""
+        """Cache a row that was read from a table file. Skip a tombstone, because a merge may drop it."""
         if newest[0] is not None:
             self.rows.put(row, newest, version)
 
     def view(self) -> View:
-        """The current state, which any thread may read later. Call this on the event loop, between
-        frames.
+        """Return an immutable view of the current state, which any thread may read later.
 
-        It copies the active memtable: some 50 us for 10,000 rows.
+        Call this on the event loop, between two frames. It copies the active memtable, which takes about 50
+        microseconds for 10,000 rows.
         """
         return self._view(self.active.rows.copy())
 
     def peek_scan(
         self, start: str, stop: str, limit: int, reverse: bool, bytes_enough: int
     ) -> list[tuple[str, Version]] | None:
-        """`view().scan(...)`, or None if that needs the disk or much time. Only for the event loop: there,
-        the memtable cannot change during the scan, so it needs no copy."""
+        """Return the result of `view().scan(...)`, or None if that needs the disk or much time.
+
+        Call this only on the event loop. There the memtable cannot change during the scan, so it is not
+        copied.
+        """
         if self._levels.frozen:  # each may still have to be decoded and sorted
             return None
         try:
@@ -222,7 +256,7 @@ class LsmTree:
         return ended
 
     def open_tables(self, manifest: Manifest) -> tuple[Table, ...]:
-        """The tables of a manifest; opens those that are not open yet. Any thread may call this."""
+        """Return the table files of a manifest, and open those that are not open yet. Thread-safe."""
         open_already = {table.ref.digest: table for table in self._levels.tables}
         tables = []
         for ref in manifest.tables:
@@ -240,7 +274,7 @@ class LsmTree:
         return tuple(tables)
 
     def reopen(self, digest: bytes) -> None:
-        """Read this table from the file that replaced its corrupt one. Any thread may call this."""
+        """Open a table file again after a repair has replaced the corrupt file. Thread-safe."""
         for table in self._levels.tables:
             if table.ref.digest == digest:
                 table.reopen()
@@ -248,24 +282,27 @@ class LsmTree:
     def adopt(self, manifest: Manifest, tables: tuple[Table, ...] | None = None) -> None:
         """Switch to a newer manifest, and drop the frozen memtables that it includes.
 
-        `tables` is what `open_tables` returned for it in an I/O thread; without it, this opens the tables
-        itself.
+        Pass the `tables` that `open_tables` returned in an I/O thread. Without them, this method opens the
+        files itself.
         """
         assert manifest.point.index >= self.manifest.point.index
         opened = self.open_tables(manifest) if tables is None else tables
         assert [table.ref for table in opened] == list(manifest.tables)
+
+        # The row cache may hold older versions of the flushed rows. Drop those while the memtables still hide
+        # them.
         active, frozen, _ = self._levels
         for one in frozen:
             if one.point.index <= manifest.point.index:
                 self.rows.forget(one.rows if one.is_read else None)
+
         waiting = tuple(one for one in frozen if one.point.index > manifest.point.index)
         self._levels = _Levels(active, waiting, opened)
         self._table_ends = self._ends_of(manifest, frozen)
         self.manifest = manifest
 
     def _ends_of(self, manifest: Manifest, frozen: Sequence[FrozenMemtable]) -> tuple[int, ...]:
-        """Skipping.table_ends for the next manifest. Only its newest file can hold the last flush, so the
-        output of a merge below it ends where that flush begins, or earlier."""
+        """Compute `_table_ends` for the manifest that is being adopted."""
         index = manifest.point.index
         before_flush = next((one.first.index for one in frozen if one.point.index == index), index)
         known = dict(zip(self.manifest.tables, self._table_ends, strict=True))
@@ -273,17 +310,19 @@ class LsmTree:
         return tuple(accumulate(ends, min))
 
     def release(self) -> None:
-        """Drop the memtables, the caches and the tables. A later read raises Unavailable. One that another
-        thread has begun keeps its levels, and their files close when it ends."""
+        """Drop the memtables, the caches and the table files, so that later reads raise Unavailable.
+
+        A read that another thread has begun keeps its levels, and their files close when it ends.
+        """
         self._levels = _Levels(_Released(self.manifest.point), (), ())
         self.cache = BlockCache(0)
         self.rows.forget(None)
 
     def collect(self, keep: Collection[bytes]) -> list[str]:
-        """Unlink the table files that are not in the manifest or in `keep` (digests); return their names.
+        """Unlink the table files whose digests are neither in the manifest nor in `keep`; return their names.
 
-        Do not call this while a job writes tables, because nothing names its output yet. Any thread may call
-        it.
+        Any thread may call this, but not while a job writes a table file, because nothing lists its output
+        yet.
         """
         needed = {ref.digest for ref in self.manifest.tables} | set(keep)
         gone = []

@@ -1,4 +1,7 @@
-"""The type in which a row stores a field, as SQL sees it. Sort keys hide it: 2 and 2.0 share one."""
+"""Classifies a row's field by the type in which it is stored, as SQL sees it.
+
+An index (field_index.py) records these types because its sort keys hide them: 2 and 2.0 have the same one.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ a name in another case, or a row that is not a map of fields."""
 
 OF_CLASS: dict[type, int] = {NoneType: NULL, bool: INTEGER, int: INTEGER, float: REAL, str: TEXT, bytes: BLOB}
 WHOLE_VALUE = "value"
-"""The column for a value that is not a map with text keys."""
+"""The name of the SQL column that holds a row's whole value if that is not a map with text keys."""
 
 
 def type_in(value: Any, name: str) -> int:
@@ -22,14 +25,18 @@ def type_in(value: Any, name: str) -> int:
     lower = name.lower()
     if type(value) is not dict or (lower == WHOLE_VALUE and {*map(type, value)} - {str}):
         return OTHER
+
     if name not in value:
+        # SQL ignores the case of names, so it may find a field that `find` does not.
         return OTHER if lower in map(str.lower, map(str, value)) else ABSENT
+
     cell = value[name]
     return OTHER if type(cell) is int and cell >= 2**63 else OF_CLASS.get(type(cell), OTHER)
 
 
 def types_in(values: Sequence[Any], name: str) -> list[int]:
-    """Return `type_in` of each value. That is fast if all have the field, with the same class."""
+    """Return `type_in` of each value."""
+    # Fast path: if all values are maps whose field has the same class, the first one stands for all.
     with suppress(KeyError, TypeError):
         cells = list(map(dict.__getitem__, values, repeat(name)))
         classes = {*map(type, cells)}

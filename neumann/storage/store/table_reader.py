@@ -1,8 +1,15 @@
-"""Reads a sorted table. The index is in memory; a block is read, checked and cached when it is needed.
+"""Reads a table file (SSTable): point lookups, range scans and verification.
 
-A `Table` keeps its file open as long as anybody holds the object, so a reader can finish even if the file is
-unlinked. Any thread may read; only `peek` never waits for the disk. No byte is returned unchecked: Corrupt
-names the file and the offset.
+The file holds sorted rows in compressed blocks, followed by filters and an index (format/table.py). A lookup
+has three steps:
+
+1. The index, which is always in memory, gives the `number` of the one block that may hold the key.
+2. A filter has a *fingerprint*, or short hash, of each key in that block. It rules out most absent keys.
+3. The block comes from the cache, or is read from the file.
+
+A block passes through three forms: `stored` is its bytes in the file, `content` is those bytes checked and
+decompressed, and `rows` is the decoded columns. No byte is returned unchecked: corruption raises Corrupt,
+which names the file and the offset.
 """
 
 from __future__ import annotations
@@ -40,20 +47,25 @@ _PEEKED_BYTES_MAX = 64 * 1024
 
 
 class Cold(Enum):
-    """The type of COLD: the lookup needs a read."""
+    """The type of COLD, which `peek` returns if the lookup needs a disk read."""
 
     COLD = "cold"
 
 
 COLD: Final = Cold.COLD
 PeekResult = Version | None | Literal[Cold.COLD]
-"""The row's version; None if it is surely not here; or COLD."""
+"""The row's version, None if there is certainly none, or COLD."""
 
 
 class Reading(NamedTuple):
-    """How a scan reads a table file: its first `cached_blocks` singly and through the cache, as a get does,
-    and the others `blocks_per_read` at a time, without displacing anything in the cache. Unless it
-    `may_block`, it raises WouldBlock instead of reading the disk."""
+    """The options with which a scan reads a table file.
+
+    Attributes:
+        blocks_per_read: How many blocks are read at a time after the first `cached_blocks`. They bypass the
+            cache, and so evict nothing.
+        cached_blocks: How many blocks at the start are read singly and through the cache, as in a get.
+        may_block: If false, the scan raises WouldBlock instead of reading the disk.
+    """
 
     blocks_per_read: int
     cached_blocks: int = 0
@@ -84,24 +96,31 @@ class BorrowedFile:
         return self._size
 
     def close(self) -> None:
-        """The file is only borrowed."""
+        """Leave the file open, because it belongs to the caller."""
 
 
 class _OpenedFile(NamedTuple):
-    """A file with its own index. `starts` has the offset of each block, and then the end of the last one.
+    """An open file together with its own index and block offsets.
 
-    All copies of a table have the same rows in each block, but another LZ4 may compress them to other sizes.
-    `Table.reopen` can replace the file at any time, so a read takes file and offsets from one such value."""
+    All copies of a table file have the same rows in each block, but another LZ4 release may compress them to
+    other sizes. `Table.reopen` can replace the file at any time, so a read must take the file and the offsets
+    from the same `_OpenedFile`.
+    """
 
     file: ReadableFile
     size_bytes: int
     ref: TableRef
     index: Index  # type: ignore[assignment]  # shadows tuple.index, which is unused here
     starts: Sequence[int]
+    """The offset of each block, and then the end of the last one."""
 
 
 class Table:
-    """An open table. Corrupt if the file is not the table `ref` (None: accept any table)."""
+    """An open table file, which any thread may read.
+
+    Opening raises Corrupt if the file is not the one that `ref` describes. A `ref` of None accepts any table
+    file. The file stays open as long as this object lives, so a reader can finish even if it is unlinked.
+    """
 
     def __init__(
         self, disk: Openable, path: str, ref: TableRef | None, cache: BlockCache | None = None
@@ -111,13 +130,15 @@ class Table:
         self._opened = self._open(ref)
         self._has_page_cache = isinstance(self._opened.file, CachedFile)
         self._cache = cache or BlockCache(0)
+
         self.ref = self._opened.ref
         self._digest = self.ref.digest
         self._first_keys = self._opened.index.first_keys
         self._bounds = (*self._first_keys, self._opened.index.last_key + "\0")
-        # The fingerprints of each block, where they are in memory. The last slot stands for keys after all
-        # rows, and as [-1] for keys before them.
+        """Block n covers the keys from `_bounds[n]` up to, but excluding, `_bounds[n + 1]`."""
         self._fingerprints: list[str | None] = [*repeat(None, len(self._first_keys)), ""]
+        """For each block, a string with one fingerprint character per row, or None if that is not in memory.
+        The extra, empty slot rules out the keys after the last block and, as [-1], those before the first."""
 
     def _open(self, expected: TableRef | None) -> _OpenedFile:
         path = self.path
@@ -129,12 +150,14 @@ class Table:
         except Corrupt as error:
             error.detail = {"path": path}
             raise
+
         ref = footer.ref(index)
         if expected is not None and ref != expected:
             raise Corrupt(
                 f"{path}: holds a different table file, {ref.name}, than its manifest names, {expected.name}",
                 detail={"path": path},
             )
+
         starts = array("Q", [HEADER_BYTES])
         starts.extend(index.ends)
         return _OpenedFile(file, size_bytes, ref, index, starts)
@@ -149,13 +172,16 @@ class Table:
         return self.ref.raw_bytes // len(self._first_keys)
 
     def peek(self, key: str, mark: str, tries_page_cache: bool = False) -> PeekResult:
-        """The row, if no disk read is needed. `mark` is its fingerprint: format.table.fingerprint_of(key).
+        """Look up a key without waiting for the disk, and return COLD if that is not possible.
 
-        With `tries_page_cache`, it also decodes a block that the operating system has in memory."""
+        `mark` is `fingerprint_of(key)`. With `tries_page_cache`, this also decodes a block that the operating
+        system has in memory.
+        """
         number = bisect_right(self._bounds, key) - 1
         fingerprints = self._fingerprints[number]
         if fingerprints is not None and mark not in fingerprints:
             return None
+
         if (rows := self._cache.block((self._digest, number))) is not None:
             return _find(rows, key)
         if not tries_page_cache or fingerprints is None or (stored := self._stored_in_memory(number)) is None:
@@ -166,25 +192,30 @@ class Table:
             return COLD
 
     def get(self, key: str, mark: str) -> Version | None:
-        """The row. Reads the filter and, if that does not rule it out, the block, unless they are cached."""
+        """Return the version of a key, or None if this file has none. Reads the disk if necessary."""
         number = bisect_right(self._bounds, key) - 1
         fingerprints = self._fingerprints[number]
         if fingerprints is None:
             fingerprints = self._load_prints(number)
         if mark not in fingerprints:
             return None
+
         if (rows := self._cache.block((self._digest, number))) is not None:
             return _find(rows, key)
         return self._find_stored(self._stored(number), number, fingerprints.index(mark), key)
 
     def get_many(self, keys: Sequence[str], marks: Sequence[str]) -> Iterator[tuple[str, Version]]:
-        """Those of these rows that are here. `keys` ascend, and `marks` are their fingerprints. A block is
-        read at most once, and not cached."""
+        """Yield (key, version) for those of the ascending `keys` that this file has.
+
+        `marks` has the fingerprint of each key. A block is read at most once, and is not cached.
+        """
         bounds = self._bounds
         low, end = bisect_left(keys, bounds[0]), bisect_left(keys, bounds[-1])
         while low < end:
+            # Each round handles keys[low:high], which fall into the same block.
             number = bisect_right(bounds, keys[low]) - 1
             high = bisect_left(keys, bounds[number + 1], low + 1)
+
             fingerprints = self._fingerprints[number] or self._load_prints(number)
             if likely := [*compress(keys[low:high], map(fingerprints.__contains__, marks[low:high]))]:
                 _, rows = self._decode(self._stored(number), number)
@@ -194,14 +225,19 @@ class Table:
             low = high
 
     def _find_stored(self, stored: bytes, number: int, position: int, key: str) -> Version | None:
-        """HOT PATH: the first lookup in a block makes objects of that row alone; the second one, of all rows.
+        """Look up a key in a block that was just read. HOT PATH.
 
-        `position` is that of the block's first row with the key's fingerprint."""
+        `position` is that of the block's first row with the key's fingerprint.
+        """
         block = self._digest, number
         content = self._content(stored, number)
         if not self._cache.note_read(block, len(content)):
+            # At the first read of a block, decode only that row. If this finds nothing, for example because
+            # two keys share a fingerprint, search all rows.
             version = table_format.find_version(content, position, key)
             return version or _find(self._rows(content, number), key)
+
+        # The block was read recently too, so decode and cache all its rows.
         rows = self._rows(content, number)
         self._cache.put_rows(block, rows, len(content))
         return _find(rows, key)
@@ -215,25 +251,33 @@ class Table:
         cached_blocks: int = 0,
         may_block: bool = True,
     ) -> Iterator[Columns]:
-        """The rows of [start, stop) in runs of a few blocks. Each run ascends, also in reverse, where the
-        runs themselves descend. See Reading for the other arguments."""
+        """Yield the rows of [start, stop) in *runs*, which are batches of one or a few blocks.
+
+        With `reverse` the highest run comes first, but each run still ascends. See `Reading` for the other
+        arguments.
+        """
         assert blocks_per_read > 0
         if start > self._opened.index.last_key:
             return
+
         first = max(bisect_right(self._first_keys, start) - 1, 0)
         end = len(self._first_keys) if stop is None else bisect_left(self._first_keys, stop)
         number = first
         while number < end:
+            # Choose the next blocks, [low, high). A reverse scan mirrors them within [first, end).
             is_cached = number - first < cached_blocks
             low = number
             high = number = min(low + (1 if is_cached else blocks_per_read), end)
             if reverse:
                 low, high = first + end - high, first + end - low
+
             rows = self._cache.block((self._digest, low)) if is_cached else None
             if rows is None:
                 if not may_block:
                     raise WouldBlock
                 rows = self._run_for_cache(low) if is_cached else self._run(low, high)
+
+            # The blocks at both ends may have rows outside the range.
             first_row = bisect_left(rows.keys, start) if rows.keys[0] < start else 0
             end_row = len(rows.keys)
             if stop is not None and rows.keys[-1] >= stop:
@@ -244,7 +288,10 @@ class Table:
                 yield rows
 
     def block_at(self, fraction: float) -> tuple[Columns, float]:
-        """The uncached block at this fraction of the file, in [0, 1), and the fraction within that block."""
+        """Read the block at this fraction of the file, in [0, 1), bypassing the cache.
+
+        Returns its rows, and how far into the block that point is, again as a fraction.
+        """
         starts = self._opened.starts
         offset = HEADER_BYTES + int(fraction * (starts[-1] - HEADER_BYTES))
         number = bisect_right(starts, offset) - 1
@@ -252,27 +299,28 @@ class Table:
         return self._run(number, number + 1), (offset - start) / (end - start)
 
     def reopen(self) -> None:
-        """Read from now on from the file that has this table's name now: it replaced a corrupt one."""
+        """Switch to the file that is now at `path`, after a repair has replaced the corrupt one."""
         self._opened = self._open(self.ref)
 
     def verify(self) -> None:
-        """Read every byte; Corrupt names the first that has changed."""
+        """Read and verify every byte, and raise Corrupt at the first problem."""
         for _ in self.verify_steps():
             pass
 
     def verify_steps(self) -> Iterator[int]:
-        """The same in steps; yields the number of bytes of each step."""
+        """Verify the file one block at a time, and yield the stored size of each block."""
         starts = self._opened.starts
         for number, _ in enumerate(self.verified_runs()):
             yield starts[number + 1] - starts[number]
 
     def verified_runs(self) -> Iterator[Columns]:
-        """All rows, block by block, uncached. Once the iterator is exhausted, every byte is verified."""
+        """Yield the rows of each block, bypassing the cache. At the end, every byte has been verified."""
         table_format.check_magic(self._opened.file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
         digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
         rows = tombstones = raw_bytes = 0
         before = ""
         fingerprints: list[bytes] = []
+
         for number, first_key in enumerate(self._first_keys):
             where = f"{self.path}, offset {self._opened.starts[number]}"
             content, block = self._decode(self._stored(number), number)
@@ -290,22 +338,29 @@ class Table:
             if rows != self._opened.index.row_ends[number]:
                 raise Corrupt(f"{where}: the row count does not match the index")
             yield block
+
+            # A filter covers FILTER_BLOCKS blocks, and is checked after the last of them.
             if (number + 1) % FILTER_BLOCKS == 0 or number + 1 == len(self._first_keys):
                 self._check_filter(number // FILTER_BLOCKS, b"".join(fingerprints))
                 fingerprints.clear()
+
         actual = TableRef(digest.digest(), rows, tombstones, raw_bytes, self._first_keys[0], before)
         if actual != self.ref:
             raise Corrupt(f"{self.path}: the rows do not match the footer")
 
     def check(self, *, on_two_cores: bool = False) -> None:
-        """Read every byte, and compare the checksums and the digest. This verifies that the file is the table
-        that was written. It costs a third of `verify`, which also checks that the writer wrote a valid
-        table. The digest is half of that cost, and `on_two_cores` leaves it to another thread."""
+        """Read every byte, and raise Corrupt unless the checksums and the digest match.
+
+        This shows that the file is the one that was written. It costs a third of `verify`, which also checks
+        that the writer produced a valid file. The digest is half of that cost, and `on_two_cores` computes it
+        in another thread.
+        """
         table_format.check_magic(self._opened.file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
         plain = hashlib.blake2b(digest_size=DIGEST_BYTES)
         digest = ConcurrentDigest(plain) if on_two_cores else plain
         for number in range(len(self._first_keys)):
             digest.update(self._content(self._stored(number), number))
+
         if digest.digest() != self.ref.digest:
             raise Corrupt(f"{self.path}: the rows do not match the footer")
         for number in range(0, len(self._first_keys), FILTER_BLOCKS):
@@ -317,9 +372,11 @@ class Table:
             raise Corrupt(f"{where}: the filter is not that of the rows")
 
     def _load_prints(self, number: int) -> str:
-        """Read the filter that covers block `number`, and return the fingerprints of this block."""
+        """Read and cache the filter that covers block `number`, and return that block's fingerprints."""
         first = number - number % FILTER_BLOCKS
         fingerprints = table_format.searchable(self._read_filter(number // FILTER_BLOCKS))
+
+        # Cut the filter into one string for each of its blocks.
         before = self._opened.index.rows_before(first)
         ends = [rows - before for rows in self._opened.index.row_ends[first : first + FILTER_BLOCKS]]
         parts = [fingerprints[start:end] for start, end in pairwise((0, *ends))]
@@ -340,17 +397,19 @@ class Table:
         return fingerprints
 
     def _run_for_cache(self, number: int) -> Columns:
+        """Read the rows of one block, and cache them if the block was also read recently."""
         content, rows = self._decode(self._stored(number), number)
         if self._cache.note_read(block := (self._digest, number), len(content)):
             self._cache.put_rows(block, rows, len(content))
         return rows
 
     def _run(self, low: int, high: int) -> Columns:
-        """The rows of the blocks low to high-1, read together and not cached."""
+        """Return the rows of the blocks [low, high), with a single read that bypasses the cache."""
         opened = self._opened
         starts = opened.starts
         base = starts[low]
         stored = memoryview(self._piece(opened.file, starts[high] - base, base, high - low))
+
         blocks = []
         for number in range(low, high):
             block = bytes(stored[starts[number] - base : starts[number + 1] - base])
@@ -358,7 +417,7 @@ class Table:
         return blocks[0] if len(blocks) == 1 else table_format.concatenate(blocks)
 
     def _content(self, stored: bytes, number: int) -> bytes:
-        """The content of a stored block. The detail of Corrupt has the table's path and the offset."""
+        """Check and decompress a stored block. A Corrupt error gets the path and the offset as its detail."""
         offset = self._opened.starts[number]
         try:
             return table_format.decode_content(stored, f"{self.path}, offset {offset}")
@@ -367,7 +426,7 @@ class Table:
             raise
 
     def _decode(self, stored: bytes, number: int) -> tuple[bytes, Columns]:
-        """The content, and the rows in it."""
+        """Return both the content and the rows of a stored block."""
         content = self._content(stored, number)
         return content, self._rows(content, number)
 
@@ -385,7 +444,7 @@ class Table:
         return self._piece(opened.file, opened.starts[number + 1] - offset, offset)
 
     def _stored_in_memory(self, number: int) -> bytes | None:
-        """A small block, if it is in the page cache."""
+        """Return a stored block if it is small and the operating system has it in memory, or else None."""
         opened = self._opened
         offset = opened.starts[number]
         size = opened.starts[number + 1] - offset
@@ -395,17 +454,21 @@ class Table:
         return stored if stored and table_format.uncompressed_bytes(stored) <= _PEEKED_BYTES_MAX else None
 
     def _piece(self, file: ReadableFile, size: int, offset: int, count: int = 1) -> bytes:
-        """Blocks or a filter. The size is from the index, which may claim anything."""
+        """Read `count` blocks or a filter. `size` is checked first, because the index may claim anything."""
         if not 0 <= size <= PIECE_BYTES_MAX * count:
             raise Corrupt(f"{self.path}, offset {offset}: the index claims {size} bytes there")
         return file.pread(size, offset)
 
 
 class UnverifiedTable(Table):
-    """A table file whose digest has not been verified. A block's checksum does not cover its position, so
-    each block that is read is also compared with the index."""
+    """A table file whose digest has not been verified.
+
+    A block's checksum does not cover its position in the file, so each block that is read is also compared
+    with the index.
+    """
 
     def _find_stored(self, stored: bytes, number: int, position: int, key: str) -> Version | None:
+        # Always decode all rows, because the comparison with the index needs them.
         content, rows = self._decode(stored, number)
         self._cache.put_rows((self._digest, number), rows, len(content))
         return _find(rows, key)
@@ -437,10 +500,12 @@ def _find(block: Columns, key: str) -> Version | None:
 def _read_end(file: ReadableFile, file_bytes: int, path: str) -> tuple[Footer, Index]:
     where = f"{path}, its last {FOOTER_BYTES} bytes"
     footer = table_format.decode_footer(file.pread(FOOTER_BYTES, max(0, file_bytes - FOOTER_BYTES)), where)
+
     offset = file_bytes - FOOTER_BYTES - footer.index_bytes
     where = f"{path}, offset {offset}"
     if offset < HEADER_BYTES:
         raise Corrupt(f"{where}: the table file is truncated")
+
     index = table_format.decode_index(file.pread(footer.index_bytes, offset), footer, where)
     if index.ends[-1] + index.filters_bytes != offset or index.row_ends[-1] != footer.rows:
         raise Corrupt(f"{where}: the index does not match the blocks and filters before it")

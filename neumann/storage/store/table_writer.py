@@ -1,8 +1,7 @@
-"""Writes a sorted table: takes rows in order, and makes a file named by its digest (format/table.py).
+"""Writes sorted rows as a table file (SSTable), which is named by the digest of its content.
 
-The file has a temporary name until it is complete and synced, so a crash leaves a temporary file and no
-table. The same rows make the same file; if it exists, it is replaced only if it is corrupt. A snapshot
-may be linking it at that moment, and link() fails if a rename removes its source.
+The file consists of compressed blocks of rows, then filters, an index and a footer (format/table.py). It has
+a temporary name until it is complete and synced, so a crash leaves no partial table file.
 """
 
 from __future__ import annotations
@@ -27,9 +26,10 @@ _WRITE_BYTES = 512 * 1024
 
 
 class TableWriter:
-    """Takes rows in order, in runs of any length. `label` distinguishes temporary files.
+    """Builds one table file from runs, which are batches of rows in key order.
 
-    Call `finish` at the end, and `close` in any case. Disk errors are OSError.
+    Call `add` for each run, `finish` at the end, and `close` in any case. `write_runs` does all three.
+    `label` names the temporary file, so concurrent writers need different ones. Disk errors raise OSError.
     """
 
     def __init__(self, disk: Disk, directory: str, block_bytes: int, label: str = "table") -> None:
@@ -37,25 +37,36 @@ class TableWriter:
         self._disk = disk
         self._directory = directory
         self._block_bytes = block_bytes
+
         self._temporary = posixpath.join(directory, label + names.TEMPORARY)
         if disk.exists(self._temporary):
             disk.unlink(self._temporary)
         self._file = disk.open(self._temporary, write=True, create=True)
+
+        # The encoded bytes that are not written yet, and the size of the file so far.
         self._pending = [table_format.MAGIC]
         self._pending_bytes = len(table_format.MAGIC)
         self._written_bytes = 0
+        # The last rows, which do not fill a block yet.
         self._waiting: Columns = NO_ROWS
+
+        # One item for each block, for the index and the filters.
         self._first_keys: list[str] = []
         self._ends: list[int] = []
         self._row_ends: list[int] = []
         self._fingerprints: list[bytes] = []
+
+        # The last key and the totals so far, for the end of the file.
         self._last_key = ""
         self._rows = self._tombstones = self._raw_bytes = 0
         self._digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
 
     def add(self, rows: Columns) -> None:
-        """Add the next rows. Their addresses ascend and are above all earlier ones. Blocks are cut by weight,
-        so the lengths of the runs do not matter."""
+        """Add the next rows, whose keys must ascend and follow all earlier ones.
+
+        A block ends after the row that brings its weight to `block_bytes`. So the file is the same however
+        the rows are divided into runs.
+        """
         if not rows.keys:
             return
         if self._waiting.keys:
@@ -67,6 +78,7 @@ class TableWriter:
             value_bytes = [len(value or b"") for value in rows.values]
         row_bytes = map(add, map(len, rows.keys), value_bytes)
         weights = list(accumulate(map(add, row_bytes, repeat(ROW_WEIGHT)), initial=0))
+
         start = 0
         while weights[-1] - weights[start] >= self._block_bytes:
             stop = bisect_left(weights, weights[start] + self._block_bytes, start + 1)
@@ -75,11 +87,12 @@ class TableWriter:
         self._waiting = rows.cut(start, len(rows.keys))
 
     def finish(self) -> TableRef | None:
-        """Make the table durable under its name. None, and no file, if there was no row."""
+        """Make the file durable under its final name. Without any rows, create none and return None."""
         if self._waiting.keys:
             self._write_block(self._waiting)
         if not self._rows:
             return None
+
         index = Index(self._first_keys, self._ends, self._row_ends, self._last_key)
         for first in range(0, len(self._fingerprints), FILTER_BLOCKS):
             self._append(
@@ -89,10 +102,13 @@ class TableWriter:
         self._append(table_format.encode_end(index, self._rows, self._tombstones, self._raw_bytes, digest))
         self._flush()
         self._file.sync()
+
         ref = TableRef(
             digest, self._rows, self._tombstones, self._raw_bytes, self._first_keys[0], self._last_key
         )
         path = posixpath.join(self._directory, names.table_name(digest))
+        # The same rows give the same name, so the file may exist. Replace it only if it is corrupt: a
+        # snapshot may be linking it right now, and link() fails if a rename removes its source.
         if not _is_intact(self._disk, path, ref):
             self._disk.rename(self._temporary, path)
         self._disk.sync_dir(self._directory)  # The writer of an existing file may have died before this step.
@@ -112,6 +128,7 @@ class TableWriter:
         self._tombstones += rows.count_tombstones()
         self._first_keys.append(rows.keys[0])
         self._last_key = rows.keys[-1]
+
         self._append(table_format.encode_block(content))
         self._ends.append(self._written_bytes + self._pending_bytes)
         self._row_ends.append(self._rows)
@@ -131,7 +148,7 @@ class TableWriter:
 
 
 def _is_intact(disk: Disk, path: str, ref: TableRef) -> bool:
-    """Whether the file exists, is readable, and passes verification as this table."""
+    """Return whether the file exists, is readable, and passes verification as the table file `ref`."""
     try:
         Table(disk, path, ref).verify()
     except (OSError, Corrupt, FormatTooNew):
@@ -142,7 +159,7 @@ def _is_intact(disk: Disk, path: str, ref: TableRef) -> bool:
 def write_runs(
     disk: Disk, directory: str, runs: Iterable[Columns], block_bytes: int, label: str = "table"
 ) -> TableRef | None:
-    """Write rows that come in runs, in order. None, and no file, if there are none."""
+    """Write ascending runs of rows as one table file. Without any rows, create none and return None."""
     writer = TableWriter(disk, directory, block_bytes, label)
     try:
         for run in runs:

@@ -1,7 +1,12 @@
-"""The state at one index: point reads, scans, counts and the content digest.
+"""An immutable view of all rows at one log index, for point reads, scans, counts and the content digest.
 
-A view never changes, and any thread may read it. It keeps its tables open, so their files may be unlinked
-in the meantime. Rows come in key order; a scan never returns tombstones.
+A view combines memtables and table files, and the newest version of a row wins. A deleted row's version is a
+tombstone, whose value is None. Any thread may read a view. It keeps its table files open, so they may be
+unlinked in the meantime.
+
+Rows are identified and ordered by their *address*, which joins table and key (see `scan_range`). A range is
+[start, stop), and a `stop` of None sets no bound. Ranges are read in *runs*: batches of rows in ascending
+order, stored as columns.
 """
 
 from __future__ import annotations
@@ -46,11 +51,14 @@ class SortedRows(Protocol):
 
 
 class Skipping(NamedTuple):
-    """What a view of a live store needs to skip deleted ranges (deleted.py).
+    """The state with which a view of a live store skips ranges that hold only tombstones (deleted.py).
 
-    The view includes every entry up to `as_of`. `table_ends` has, for each table file, an index that none of
-    its entries exceeds; it never rises from a newer file to an older one. `known` are the ranges that earlier
-    views found, and `discovered` takes those of this one.
+    Attributes:
+        as_of: A log index up to which the view includes every entry.
+        table_ends: For each table file, a log index that none of its entries exceeds. It never rises from a
+            newer file to an older one.
+        known: The deleted ranges that earlier views have found.
+        discovered: Receives the deleted ranges that this view finds.
     """
 
     as_of: int
@@ -60,7 +68,10 @@ class Skipping(NamedTuple):
 
 
 class View:
-    """LsmTree.view makes one. To read a snapshot that is not live, make one from its tables alone."""
+    """A read-only state of the store.
+
+    `LsmTree.view` returns the live state. To read another snapshot, pass only its table files.
+    """
 
     def __init__(
         self,
@@ -86,7 +97,7 @@ class View:
         return self._tables
 
     def get(self, row: str) -> Version | None:
-        """The row's newest version: the tombstone if the row is deleted, None if it is unknown."""
+        """Return a row's newest version: a tombstone if the row is deleted, or None if it is unknown."""
         version = self._newest.get(row)
         if version is not None:
             return version
@@ -103,9 +114,14 @@ class View:
         return None
 
     def get_many(self, rows: Iterable[str]) -> Iterator[tuple[str, Version]]:
-        """What `get` finds for these rows, in any order, with one pass over each table file."""
+        """Yield (address, version) for each row that `get` would find, in any order.
+
+        This takes one pass over each table file.
+        """
         keys = sorted(rows)
+        # The rows that were not found yet, in ascending order, each with its fingerprint.
         unknown = dict(zip(keys, searchable(fingerprints_of(keys)), strict=True))
+
         for memtable in (self._newest, *(frozen.rows for frozen in self._frozen)):
             for row in sorted(unknown.keys() & memtable.keys()):
                 del unknown[row]
@@ -124,20 +140,22 @@ class View:
         bytes_enough: int | None = None,
         may_block: bool = True,
     ) -> list[tuple[str, Version]]:
-        """Live rows of [start, stop), at most `limit`, in ascending order, or in reverse from the other end.
+        """Return up to `limit` live rows of [start, stop), ascending, or with `reverse` from the other end.
 
-        It ends early once it has at least two rows whose values together exceed `bytes_enough`.
-        Unless it `may_block`, WouldBlock if it needs the disk or passes many rows.
+        The scan ends early once it has at least two rows whose values together exceed `bytes_enough`. If
+        `may_block` is false, it raises WouldBlock instead of reading the disk or passing many rows.
         """
         assert limit is None or limit >= 0
         value_bytes = 0
         blocks_per_read = 1 if limit is not None and limit <= _SHORT_SCAN_ROWS else BLOCKS_PER_READ
+
         page: list[tuple[str, Version]] = []
         for run in self._runs(start, stop, reverse, Reading(blocks_per_read, _CACHED_BLOCKS, may_block)):
             versions = zip(run.values, run.revisions, run.times, strict=True)
             rows = zip(run.keys, versions, strict=True)
             wanted = None if limit is None else limit - len(page)
             page.extend(islice(reversed(list(rows)) if reverse else rows, wanted))
+
             if limit is not None and len(page) >= limit:
                 break
             if bytes_enough is not None:
@@ -155,28 +173,27 @@ class View:
         blocks_per_read: int = BLOCKS_PER_READ,
         cached_blocks: int = 0,
     ) -> Iterator[Columns]:
-        """The live rows of [start, stop) in runs of columns, for callers that read all rows or stop by
-        themselves.
+        """Yield the live rows of [start, stop) in runs, for callers that read all or decide when to stop.
 
-        Each run ascends; in reverse the runs themselves descend. By default it reads as many blocks at once
-        as a merge. Only the first `cached_blocks` of each table file use the cache.
+        With `reverse` the highest run comes first, but each run still ascends. By default this reads as many
+        blocks at once as a merge. Only the first `cached_blocks` of each table file use the cache.
         """
         return self._runs(start, stop, reverse, Reading(blocks_per_read, cached_blocks))
 
     def versions(
         self, start: str, stop: str | None, reverse: bool = False, blocks_per_read: int = 1
     ) -> Iterator[Columns]:
-        """Like `runs`, but including tombstones, so that a caller can stop among many deleted rows."""
+        """Yield runs as `runs` does, but with tombstones, so that a caller can stop among deleted rows."""
         sources = self._memtable_runs(start, stop, reverse)
         sources += [table.chunks(start, stop, reverse, *Reading(blocks_per_read)) for table in self._tables]
         return merge(sources, drop_tombstones=False, reverse=reverse)
 
     def unflushed(self, start: str, stop: str) -> Iterator[Columns]:
-        """The newest versions in [start, stop) that are in no table file yet, including tombstones."""
+        """Yield the newest versions in [start, stop) that are in no table file yet, including tombstones."""
         return merge(self._memtable_runs(start, stop, False), drop_tombstones=False)
 
     def tables(self) -> list[str]:
-        """Names of the tables that hold a live row, in order; costs one seek for each table."""
+        """Return the sorted names of the tables (not table files) with a live row, at one seek for each."""
         names: list[str] = []
         rows = self.scan(limit=1)
         while rows:
@@ -185,35 +202,42 @@ class View:
         return names
 
     def count(self, start: str = "", stop: str | None = None) -> int:
-        """The number of live rows; reads them all."""
+        """Count the live rows of [start, stop), by reading them all."""
         return sum(len(run.keys) for run in self.runs(start, stop))
 
     def content_digest(self) -> bytes:
-        """BLAKE2b-256 over all live rows, in the layout of format.table.content_bytes."""
+        """Return the BLAKE2b-256 digest of all live rows, encoded by `content_bytes`."""
         digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
         for run in self.runs():
             digest.update(content_bytes(run))
         return digest.digest()
 
     def _memtable_runs(self, start: str, stop: str | None, reverse: bool) -> list[Iterator[Columns]]:
+        """Return a source for `merge` from each memtable that has rows, newest first."""
         memtables = [(self._order, self._newest), *((frozen.order, frozen.rows) for frozen in self._frozen)]
         return [order.runs(rows, start, stop, reverse) for order, rows in memtables if rows]
 
     def _runs(self, start: str, stop: str | None, reverse: bool, reading: Reading) -> Iterator[Columns]:
+        """Merge the memtables and the table files into runs of live rows."""
         sources = self._memtable_runs(start, stop, reverse)
         skipping = self._skipping
         if skipping is None:
             sources += [table.chunks(start, stop, reverse, *reading) for table in self._tables]
             return merge(sources, drop_tombstones=True, reverse=reverse)
+
+        # A table file may skip a deleted range if it has no write after that range's `as_of`.
         deleted = sorted(known for known in skipping.known if known.stop > start)
         for table, end in zip(self._tables, skipping.table_ends, strict=True):
             parts = list(subtract(start, stop, (known for known in deleted if known.as_of >= end)))
             sources.append(_table_runs(table, parts, reverse, reading))
+
+        # The merge keeps the tombstones, so that `_live_runs` can find further deleted ranges.
         runs = merge(sources, drop_tombstones=False, reverse=reverse)
         return _live_runs(runs if reading.may_block else _bounded(runs), start, stop, reverse, skipping)
 
 
 def _bounded(runs: Iterator[Columns]) -> Iterator[Columns]:
+    """Pass the runs through, and raise WouldBlock once they have too many rows for the event loop."""
     rows = 0
     for run in runs:
         if (rows := rows + len(run.keys)) > _NONBLOCKING_ROWS_MAX:
@@ -224,6 +248,7 @@ def _bounded(runs: Iterator[Columns]) -> Iterator[Columns]:
 def _table_runs(
     table: SortedRows, parts: list[tuple[str, str | None]], reverse: bool, reading: Reading
 ) -> Iterator[Columns]:
+    """Yield a table file's runs for several ranges, which `parts` lists in ascending order."""
     for start, stop in reversed(parts) if reverse else parts:
         yield from table.chunks(start, stop, reverse, *reading)
 
@@ -231,9 +256,10 @@ def _table_runs(
 def _live_runs(
     runs: Iterator[Columns], start: str, stop: str | None, reverse: bool, skipping: Skipping
 ) -> Iterator[Columns]:
-    """Drop the tombstones of a scan, and remember each long stretch that had nothing else.
+    """Yield the runs without their tombstones, and record each long stretch of only tombstones.
 
-    `start` and `stop` close in on what the scan has not returned yet. `key + "\\0"` is the next key.
+    As the scan proceeds, [start, stop) shrinks to the range that it has not returned yet. Appending a NUL to
+    a key gives the next possible key.
     """
     tombstones, highest = 0, ""
 
@@ -249,6 +275,8 @@ def _live_runs(
         if not live.keys:
             tombstones += len(run.keys)
             continue
+
+        # A live row ends the current stretch of tombstones.
         first, after = live.keys[0], live.keys[-1] + "\0"
         if reverse:
             remember(after, stop)
@@ -262,6 +290,9 @@ def _live_runs(
 
 
 def scan_range(table: str, start: str, stop: str, prefix: str) -> tuple[str, str]:
-    """The first row address of a scan, and its exclusive end. An empty `stop` or `prefix` sets no bound."""
+    """Convert the key bounds of a scan in `table` to a range of addresses, [start, stop).
+
+    An empty `stop` or `prefix` sets no bound.
+    """
     ends = [row_key(table, key) for key in (stop, prefix_end(prefix)) if key]
     return row_key(table, max(start, prefix)), min(ends, default=table_end(table))
