@@ -24,7 +24,7 @@ def old_files(disk: Disk, paths: Paths, now_ns: int) -> list[str]:
     A table file is listed under only one of its hard links.
     """
     due: dict[int | str, str] = {}
-    for path in _own_paths(disk, paths):
+    for path in _maintained_paths(disk, paths):
         with suppress(FileNotFoundError):  # pruned or merged since the listing
             if now_ns - disk.modified_ns(path) >= REFRESH_AGE_NS:
                 is_table = names.parse_table(path.rpartition("/")[2])
@@ -32,16 +32,18 @@ def old_files(disk: Disk, paths: Paths, now_ns: int) -> list[str]:
     return list(due.values())
 
 
-def _own_paths(disk: Disk, paths: Paths) -> list[str]:
+def _maintained_paths(disk: Disk, paths: Paths) -> list[str]:
     """List the paths that the node maintains, without the files that a user has put among them.
 
     This includes the table files in store/, which the next snapshot will link. It also includes directories,
     because `find` fails on an old one that is not empty.
     """
-    own = [f"{paths.snapshots}/{names.LATEST}", paths.snapshots]
+    maintained = [f"{paths.snapshots}/{names.LATEST}", paths.snapshots]
     for snapshot in filter(names.parse_snapshot, disk.list(paths.snapshots)):
         directory = f"{paths.snapshots}/{snapshot}"
         with suppress(NotADirectoryError):
             files = [names.MANIFEST, REQUESTED, *filter(names.parse_table, disk.list(directory))]
-            own += [directory, *(f"{directory}/{name}" for name in files)]
-    return own + [f"{paths.store}/{name}" for name in filter(names.parse_table, disk.list(paths.store))]
+            maintained += [directory, *(f"{directory}/{name}" for name in files)]
+    return maintained + [
+        f"{paths.store}/{name}" for name in filter(names.parse_table, disk.list(paths.store))
+    ]

@@ -24,7 +24,7 @@ from neumann.format import names
 
 CHUNK_BYTES = 1024 * 1024
 _CHUNK_BYTES_MIN = 16 * 1024
-_CHUNKS_AT_ONCE = 4
+_CHUNKS_PER_ROUND = 4
 _ROUND_S = 1.0
 _GROWTH_MAX = 4
 """The largest factor by which the chunk size grows from one round to the next."""
@@ -79,19 +79,19 @@ async def fetch_part(
     Raises Unavailable or OutcomeUnknown if the peer cannot be reached; the bytes that have arrived are kept.
     Raises Corrupt if the peer does not send the requested file.
     """
-    building = part.path + names.TEMPORARY
-    offset = await io_thread.run(partial(_begin, disk, building, part.bytes))
+    temporary = part.path + names.TEMPORARY
+    offset = await io_thread.run(partial(_resume_or_create, disk, temporary, part.bytes))
 
     # Write the bytes of an earlier attempt again, because their fsync may have failed or never happened.
-    step = CHUNK_BYTES * _CHUNKS_AT_ONCE
+    step = CHUNK_BYTES * _CHUNKS_PER_ROUND
     for start in range(0, offset, step):
-        await io_thread.run(partial(_again, disk, building, start, min(offset, start + step)))
+        await io_thread.run(partial(_rewrite, disk, temporary, start, min(offset, start + step)))
 
     loop = asyncio.get_running_loop()
     is_short, wanted_bytes = False, 0
     while not is_short and (part.bytes is None or offset < part.bytes):
         chunk_bytes = min(max(wanted_bytes, _CHUNK_BYTES_MIN), CHUNK_BYTES)
-        end = offset + chunk_bytes * _CHUNKS_AT_ONCE
+        end = offset + chunk_bytes * _CHUNKS_PER_ROUND
         if part.bytes is not None:
             end = min(part.bytes, end)
         calls = [
@@ -107,11 +107,11 @@ async def fetch_part(
         is_short = len(data) < end - offset
         if is_short and part.bytes is not None:
             raise Corrupt(f"{address} sent {len(data)} bytes of {part.path} where {end - offset} were due")
-        await io_thread.run(partial(_append, disk, building, data, offset))
+        await io_thread.run(partial(_append, disk, temporary, data, offset))
         yield range(offset, offset + len(data))
         offset += len(data)
 
-    await io_thread.run(partial(_finish, disk, building, part))
+    await io_thread.run(partial(_verify_and_rename, disk, temporary, part))
 
 
 async def call(net: Net, address: str, method: str, params: list[object]) -> object:
@@ -126,15 +126,15 @@ async def call(net: Net, address: str, method: str, params: list[object]) -> obj
     raise AssertionError("unreachable")
 
 
-def _begin(disk: Disk, path: str, size: int | None) -> int:
+def _resume_or_create(disk: Disk, path: str, size: int | None) -> int:
     """Prepare the temporary file, and return the offset at which the download continues.
 
     An existing file is resumed only if the final `size` is known, and the file does not exceed it.
     """
     if disk.exists(path):
-        there = disk.stat(path).size_bytes
-        if size is not None and there <= size:
-            return there
+        existing_bytes = disk.stat(path).size_bytes
+        if size is not None and existing_bytes <= size:
+            return existing_bytes
         disk.unlink(path)
 
     disk.open(path, write=True, create=True).close()
@@ -142,7 +142,7 @@ def _begin(disk: Disk, path: str, size: int | None) -> int:
     return 0
 
 
-def _again(disk: Disk, path: str, begin: int, end: int) -> None:
+def _rewrite(disk: Disk, path: str, begin: int, end: int) -> None:
     file = disk.open(path, write=True)
     try:
         write_again(file, begin, end)
@@ -160,11 +160,11 @@ def _append(disk: Disk, path: str, data: bytes, offset: int) -> None:
         file.close()
 
 
-def _finish(disk: Disk, building: str, part: Part) -> None:
+def _verify_and_rename(disk: Disk, temporary: str, part: Part) -> None:
     try:
-        part.verify(building)
+        part.verify(temporary)
     except Corrupt:
-        disk.unlink(building)
+        disk.unlink(temporary)
         raise
-    disk.rename(building, part.path)
+    disk.rename(temporary, part.path)
     disk.sync_dir(part.path.rpartition("/")[0])

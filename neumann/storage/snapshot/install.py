@@ -81,37 +81,39 @@ async def fetch(
         Unavailable, OutcomeUnknown: The fetch should be tried again later.
         Corrupt: The leader sent something other than it promised.
     """
-    wanted = names.snapshot_name(offer.index, offer.snapshot_term) if offer else ""
-    described = await call(net, address, "snapshot.describe", [wanted])
-    manifest, tables, segments = _understand(described, offer, address)
+    snapshot_id = names.snapshot_name(offer.index, offer.snapshot_term) if offer else ""
+    response = await call(net, address, "snapshot.describe", [snapshot_id])
+    manifest, table_sizes, segments = _parse_description(response, offer, address)
     scratch = scratch_directory(paths)
-    await io_thread.run(partial(_prepare, disk, scratch, {name for name, _ in segments}))
+    await io_thread.run(partial(_prepare_scratch, disk, scratch, {name for name, _ in segments}))
 
-    done = total = 0
+    done_bytes = total_bytes = 0
 
     def report(work: str, position: int) -> None:
         if progress is not None and (marks is None or marks.advance(work, position)):
-            progress(done, total)
+            progress(done_bytes, total_bytes)
 
     # List the files that must be downloaded.
     verify = partial(_verify_table, disk, report)
     directories = paths.store, *reuse
-    missing = await io_thread.run(partial(_reuse, disk, scratch, directories, manifest.tables, verify))
-    parts = [_table_part(scratch, manifest, ref, tables.get(ref.name, 0), verify) for ref in missing]
+    missing = await io_thread.run(
+        partial(_link_local_tables, disk, scratch, directories, manifest.tables, verify)
+    )
+    parts = [_table_part(scratch, manifest, ref, table_sizes.get(ref.name, 0), verify) for ref in missing]
     for name, size in segments:
         path = f"{scratch}/{names.WAL}/{name}"
         if not await io_thread.run(partial(disk.exists, path)):
             parts.append(Part("segment.read", [name], size, path, partial(_check_segment, disk)))
 
-    total = sum(part.bytes or 0 for part in parts)
+    total_bytes = sum(part.bytes or 0 for part in parts)
     for part in parts:
         async for stored in fetch_part(net, address, disk, io_thread, part):
-            done += len(stored)
+            done_bytes += len(stored)
             report(f"fetch {part.path}", stored.stop)
 
-    ordered = tuple(sorted(name for name, _ in segments))
-    await io_thread.run(partial(_check_chain, disk, scratch, manifest, ordered))
-    return FetchedSnapshot(manifest, ordered, done)
+    segment_names = tuple(sorted(name for name, _ in segments))
+    await io_thread.run(partial(_check_chain, disk, scratch, manifest, segment_names))
+    return FetchedSnapshot(manifest, segment_names, done_bytes)
 
 
 def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: int) -> None:
@@ -132,13 +134,13 @@ def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: 
     disk.sync_dir(paths.store)
 
     # Prepare the new log and manifest. An earlier attempt may have left files of that log.
-    head = names.segment_name(manifest.history.timeline, manifest.point.index + 1)
-    for leftover in (f"{scratch}/{names.WAL}/{head}", f"{scratch}/{names.SYNC_MARK}"):
+    open_segment = names.segment_name(manifest.history.timeline, manifest.point.index + 1)
+    for leftover in (f"{scratch}/{names.WAL}/{open_segment}", f"{scratch}/{names.SYNC_MARK}"):
         if disk.exists(leftover):
             disk.unlink(leftover)
     create_log(disk, scratch, manifest, segment_bytes)
-    own = names.manifest_name(manifest.point.index, manifest.point.term)
-    write_durable(disk, f"{scratch}/{own}", manifest_format.encode(manifest))
+    manifest_name = names.manifest_name(manifest.point.index, manifest.point.term)
+    write_durable(disk, f"{scratch}/{manifest_name}", manifest_format.encode(manifest))
     inside = f"{names.SCRATCH}/install"
     log, mark = f"{names.RAFT}/{names.WAL}", f"{names.RAFT}/{names.SYNC_MARK}"
     disk.remove_tree(f"{paths.scratch}/old")
@@ -148,7 +150,7 @@ def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: 
         aside,
         (
             (f"{inside}/{names.WAL}", log),
-            (f"{inside}/{own}", f"{names.STORE}/{own}"),
+            (f"{inside}/{manifest_name}", f"{names.STORE}/{manifest_name}"),
             (f"{inside}/{names.SYNC_MARK}", mark),
         ),
         (inside, f"{names.SCRATCH}/old"),
@@ -156,7 +158,7 @@ def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: 
     renames.run(disk, paths, swap)
 
 
-def _understand(
+def _parse_description(
     response: object, offer: SnapshotOffer | None, address: str
 ) -> tuple[Manifest, dict[str, int], list[tuple[str, int]]]:
     """Parse the response to `snapshot.describe`, and raise Corrupt if it is invalid or not the offered one.
@@ -184,10 +186,10 @@ def _understand(
     return manifest, tables, segments
 
 
-def _prepare(disk: Disk, scratch: str, segments: set[str]) -> None:
+def _prepare_scratch(disk: Disk, scratch: str, segments: set[str]) -> None:
     """Create the directories, and remove segments of an earlier fetch that this snapshot does not need."""
-    for part in (names.STORE, names.WAL):
-        disk.make_dirs(f"{scratch}/{part}")
+    for subdirectory in (names.STORE, names.WAL):
+        disk.make_dirs(f"{scratch}/{subdirectory}")
     for name in disk.list(f"{scratch}/{names.WAL}"):
         if name.removesuffix(names.TEMPORARY) not in segments:
             disk.unlink(f"{scratch}/{names.WAL}/{name}")
@@ -198,7 +200,7 @@ def _verify_table(disk: Disk, on_step: Callable[[str, int], None], ref: TableRef
         on_step(f"verify {path}", step)
 
 
-def _reuse(
+def _link_local_tables(
     disk: Disk, scratch: str, directories: Sequence[str], refs: Sequence[TableRef], verify: _Verify
 ) -> list[TableRef]:
     """Verify and link the table files that this node has in `directories`, and return the missing ones."""
@@ -209,7 +211,7 @@ def _reuse(
         if disk.exists(path):  # An earlier attempt has verified it.
             continue
         for directory in directories:
-            if disk.exists(f"{directory}/{name}") and _is_good(verify, f"{directory}/{name}", ref):
+            if disk.exists(f"{directory}/{name}") and _is_intact(verify, f"{directory}/{name}", ref):
                 sync_and_link(disk, f"{directory}/{name}", path)
                 break
         else:
@@ -218,7 +220,7 @@ def _reuse(
     return missing
 
 
-def _is_good(verify: _Verify, path: str, ref: TableRef) -> bool:
+def _is_intact(verify: _Verify, path: str, ref: TableRef) -> bool:
     try:
         verify(ref, path)
     except Corrupt:
@@ -253,10 +255,10 @@ def _check_segment(disk: Disk, path: str) -> None:
         raise Corrupt(scanned.corruption)
 
 
-def _check_chain(disk: Disk, scratch: str, manifest: Manifest, ordered: Sequence[str]) -> None:
+def _check_chain(disk: Disk, scratch: str, manifest: Manifest, segment_names: Sequence[str]) -> None:
     """Check that the segments continue one another and end exactly at the snapshot."""
     last: LogPoint | None = None
-    for name in ordered:
+    for name in segment_names:
         path = f"{scratch}/{names.WAL}/{name}"
         scanned = scan_segment(read_file(disk, path), path, bodies=True)
         if scanned.end is not End.SEALED:

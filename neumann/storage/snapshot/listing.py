@@ -20,7 +20,7 @@ def summary(published: Published) -> ListedSnapshotJson:
         # The first snapshot of a restored cluster shows the time of the restore, when it became the state.
         time_ns = manifest.history.records[-1].time_ns
 
-    summary: ListedSnapshotJson = {
+    fields: ListedSnapshotJson = {
         "id": published.id,
         "index": published.index,
         "term": published.term,
@@ -29,7 +29,7 @@ def summary(published: Published) -> ListedSnapshotJson:
         "complete": published.complete,
         "asked": published.asked,
     }
-    return summary | {"damage": published.corruption} if published.corruption else summary
+    return fields | {"damage": published.corruption} if published.corruption else fields
 
 
 def detail(published: Published) -> SnapshotDetailReply:
@@ -39,11 +39,17 @@ def detail(published: Published) -> SnapshotDetailReply:
         return cast("SnapshotDetailReply", summary(published))
 
     tables: list[TableFileJson] = [
-        {"digest": t.name, "rows": t.rows, "tombstones": t.tombstones, "raw_bytes": t.raw_bytes}
-        for t in manifest.tables
+        {
+            "digest": table.name,
+            "rows": table.rows,
+            "tombstones": table.tombstones,
+            "raw_bytes": table.raw_bytes,
+        }
+        for table in manifest.tables
     ]
     members: list[MemberJson] = [
-        {"node_id": m.node_id, "address": m.address, "role": m.role} for m in manifest.configuration.members
+        {"node_id": member.node_id, "address": member.address, "role": member.role}
+        for member in manifest.configuration.members
     ]
     return {
         **summary(published),

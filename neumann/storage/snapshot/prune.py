@@ -80,17 +80,19 @@ class Ages:
     def __init__(self, newest_ns: int, now_ns: int) -> None:
         self._newest_ns = newest_ns
         self._began_ns = now_ns
-        self._seen: dict[str, int] = {}
+        self._first_seen_ns: dict[str, int] = {}
 
     def of(self, published: Sequence[Published], now_ns: int) -> dict[str, int]:
         """Return the age of each snapshot in nanoseconds, by id, and forget the snapshots that are gone."""
-        ids = {one.id for one in published}
-        self._seen = {known: seen_ns for known, seen_ns in self._seen.items() if known in ids}
+        ids = {snapshot.id for snapshot in published}
+        self._first_seen_ns = {
+            snapshot_id: seen_ns for snapshot_id, seen_ns in self._first_seen_ns.items() if snapshot_id in ids
+        }
         return {
-            one.id: now_ns - self._began_ns + self._newest_ns - one.time_ns
-            if one.time_ns <= self._newest_ns
-            else now_ns - self._seen.setdefault(one.id, now_ns)
-            for one in published
+            snapshot.id: now_ns - self._began_ns + self._newest_ns - snapshot.time_ns
+            if snapshot.time_ns <= self._newest_ns
+            else now_ns - self._first_seen_ns.setdefault(snapshot.id, now_ns)
+            for snapshot in published
         }
 
 
@@ -178,7 +180,9 @@ def left_by_request(
     if new is None or new.asked or not policy.keep_age_min_s:
         return set()
 
-    requests = [one for one in _newest_first(published) if one.asked and one.index < new.index]
+    requests = [
+        snapshot for snapshot in _newest_first(published) if snapshot.asked and snapshot.index < new.index
+    ]
     if not requests:
         return set()
     request, *earlier = requests
@@ -189,14 +193,16 @@ def left_by_request(
 
     # A request prunes nothing while writes are paused. So such a request holds snapshots only if there was
     # time to prune since the previous one of its kind.
-    shortly_before = (one for one in earlier if request.time_ns - one.time_ns < 2 * COPY_NS_MAX)
-    if _is_paused(request) and any(map(_is_paused, shortly_before)):
+    shortly_before = (
+        snapshot for snapshot in earlier if request.time_ns - snapshot.time_ns < 2 * COPY_NS_MAX
+    )
+    if _was_taken_in_pause(request) and any(map(_was_taken_in_pause, shortly_before)):
         return set()
 
     return {snapshot.id for snapshot in published if snapshot.index <= request.index}
 
 
-def _is_paused(snapshot: Published) -> bool:
+def _was_taken_in_pause(snapshot: Published) -> bool:
     return snapshot.manifest is not None and snapshot.manifest.pause is not None
 
 
@@ -215,20 +221,20 @@ def prune(
     `store_sizes` has the sizes of the store's table files by name. The snapshots `in_use` stay in any case.
     `new_id` is the snapshot that was just published.
     """
-    own = _own(disk, paths)
+    snapshots = _list_prunable(disk, paths)
     snapshot_sizes = {
         snapshot.id: {name: stat.size_bytes for name, stat in _table_files(disk, snapshot).items()}
-        for snapshot in own
+        for snapshot in snapshots
     }
 
-    ages_ns = ages.of(own, now_ns)
-    held = {*in_use, *left_by_request(own, policy, ages_ns, new_id)}
-    chosen = choose(own, policy, ages_ns, TableSizes(store_sizes, snapshot_sizes))
-    gone = [snapshot_id for snapshot_id in chosen if snapshot_id not in held]
+    ages_ns = ages.of(snapshots, now_ns)
+    held = {*in_use, *left_by_request(snapshots, policy, ages_ns, new_id)}
+    chosen = choose(snapshots, policy, ages_ns, TableSizes(store_sizes, snapshot_sizes))
+    removed = [snapshot_id for snapshot_id in chosen if snapshot_id not in held]
 
-    for snapshot_id in gone:
+    for snapshot_id in removed:
         remove(disk, paths, snapshot_id)
-    return gone
+    return removed
 
 
 def spare(
@@ -238,7 +244,7 @@ def spare(
 
     The hourly and daily ones come before the recent ones, and each group is sorted oldest first.
     """
-    newest_first = _newest_first(_own(disk, paths))
+    newest_first = _newest_first(_list_prunable(disk, paths))
     ages_ns = ages.of(newest_first, now_ns)
     kept = {*_essential(newest_first, ages_ns), *in_use}
     recent = _recent(newest_first, policy, ages_ns)
@@ -270,25 +276,25 @@ def _table_files(disk: Disk, snapshot: Published) -> dict[str, FileStat]:
     return files
 
 
-def _own(disk: Disk, paths: Paths) -> list[Published]:
+def _list_prunable(disk: Disk, paths: Paths) -> list[Published]:
     """List the snapshots in directories named by their id. Others, such as a user's flat copy, stay."""
     listed = list_published(disk, paths.snapshots, with_sessions=False)
-    return [p for p in listed if p.path == f"{paths.snapshots}/{p.id}"]
+    return [snapshot for snapshot in listed if snapshot.path == f"{paths.snapshots}/{snapshot.id}"]
 
 
 def remove(disk: Disk, paths: Paths, snapshot_id: str) -> None:
     """Remove a snapshot. It is renamed first, so that a half-removed snapshot is never listed."""
     path = f"{paths.snapshots}/{snapshot_id}"
-    going = path + names.TEMPORARY
-    disk.remove_tree(going)
+    to_delete = path + names.TEMPORARY
+    disk.remove_tree(to_delete)
     try:
-        disk.rename(path, going)
+        disk.rename(path, to_delete)
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
         # A directory in a container image's layer cannot be renamed, so remove it in place. A crash then
         # leaves an incomplete snapshot, which is never used, and is pruned again.
-        going = path
+        to_delete = path
 
     disk.sync_dir(paths.snapshots)
-    disk.remove_tree(going)
+    disk.remove_tree(to_delete)

@@ -73,29 +73,29 @@ def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False
     `asked` marks the snapshot as requested.
     """
     snapshot_id = manifest.snapshot_id
-    final = f"{paths.snapshots}/{snapshot_id}"
+    directory = f"{paths.snapshots}/{snapshot_id}"
     disk.make_dirs(paths.snapshots)
 
-    if _is_there(disk, final, manifest):
-        _repair_file(disk, paths, manifest)
-        if asked and not disk.exists(f"{final}/{REQUESTED}"):
-            write_new(disk, f"{final}/{REQUESTED}", b"")
-            disk.sync_dir(final)
+    if _reuse_or_vacate(disk, directory, manifest):
+        _restore_missing_files(disk, paths, manifest)
+        if asked and not disk.exists(f"{directory}/{REQUESTED}"):
+            write_new(disk, f"{directory}/{REQUESTED}", b"")
+            disk.sync_dir(directory)
     else:
-        building = final + names.TEMPORARY
-        disk.remove_tree(building)
-        disk.make_dirs(building)
+        temporary = directory + names.TEMPORARY
+        disk.remove_tree(temporary)
+        disk.make_dirs(temporary)
         for ref in manifest.tables:
             name = names.table_name(ref.digest)
-            hard_link(disk, f"{paths.store}/{name}", f"{building}/{name}")
+            hard_link(disk, f"{paths.store}/{name}", f"{temporary}/{name}")
         if asked:
-            write_new(disk, f"{building}/{REQUESTED}", b"")
-        write_new(disk, f"{building}/{names.MANIFEST}", manifest_format.encode(manifest))
-        disk.sync_dir(building)
-        disk.rename(building, final)
+            write_new(disk, f"{temporary}/{REQUESTED}", b"")
+        write_new(disk, f"{temporary}/{names.MANIFEST}", manifest_format.encode(manifest))
+        disk.sync_dir(temporary)
+        disk.rename(temporary, directory)
         disk.sync_dir(paths.snapshots)
-    _point_latest(disk, paths)
-    return final
+    _update_latest(disk, paths)
+    return directory
 
 
 def list_published(
@@ -110,20 +110,20 @@ def list_published(
     compared.
     """
     by_id: dict[str, Published] = {}
-    pool = _pool(directory)
+    pool = _pool_path(directory)
     pooled = frozenset(disk.list(pool))
 
-    def look_at(path: str) -> Published:
-        published = _look_at(disk, path, pool, pooled)
+    def describe(path: str) -> Published:
+        published = _describe(disk, path, pool, pooled)
         if with_sessions or published.manifest is None:
             return published
         return published._replace(manifest=published.manifest._replace(sessions=()))
 
-    for published in read_each(disk, directory, look_at, _candidates(disk, directory, only)):
-        known = by_id.get(published.id)
-        if known is None or (published.complete and not known.complete):
+    for published in read_each(disk, directory, describe, _candidates(disk, directory, only)):
+        other_copy = by_id.get(published.id)
+        if other_copy is None or (published.complete and not other_copy.complete):
             by_id[published.id] = published
-    return sorted(by_id.values(), key=lambda p: (p.index, p.term), reverse=True)
+    return sorted(by_id.values(), key=lambda snapshot: (snapshot.index, snapshot.term), reverse=True)
 
 
 def table_path(disk: Files, directory: str, digest: bytes) -> str:
@@ -137,17 +137,17 @@ def table_path(disk: Files, directory: str, digest: bytes) -> str:
 
 def possible_table_paths(directory: str, digest: bytes) -> list[str]:
     """Return the paths at which a snapshot's table file may be. The first one that exists counts."""
-    pools = _pool(posixpath.dirname(directory)), _pool(directory)  # the second one for a flat copy
+    pools = _pool_path(posixpath.dirname(directory)), _pool_path(directory)  # the second one for a flat copy
     return [f"{parent}/{names.table_name(digest)}" for parent in (directory, *pools)]
 
 
-def _pool(snapshots: str) -> str:
+def _pool_path(snapshots: str) -> str:
     """Return the path of the pool for a directory of snapshots. The pool need not exist."""
     return f"{posixpath.dirname(snapshots)}/{names.TABLES}"
 
 
 def newest_complete(disk: Files, directory: str) -> Published | None:
-    return next((p for p in list_published(disk, directory) if p.complete), None)
+    return next((snapshot for snapshot in list_published(disk, directory) if snapshot.complete), None)
 
 
 def open_published(disk: Files, directory: str) -> Manifest:
@@ -193,17 +193,17 @@ def audit(disk: Disk, paths: Paths, manifest: Manifest) -> int:
     disk.make_dirs(paths.snapshots)
     for name in disk.list(paths.snapshots):
         if name.endswith(names.TEMPORARY):
-            _remove_any(disk, f"{paths.snapshots}/{name}")
+            _remove_file_or_tree(disk, f"{paths.snapshots}/{name}")
 
-    if not _is_there(disk, f"{paths.snapshots}/{manifest.snapshot_id}", manifest):
+    if not _reuse_or_vacate(disk, f"{paths.snapshots}/{manifest.snapshot_id}", manifest):
         publish(disk, paths, manifest)
         return 1 + len(manifest.tables)
-    missing = _repair_file(disk, paths, manifest)
-    _point_latest(disk, paths)
+    missing = _restore_missing_files(disk, paths, manifest)
+    _update_latest(disk, paths)
     return missing
 
 
-def _is_there(disk: Disk, path: str, manifest: Manifest) -> bool:
+def _reuse_or_vacate(disk: Disk, path: str, manifest: Manifest) -> bool:
     """Return whether `path` already holds this snapshot, complete or not. Move anything else out of the way.
 
     A different snapshot is renamed to `<path>.<n>`: those of two clusters may well have the same index and
@@ -226,7 +226,7 @@ def _is_there(disk: Disk, path: str, manifest: Manifest) -> bool:
     return False
 
 
-def _repair_file(disk: Disk, paths: Paths, manifest: Manifest) -> int:
+def _restore_missing_files(disk: Disk, paths: Paths, manifest: Manifest) -> int:
     """Restore the table files and the manifest that a published snapshot lacks, and return their number."""
     directory = f"{paths.snapshots}/{manifest.snapshot_id}"
     missing = 0
@@ -237,11 +237,11 @@ def _repair_file(disk: Disk, paths: Paths, manifest: Manifest) -> int:
             missing += 1
 
     if not disk.exists(f"{directory}/{names.MANIFEST}"):
-        building = f"{directory}/{names.MANIFEST}{names.TEMPORARY}"
-        if disk.exists(building):
-            disk.unlink(building)
-        write_new(disk, building, manifest_format.encode(manifest))
-        disk.rename(building, f"{directory}/{names.MANIFEST}")
+        temporary = f"{directory}/{names.MANIFEST}{names.TEMPORARY}"
+        if disk.exists(temporary):
+            disk.unlink(temporary)
+        write_new(disk, temporary, manifest_format.encode(manifest))
+        disk.rename(temporary, f"{directory}/{names.MANIFEST}")
         missing += 1
 
     if missing:
@@ -249,20 +249,20 @@ def _repair_file(disk: Disk, paths: Paths, manifest: Manifest) -> int:
     return missing
 
 
-def _point_latest(disk: Disk, paths: Paths) -> None:
+def _update_latest(disk: Disk, paths: Paths) -> None:
     """Point `latest` to the newest complete snapshot, if it points elsewhere."""
-    newest = _newest_own(disk, paths.snapshots)
+    newest = _newest_in_subdirectory(disk, paths.snapshots)
     link = f"{paths.snapshots}/{names.LATEST}"
     if newest is None or _link_target(disk, link) == posixpath.basename(newest.path):
         return
     if disk.exists(link) and _link_target(disk, link) is None:
         return  # Something other than a link has that name, and is left alone.
 
-    building = link + names.TEMPORARY
-    if disk.exists(building):
-        disk.unlink(building)
-    disk.symlink(posixpath.basename(newest.path), building)
-    disk.rename(building, link)
+    temporary = link + names.TEMPORARY
+    if disk.exists(temporary):
+        disk.unlink(temporary)
+    disk.symlink(posixpath.basename(newest.path), temporary)
+    disk.rename(temporary, link)
     disk.sync_dir(paths.snapshots)
 
 
@@ -271,16 +271,18 @@ def latest(disk: Files, directory: str) -> str:
     return _link_target(disk, f"{directory}/{names.LATEST}") or ""
 
 
-def _newest_own(disk: Files, directory: str) -> Published | None:
+def _newest_in_subdirectory(disk: Files, directory: str) -> Published | None:
     """Return the newest complete snapshot that has a directory of its own, unlike a flat copy."""
     candidates = [path for path in _candidates(disk, directory) if path != directory]
     named = {path: point for path in candidates if (point := names.parse_snapshot(posixpath.basename(path)))}
     newest_first = sorted(named, key=named.__getitem__, reverse=True)
-    own = next((snapshot for path in newest_first if (snapshot := _look_at(disk, path)).complete), None)
+    own = next((snapshot for path in newest_first if (snapshot := _describe(disk, path)).complete), None)
     strange = [
-        snapshot for path in candidates if path not in named and (snapshot := _look_at(disk, path)).complete
+        snapshot for path in candidates if path not in named and (snapshot := _describe(disk, path)).complete
     ]
-    return max([*filter(None, [own]), *strange], key=lambda p: (p.index, p.term), default=None)
+    return max(
+        [*filter(None, [own]), *strange], key=lambda snapshot: (snapshot.index, snapshot.term), default=None
+    )
 
 
 def _link_target(disk: Files, path: str) -> str | None:
@@ -319,7 +321,7 @@ def _is_renamed_snapshot(disk: Files, path: str) -> bool:
         raise
 
 
-def _names(disk: Files, path: str) -> list[str]:
+def _list_if_directory(disk: Files, path: str) -> list[str]:
     """List a directory, or return [] if `path` is not a directory."""
     try:
         return disk.list(path)
@@ -327,14 +329,14 @@ def _names(disk: Files, path: str) -> list[str]:
         return []
 
 
-def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = frozenset()) -> Published:
+def _describe(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = frozenset()) -> Published:
     """Describe the snapshot at `path` from its manifest, and from the names and sizes of its files.
 
     `pooled` has the names of the files in the directory `pool`.
     """
     size = 0
     present: set[str] = set()
-    listed = _names(disk, path)
+    listed = _list_if_directory(disk, path)
     for name in listed:
         with contextlib.suppress(FileNotFoundError):
             stat = disk.stat(f"{path}/{name}")
@@ -379,7 +381,7 @@ def _look_at(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = fr
     )
 
 
-def _remove_any(disk: Disk, path: str) -> None:
+def _remove_file_or_tree(disk: Disk, path: str) -> None:
     if _link_target(disk, path) is None and disk.stat(path).is_directory:
         disk.remove_tree(path)
     else:

@@ -27,7 +27,7 @@ from neumann.format import journal as journal_format
 from neumann.format.journal import Journal, Move
 from neumann.format.names import Paths
 
-_REFUSED = frozenset({errno.EXDEV, errno.EBUSY, errno.EACCES, errno.EPERM})
+_PERMANENT_ERRNOS = frozenset({errno.EXDEV, errno.EBUSY, errno.EACCES, errno.EPERM})
 """The errors of a rename that every later start would get too: the directory is in a container image's layer,
 is a mount point, or belongs to another user."""
 
@@ -62,11 +62,11 @@ def _swap(disk: Disk, paths: Paths, journal: Journal) -> str:
     """Perform the steps that are not done yet, and return the message for `finish`."""
     for source, target in journal.aside:
         if not disk.exists(f"{paths.root}/{target}") and disk.exists(f"{paths.root}/{source}"):
-            _move_or_give_up(disk, paths, journal, source, target)
+            _move_or_roll_back(disk, paths, journal, source, target)
     _sync_parents(disk, paths, journal.aside)
 
     if lost := _move_new_state(disk, paths, journal):
-        _undo(disk, paths, journal, lost)
+        _roll_back_after_loss(disk, paths, journal, lost)
         return f"undid the interrupted {journal.purpose}: {lost} was gone"
 
     for tree in journal.remove:
@@ -82,14 +82,14 @@ def _move_new_state(disk: Disk, paths: Paths, journal: Journal) -> str:
     """
     for source, target in journal.place:
         if disk.exists(f"{paths.root}/{source}"):
-            _move_or_give_up(disk, paths, journal, source, target)
+            _move_or_roll_back(disk, paths, journal, source, target)
         elif not disk.exists(f"{paths.root}/{target}"):
             return source
     _sync_parents(disk, paths, journal.place)
     return ""
 
 
-def _undo(disk: Disk, paths: Paths, journal: Journal, lost: str) -> None:
+def _roll_back_after_loss(disk: Disk, paths: Paths, journal: Journal, lost: str) -> None:
     """Move the old state back, because the path `lost` of the new state has disappeared.
 
     That is possible only while none of the new state has taken its place. Otherwise, raise Corrupt.
@@ -100,18 +100,18 @@ def _undo(disk: Disk, paths: Paths, journal: Journal, lost: str) -> None:
                 f"{paths.journal}: {lost} is gone and {source} is new already",
                 remedy=f"move {target} back by hand, or restore again",
             )
-    _give_up(disk, paths, journal, journal.aside)
+    _roll_back(disk, paths, journal, journal.aside)
 
 
-def _move_or_give_up(disk: Disk, paths: Paths, journal: Journal, source: str, target: str) -> None:
+def _move_or_roll_back(disk: Disk, paths: Paths, journal: Journal, source: str, target: str) -> None:
     """Perform one move. If it is refused permanently, reverse the earlier ones and raise RefusedByState."""
     try:
         _move(disk, paths, source, target)
     except OSError as error:
-        if error.errno not in _REFUSED:
+        if error.errno not in _PERMANENT_ERRNOS:
             raise
         moves = [*journal.aside, *journal.place]
-        _give_up(disk, paths, journal, moves[: moves.index((source, target))])
+        _roll_back(disk, paths, journal, moves[: moves.index((source, target))])
         raise RefusedByState(
             f"cannot rename {paths.root}/{source} to {target}: {error.strerror}; nothing was changed",
             remedy="copy the whole data directory to one volume that this user may write, outside any "
@@ -119,7 +119,7 @@ def _move_or_give_up(disk: Disk, paths: Paths, journal: Journal, source: str, ta
         ) from error
 
 
-def _give_up(disk: Disk, paths: Paths, journal: Journal, done: Sequence[Move]) -> None:
+def _roll_back(disk: Disk, paths: Paths, journal: Journal, done: Sequence[Move]) -> None:
     """Reverse the moves that are `done`, and remove the journal."""
     for source, target in reversed(done):
         _move(disk, paths, target, source)

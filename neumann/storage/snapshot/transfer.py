@@ -48,16 +48,18 @@ def describe(
         (ref.name, disk.stat(publish.table_path(disk, chosen.path, ref.digest)).size_bytes)
         for ref in chosen.manifest.tables
     ]
-    needed: list[SegmentInfo] = []
+    unarchived: list[SegmentInfo] = []
     if archived_through is not None:
         through, index = archived_through, chosen.manifest.point.index
-        needed = [s for s in segments if s.sealed and through < s.last_index <= index]
+        unarchived = [
+            segment for segment in segments if segment.sealed and through < segment.last_index <= index
+        ]
 
     return {
         "id": chosen.id,
         "manifest": manifest_format.encode(publish.open_published(disk, chosen.path)),
         "tables": tables,
-        "segments": [(s.name, s.bytes) for s in needed],
+        "segments": [(segment.name, segment.bytes) for segment in unarchived],
     }
 
 
@@ -69,24 +71,24 @@ def read_snapshot_file(
     if names.parse_snapshot(snapshot_id) is None or digest is None:
         raise BadInput(f"{snapshot_id!r} / {name!r} is not a file of a snapshot")
     path = publish.table_path(disk, f"{paths.snapshots}/{snapshot_id}", digest)
-    return _read(disk, path, offset, length)
+    return _read_chunk(disk, path, offset, length)
 
 
 def read_table(disk: Disk, paths: Paths, name: str, offset: int, length: int) -> bytes:
     """Read a chunk of a table file of the live state, with which a peer repairs its own copy."""
     if names.parse_table(name) is None:
         raise BadInput(f"{name!r} is not a table file")
-    return _read(disk, f"{paths.store}/{name}", offset, length)
+    return _read_chunk(disk, f"{paths.store}/{name}", offset, length)
 
 
 def read_segment(disk: Disk, paths: Paths, name: str, offset: int, length: int) -> bytes:
     """Read a chunk of a segment of this node's log."""
     if names.parse_segment(name) is None:
         raise BadInput(f"{name!r} is not a segment")
-    return _read(disk, f"{paths.wal}/{name}", offset, length)
+    return _read_chunk(disk, f"{paths.wal}/{name}", offset, length)
 
 
-def _read(disk: Disk, path: str, offset: int, length: int) -> bytes:
+def _read_chunk(disk: Disk, path: str, offset: int, length: int) -> bytes:
     if not 0 < length <= CHUNK_BYTES_MAX or offset < 0:
         raise BadInput(f"a read of {length} bytes at {offset}; at most {CHUNK_BYTES_MAX} at once")
 

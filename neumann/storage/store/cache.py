@@ -14,11 +14,11 @@ from collections.abc import Mapping, Sequence
 from neumann.env.mutex import Mutex
 from neumann.format.table import PRINT_BYTES, Columns, Version
 
-_BLOCK_ROW_BYTES = 200
+_BLOCK_ROW_OVERHEAD_BYTES = 200
 """CPython's overhead for a row of a decoded block: four objects, and their slots."""
-_ROW_BYTES = 320
+_ROW_OVERHEAD_BYTES = 320
 """The overhead for a row in `RowCache`: five objects, and its slot in a dictionary."""
-_FINGERPRINTS_BYTES = 82
+_FINGERPRINTS_OVERHEAD_BYTES = 82
 """The overhead for the fingerprints of one block: an object, and its slot."""
 
 BlockId = tuple[bytes, int]
@@ -41,26 +41,26 @@ class BlockCache:
         self.hits = 0
         self.misses = 0
 
-        self._entries: OrderedDict[BlockId, tuple[Columns, int]] = OrderedDict()
+        self._blocks: OrderedDict[BlockId, tuple[Columns, int]] = OrderedDict()
         """The rows of each block and their cost in bytes, least recently used first."""
-        self._read_lately: set[BlockId] = set()
+        self._recent_misses: set[BlockId] = set()
         """The candidates for admission. Cleared when they would no longer fit into the cache together."""
-        self._read_lately_bytes = 0
-        self._fingerprints: deque[tuple[list[str | None], int, int, int]] = deque()
-        self._fingerprints_bytes = 0
+        self._recent_misses_bytes = 0
+        self._filters: deque[tuple[list[str | None], int, int, int]] = deque()
+        self._filters_bytes = 0
 
         self._mutex = Mutex()
 
     def block(self, block: BlockId) -> Columns | None:
         """Return the rows of a block, or None if it is not cached."""
-        if block not in self._entries:
+        if block not in self._blocks:
             return None
 
         with self._mutex:
-            entry = self._entries.get(block)
+            entry = self._blocks.get(block)
             if entry is None:  # Another thread has just evicted it.
                 return None
-            self._entries.move_to_end(block)
+            self._blocks.move_to_end(block)
         self.hits += 1
         return entry[0]
 
@@ -70,51 +70,51 @@ class BlockCache:
         This needs no mutex. A race between threads can only admit a block one lookup sooner or later.
         """
         self.misses += 1
-        if block in self._read_lately:
+        if block in self._recent_misses:
             return True
 
-        self._read_lately.add(block)
-        self._read_lately_bytes += raw_bytes
-        if self._read_lately_bytes > self.bytes_max - self._fingerprints_bytes:
-            self._read_lately, self._read_lately_bytes = set(), 0
+        self._recent_misses.add(block)
+        self._recent_misses_bytes += raw_bytes
+        if self._recent_misses_bytes > self.bytes_max - self._filters_bytes:
+            self._recent_misses, self._recent_misses_bytes = set(), 0
         return False
 
     def put_rows(self, block: BlockId, rows: Columns, raw_bytes: int) -> None:
         """Cache the rows of a block, and evict the least recently used blocks if necessary."""
-        cost = raw_bytes + _BLOCK_ROW_BYTES * len(rows.keys)
+        cost = raw_bytes + _BLOCK_ROW_OVERHEAD_BYTES * len(rows.keys)
         with self._mutex:
-            if cost <= self.bytes_max and block not in self._entries:
-                self._entries[block] = rows, cost
+            if cost <= self.bytes_max and block not in self._blocks:
+                self._blocks[block] = rows, cost
                 self.size_bytes += cost
-                self._evict()
+                self._evict_blocks()
 
-    def keep_fingerprints(self, kept: list[str | None], first: int, fingerprints: Sequence[str]) -> None:
+    def keep_fingerprints(self, slots: list[str | None], first: int, fingerprints: Sequence[str]) -> None:
         """Cache the fingerprints of consecutive blocks, starting with block number `first`.
 
-        They are stored in `kept`, the table file's own list with a slot for each block, so a lookup finds
+        They are stored in `slots`, the table file's own list with a slot for each block, so a lookup finds
         them without a search. Filters get at most half of the cache. The oldest are evicted first, which
         resets their slots to None.
         """
-        cost = PRINT_BYTES * sum(map(len, fingerprints)) + _FINGERPRINTS_BYTES * len(fingerprints)
+        cost = PRINT_BYTES * sum(map(len, fingerprints)) + _FINGERPRINTS_OVERHEAD_BYTES * len(fingerprints)
         with self._mutex:
             if cost > self.bytes_max // 2:
                 return
 
-            kept[first : first + len(fingerprints)] = fingerprints
-            self._fingerprints.append((kept, first, len(fingerprints), cost))
-            self._fingerprints_bytes += cost
+            slots[first : first + len(fingerprints)] = fingerprints
+            self._filters.append((slots, first, len(fingerprints), cost))
+            self._filters_bytes += cost
             self.size_bytes += cost
 
-            while self._fingerprints_bytes > self.bytes_max // 2:
-                old, position, count, old_bytes = self._fingerprints.popleft()
+            while self._filters_bytes > self.bytes_max // 2:
+                old, position, count, old_bytes = self._filters.popleft()
                 old[position : position + count] = [None] * count
-                self._fingerprints_bytes -= old_bytes
+                self._filters_bytes -= old_bytes
                 self.size_bytes -= old_bytes
-            self._evict()
+            self._evict_blocks()
 
-    def _evict(self) -> None:
-        while self.size_bytes > self.bytes_max and self._entries:
-            _, (_, evicted_bytes) = self._entries.popitem(last=False)
+    def _evict_blocks(self) -> None:
+        while self.size_bytes > self.bytes_max and self._blocks:
+            _, (_, evicted_bytes) = self._blocks.popitem(last=False)
             self.size_bytes -= evicted_bytes
 
 
@@ -141,14 +141,14 @@ class RowCache:
 
     def get(self, row: str) -> Version | None:
         """Return the row's version in the table files, or None if it is not cached."""
-        version = self.version
+        cache_version = self.version
         cached = self._young.get(row)
         if cached is None:
             cached = self._old.get(row)
             if cached is None:
                 return None
             # The row is still in use, so promote it to the young generation.
-            self.put(row, cached, version)
+            self.put(row, cached, cache_version)
         self.hits += 1
         return cached
 
@@ -156,17 +156,17 @@ class RowCache:
         """Return the young generation for direct lookups. The caller adds its own hits to `hits`."""
         return self._young
 
-    def put(self, row: str, cached: Version, version: int) -> None:
+    def put(self, row: str, cached: Version, cache_version: int) -> None:
         """Cache a row, unless `forget` was called while the row was being read.
 
-        `version` is the value that `self.version` had before the caller obtained the table files.
+        `cache_version` is the value that `self.version` had before the caller obtained the table files.
         """
-        cost = len(row) + len(cached[0] or b"") + _ROW_BYTES
+        cost = len(row) + len(cached[0] or b"") + _ROW_OVERHEAD_BYTES
         if cost > self._half_bytes:
             return
 
         with self._mutex:
-            if version != self.version or row in self._young:
+            if cache_version != self.version or row in self._young:
                 return
             if self._young_bytes + cost > self._half_bytes:
                 self._old, self._young, self._young_bytes = self._young, {}, 0

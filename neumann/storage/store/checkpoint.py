@@ -47,7 +47,12 @@ from neumann.format.special import Marker
 from neumann.storage.machine.state import MachineState
 from neumann.storage.store import helper_jobs as store_jobs
 from neumann.storage.store.compaction import drops_tombstones, inputs_of, installs, is_small, next_manifest
-from neumann.storage.store.manifests import kept_manifests, remove_old, unlink_naming, write_manifest
+from neumann.storage.store.manifests import (
+    kept_manifests,
+    remove_old,
+    unlink_manifests_with_table,
+    write_manifest,
+)
 from neumann.storage.store.memtable import FrozenMemtable
 from neumann.storage.store.store import LsmTree
 from neumann.storage.store.table_reader import Table
@@ -90,7 +95,7 @@ class Owner(Protocol):
         ...
 
 
-class _Work(NamedTuple):
+class _Checkpoint(NamedTuple):
     """The arguments of one call of `Checkpointer.submit`."""
 
     marker: Marker
@@ -119,7 +124,7 @@ class Checkpointer:
         self._store = store
         self._owner = owner
 
-        self._waiting: deque[_Work] = deque()
+        self._queue: deque[_Checkpoint] = deque()
         """The unfinished checkpoints, oldest first, including the one in progress."""
         self._pipeline: asyncio.Task[None] | None = None
         """The task that writes the waiting checkpoints, one at a time."""
@@ -127,16 +132,16 @@ class Checkpointer:
         """The current merge. It stays here after it has finished, until a marker installs it."""
         self._inherited = store.manifest.compaction
         """The merge that was already pending when the store was opened, if any."""
-        self._cleared = asyncio.Event()
+        self._leftovers_removed = asyncio.Event()
         """Set once the leftover files of the previous run are removed, so that jobs may write new ones."""
-        self._more_waits = asyncio.Event()
+        self._has_backlog = asyncio.Event()
         """Set when a further checkpoint is queued, which cuts the delay of the first one short."""
         self._has_ended = False
 
         # The state that decides which table files may be unlinked, and when.
-        self._previous: list[bytes] = []
+        self._previous_tables: list[bytes] = []
         """The table files of the manifest before the newest. After `start`, those of both kept manifests."""
-        self._outputs: dict[str, bytes] = {}
+        self._unlisted_outputs: dict[str, bytes] = {}
         """The digest of each job's output, by the job's name, until a manifest lists it."""
         self._running_jobs = 0
         self._is_unlink_due = False
@@ -146,7 +151,7 @@ class Checkpointer:
     @property
     def is_busy(self) -> bool:
         """Whether a snapshot or a merge is in progress."""
-        return bool(self._waiting) or (self._merge is not None and not self._merge.task.done())
+        return bool(self._queue) or (self._merge is not None and not self._merge.task.done())
 
     @property
     def finished_compaction(self) -> int:
@@ -178,15 +183,15 @@ class Checkpointer:
     def keeps_replaced_tables(self) -> bool:
         """Whether a further snapshot may free table files, kept for the previous manifest or by a pause."""
         manifest = self._store.manifest
-        return manifest.pause is not None or not set(self._previous) <= set(_digests(manifest))
+        return manifest.pause is not None or not set(self._previous_tables) <= set(_table_digests(manifest))
 
     async def start(self) -> None:
         """Remove the leftovers of a crash, and resume the pending compaction.
 
         Checkpoints that are submitted earlier wait until the leftovers are gone.
         """
-        await self._io_thread.run(partial(self._clear_away, self._owner.pinned()))
-        self._cleared.set()
+        await self._io_thread.run(partial(self._remove_leftovers, self._owner.pinned()))
+        self._leftovers_removed.set()
         self._begin_merge()
 
     def submit(
@@ -211,11 +216,11 @@ class Checkpointer:
         if self._has_ended:
             return
 
-        self._waiting.append(_Work(marker, frozen, state, pieces, wait_s))
-        if len(self._waiting) > 1:
-            self._more_waits.set()
+        self._queue.append(_Checkpoint(marker, frozen, state, pieces, wait_s))
+        if len(self._queue) > 1:
+            self._has_backlog.set()
         if self._pipeline is None or self._pipeline.done():
-            self._pipeline = asyncio.create_task(self._work_off())
+            self._pipeline = asyncio.create_task(self._run_pipeline())
 
     async def drop_table(self, digest: bytes) -> bool:
         """Unlink a table file, which may already be missing, and the older manifests that list it.
@@ -226,12 +231,12 @@ class Checkpointer:
         disk, directory = self._disk, self._store.directory
         if self.is_busy or self._has_ended:
             return False
-        needed = {*_digests(self._store.manifest), *self._outputs.values()}
+        needed = {*_table_digests(self._store.manifest), *self._unlisted_outputs.values()}
         if digest in needed or digest in self._owner.pinned():
             return False
 
         def unlink() -> bool:
-            if not unlink_naming(disk, directory, digest):
+            if not unlink_manifests_with_table(disk, directory, digest):
                 return False
             with contextlib.suppress(FileNotFoundError):
                 disk.unlink(posixpath.join(directory, names.table_name(digest)))
@@ -251,9 +256,9 @@ class Checkpointer:
         async with self._unlinking:
             if self._is_unlink_due and not self._running_jobs and not self._has_ended:
                 self._is_unlink_due = False
-                named = [*self._previous, *_digests(self._store.manifest)]
-                keep = [*named, *self._outputs.values(), *self._owner.pinned()]
-                await self._on_disk(partial(self._unlink_except, keep))
+                named = [*self._previous_tables, *_table_digests(self._store.manifest)]
+                keep = [*named, *self._unlisted_outputs.values(), *self._owner.pinned()]
+                await self._run_disk_work(partial(self._unlink_except, keep))
 
     async def drain(self) -> None:
         """Wait until every submitted snapshot is durable, or the pipeline has failed."""
@@ -263,64 +268,66 @@ class Checkpointer:
     def stop(self) -> None:
         """Stop immediately, and accept no more work. Writes that no snapshot has are still in the WAL."""
         self._has_ended = True
-        for task in self._running():
+        for task in self._running_tasks():
             task.cancel()
 
     async def close(self) -> None:
         """Stop, and wait until the cancelled tasks have ended."""
         self.stop()
-        if running := self._running():
+        if running := self._running_tasks():
             await asyncio.wait(running)
-        self._waiting.clear()
+        self._queue.clear()
         self._pipeline = None  # The traceback of a cancelled task refers to its memtable and its tables.
 
-    def _running(self) -> list[asyncio.Task[Any]]:
+    def _running_tasks(self) -> list[asyncio.Task[Any]]:
         tasks = [self._pipeline, self._merge.task if self._merge else None]
         return [task for task in tasks if task is not None and not task.done()]
 
-    async def _work_off(self) -> None:
+    async def _run_pipeline(self) -> None:
         try:
-            await self._cleared.wait()  # Otherwise the clean-up in `start` could remove a job's output.
-            while self._waiting and not self._has_ended:
-                await self._let_others_first(self._waiting[0].wait_s)
-                await self._checkpoint(self._waiting[0])
-                self._waiting.popleft()
+            await (
+                self._leftovers_removed.wait()
+            )  # Otherwise the clean-up in `start` could remove a job's output.
+            while self._queue and not self._has_ended:
+                await self._stagger(self._queue[0].wait_s)
+                await self._checkpoint(self._queue[0])
+                self._queue.popleft()
         except Exception as error:
             self._fail(error)
 
-    async def _let_others_first(self, wait_s: float) -> None:
+    async def _stagger(self, wait_s: float) -> None:
         """Sleep for `wait_s`, but only as long as no further checkpoint is queued."""
-        if wait_s and len(self._waiting) == 1:
-            self._more_waits.clear()
+        if wait_s and len(self._queue) == 1:
+            self._has_backlog.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._more_waits.wait(), wait_s)
+                await asyncio.wait_for(self._has_backlog.wait(), wait_s)
 
-    async def _checkpoint(self, work: _Work) -> None:
+    async def _checkpoint(self, checkpoint: _Checkpoint) -> None:
         """Take one snapshot, in the steps that the module's docstring lists."""
-        before = self._store.manifest
-        assert work.frozen.first == before.point, "markers are worked off in order, each once"
+        previous = self._store.manifest
+        assert checkpoint.frozen.first == previous.point, "markers are worked off in order, each once"
 
-        flushed = await self._flush(work, before.block_bytes)
+        flushed = await self._flush(checkpoint, previous.block_bytes)
         merged = None
-        if installs(before, work.marker):
-            assert self._merge is not None and self._merge.compaction == before.compaction
+        if installs(previous, checkpoint.marker):
+            assert self._merge is not None and self._merge.compaction == previous.compaction
             merged = await self._merge.task
             self._merge = None
-        manifest = next_manifest(before, work.state, work.marker, flushed, merged)
+        manifest = next_manifest(previous, checkpoint.state, checkpoint.marker, flushed, merged)
 
         def make_durable() -> tuple[Table, ...]:
             write_manifest(self._disk, self._store.directory, manifest)
             return self._store.open_tables(manifest)
 
-        self._store.adopt(manifest, await self._on_disk(make_durable))
-        self._previous = _digests(before)
+        self._store.adopt(manifest, await self._run_disk_work(make_durable))
+        self._previous_tables = _table_digests(previous)
 
         # The manifest now protects the outputs that it lists.
-        self._outputs.pop(store_jobs.FLUSH, None)
+        self._unlisted_outputs.pop(store_jobs.FLUSH, None)
         if merged is not None:
-            del self._outputs[store_jobs.MERGE]
+            del self._unlisted_outputs[store_jobs.MERGE]
 
-        self._owner.snapshot_made(manifest, layout_digest(manifest), work.marker)
+        self._owner.snapshot_made(manifest, layout_digest(manifest), checkpoint.marker)
         if self._has_ended:
             # The owner stops the pipeline if the new snapshot differs from the majority's. Keep the earlier
             # snapshots then (rule R5 in docs/internals/architecture.md).
@@ -328,15 +335,15 @@ class Checkpointer:
         await self.unlink_unneeded()
         self._begin_merge()
 
-    async def _flush(self, work: _Work, block_bytes: int) -> TableRef | None:
+    async def _flush(self, checkpoint: _Checkpoint, block_bytes: int) -> TableRef | None:
         """Write the frozen rows as a table file, waiting for disk space. Return None if there are none."""
-        frozen = work.frozen
+        frozen = checkpoint.frozen
         if not frozen.size_bytes:
             return None
         params: FlushRequest = {
             "directory": self._store.directory,
             "block_bytes": block_bytes,
-            "pieces": list(work.pieces),
+            "pieces": list(checkpoint.pieces),
             "first": frozen.first.index + 1,
             "last": frozen.point.index,
             "skipped": frozen.skipped,
@@ -344,7 +351,7 @@ class Checkpointer:
 
         while True:
             try:
-                return await self._job(store_jobs.FLUSH, params)
+                return await self._run_job(store_jobs.FLUSH, params)
             except DiskFull:
                 await self._unlink_if_due()
                 await asyncio.sleep(DISK_FULL_RETRY_S)
@@ -361,18 +368,18 @@ class Checkpointer:
             "inputs": [digest.hex() for digest in manifest.compaction.inputs],
             "drop_tombstones": drops_tombstones(manifest),
         }
-        task = asyncio.create_task(self._merging(params))
+        task = asyncio.create_task(self._run_merge(params))
         task.add_done_callback(self._merge_ended)
         self._merge = _Merge(manifest.compaction, task)
 
-    async def _merging(self, params: MergeRequest) -> TableRef | None:
+    async def _run_merge(self, params: MergeRequest) -> TableRef | None:
         """Run the merge job, with exponential backoff while the disk is too full for it."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         polls, free_bytes = 1, 0
         while True:
             try:
-                output = await self._job(store_jobs.MERGE, params)
+                output = await self._run_job(store_jobs.MERGE, params)
                 break
             except DiskFull:
                 await self._unlink_if_due()
@@ -414,7 +421,7 @@ class Checkpointer:
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             self._fail(error)
 
-    async def _job(self, job: HelperJob[RequestT, TableResult], params: RequestT) -> TableRef | None:
+    async def _run_job(self, job: HelperJob[RequestT, TableResult], params: RequestT) -> TableRef | None:
         """Run a job that writes a table file, and retry if its helper died or a corrupt input was repaired.
 
         Attempts are counted separately for each corrupt file, because many may be corrupt.
@@ -422,19 +429,19 @@ class Checkpointer:
         attempts: Counter[object] = Counter()
         while True:
             try:
-                return await self._attempt(job, params)
+                return await self._run_job_once(job, params)
             except StorageFailed:
                 attempts["helper"] += 1
                 if attempts["helper"] == ATTEMPTS_MAX:
                     raise
                 await asyncio.sleep(RETRY_S)
             except Corrupt as error:
-                corrupt = error.detail.get("path")
-                attempts[corrupt] += 1
-                if attempts[corrupt] == ATTEMPTS_MAX or not await self._owner.repair_file(error):
+                path = error.detail.get("path")
+                attempts[path] += 1
+                if attempts[path] == ATTEMPTS_MAX or not await self._owner.repair_file(error):
                     raise
 
-    async def _attempt(self, job: HelperJob[RequestT, TableResult], params: RequestT) -> TableRef | None:
+    async def _run_job_once(self, job: HelperJob[RequestT, TableResult], params: RequestT) -> TableRef | None:
         """Run a job once, and protect its output from being unlinked."""
         async with self._unlinking:
             self._running_jobs += 1
@@ -446,10 +453,10 @@ class Checkpointer:
         if not fields:
             return None
         output = TableRef(*fields)
-        self._outputs[job] = output.digest
+        self._unlisted_outputs[job] = output.digest
         return output
 
-    async def _on_disk(self, work: Callable[[], Any]) -> Any:
+    async def _run_disk_work(self, work: Callable[[], Any]) -> Any:
         """Run short disk work in the I/O thread, and return its result.
 
         The work is repeated as long as the disk is full, and once if a corrupt table file was repaired.
@@ -467,11 +474,11 @@ class Checkpointer:
                     raise StorageFailed(f"a snapshot could not be written: {error}") from error
                 await asyncio.sleep(DISK_FULL_RETRY_S)
 
-    def _clear_away(self, keep: list[bytes]) -> None:
+    def _remove_leftovers(self, keep: list[bytes]) -> None:
         remove_temporaries(self._disk, self._store.directory)
         kept = kept_manifests(self._disk, self._store.directory)
-        self._previous = [digest for manifest in kept for digest in _digests(manifest)]
-        self._unlink_except([*keep, *self._previous])
+        self._previous_tables = [digest for manifest in kept for digest in _table_digests(manifest)]
+        self._unlink_except([*keep, *self._previous_tables])
 
     def _unlink_except(self, keep: list[bytes]) -> None:
         """Unlink old manifests, and the table files that are neither in the newest manifest nor in `keep`.
@@ -489,5 +496,5 @@ class Checkpointer:
             self._owner.failed(error)
 
 
-def _digests(manifest: Manifest) -> list[bytes]:
+def _table_digests(manifest: Manifest) -> list[bytes]:
     return [table.digest for table in manifest.tables]

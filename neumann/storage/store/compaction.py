@@ -62,12 +62,14 @@ def choose(manifest: Manifest, *, is_ordered: bool = False) -> Compaction | None
         return None
 
     level = manifest.feature_level
-    inputs = manifest.tables if is_ordered and level >= FULL_MERGE_LEVEL else _due(manifest.tables, level)
+    inputs = (
+        manifest.tables if is_ordered and level >= FULL_MERGE_LEVEL else _due_inputs(manifest.tables, level)
+    )
     digests = tuple(table.digest for table in inputs)
     return Compaction(manifest.point.index, digests, level) if digests else None
 
 
-def _due(tables: tuple[TableRef, ...], feature_level: int) -> tuple[TableRef, ...]:
+def _due_inputs(tables: tuple[TableRef, ...], feature_level: int) -> tuple[TableRef, ...]:
     """Return the files that are due for a merge without an order from the leader."""
     purged = _purge(tables) if feature_level >= PURGE_LEVEL else ()
     return purged or _full_tier(tables)
@@ -129,7 +131,7 @@ def is_optional(manifest: Manifest) -> bool:
     """
     assert manifest.compaction is not None
     inputs, level = tuple(inputs_of(manifest)), manifest.compaction.feature_level
-    return level >= FULL_MERGE_LEVEL and drops_tombstones(manifest) and _due(inputs, level) != inputs
+    return level >= FULL_MERGE_LEVEL and drops_tombstones(manifest) and _due_inputs(inputs, level) != inputs
 
 
 def drops_tombstones(manifest: Manifest) -> bool:

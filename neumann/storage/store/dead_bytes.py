@@ -23,7 +23,7 @@ SAMPLES = 128
 """Gives a standard error of at most 4.4% of the files' size. Each sample costs about two block reads."""
 _RESOLUTION = 2**32
 """The number of possible points in each part of `draw_points`."""
-_MARGIN_ERRORS = 3
+_MARGIN_STANDARD_ERRORS = 3
 
 
 class Estimate(NamedTuple):
@@ -43,7 +43,9 @@ class Estimate(NamedTuple):
     def dead_bytes_min(self) -> int:
         """A lower bound on `dead_bytes` that allows for an unlucky sample."""
         error = math.sqrt(1 + self.dead_samples * (self.samples - self.dead_samples) / self.samples)
-        return max(0, int(self.total_bytes * (self.dead_samples - _MARGIN_ERRORS * error) / self.samples))
+        return max(
+            0, int(self.total_bytes * (self.dead_samples - _MARGIN_STANDARD_ERRORS * error) / self.samples)
+        )
 
 
 def draw_points(entropy: Entropy) -> list[float]:
@@ -77,6 +79,6 @@ def _row_at(table: Table, fraction: float) -> tuple[str, bytes | None]:
 
 def _is_in_any(tables: Sequence[Table], key: str) -> bool:
     """Return whether any of these files has a version of `key`."""
-    marks = [fingerprint_of(key)]
+    fingerprints = [fingerprint_of(key)]
     # Unlike `get`, `get_many` evicts no block from the cache.
-    return any(any(table.get_many([key], marks)) for table in tables)
+    return any(any(table.get_many([key], fingerprints)) for table in tables)

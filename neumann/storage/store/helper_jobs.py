@@ -50,13 +50,13 @@ def flush(disk: Disk, params: FlushRequest) -> TableResult:
     """Write the table of the log's entries `first` to `last`."""
     rows: Rows = {}
     skipped = frozenset(params["skipped"])
-    behind = params["first"] - 1
+    last_index = params["first"] - 1
     for frame in _frames(disk, params["pieces"], params["first"]):
         if frame.header.kind is Kind.DATA:
             derive_rows(frame.header, decode_body(frame.body), skipped, rows)
-        behind = frame.header.last_index
-    if behind != params["last"]:
-        raise Corrupt(f"the log's pieces end at {behind}, {params['last']} was requested")
+        last_index = frame.header.last_index
+    if last_index != params["last"]:
+        raise Corrupt(f"the log's pieces end at {last_index}, {params['last']} was requested")
 
     def write() -> TableRef | None:
         return write_runs(disk, params["directory"], sorted_runs(rows), params["block_bytes"], "flush")
@@ -126,15 +126,15 @@ def _frames(disk: Disk, pieces: Iterable[tuple[str, int, int]], first: int) -> I
     Each piece is a byte range of a segment: (path, offset, length). Any corruption raises Corrupt, with the
     path in its detail.
     """
-    before: FrameHeader | None = None
+    previous: FrameHeader | None = None
     for path, offset, length in pieces:
         position = offset
         with contextlib.closing(disk.open(path)) as file:
             try:
                 for frame in _read_frames(file, offset, offset + length):
-                    _check_position(before, frame.header, first)
+                    _check_position(previous, frame.header, first)
                     yield frame
-                    before = frame.header
+                    previous = frame.header
                     position += len(frame.data)
             except Corrupt as error:
                 raise Corrupt(f"{path}, offset {position}: {error.message}", detail={"path": path}) from error
@@ -145,22 +145,22 @@ def _read_frames(file: ReadableFile, offset: int, end: int) -> Iterator[Frame]:
 
     The reads are small, because the whole log of a flush would take as much memory again as its rows.
     """
-    data, position = b"", 0
-    while position < len(data) or offset < end:
+    buffer, position = b"", 0
+    while position < len(buffer) or offset < end:
         try:
-            frame = frame_format.decode(data, position)
+            frame = frame_format.decode(buffer, position)
         except CorruptFrame as error:
             if error.what != "short" or not (more := file.pread(min(_READ_BYTES, end - offset), offset)):
                 raise
-            data, position, offset = data[position:] + more, 0, offset + len(more)
+            buffer, position, offset = buffer[position:] + more, 0, offset + len(more)
         else:
             position += len(frame.data)
             yield frame
 
 
-def _check_position(before: FrameHeader | None, header: FrameHeader, first: int) -> None:
+def _check_position(previous: FrameHeader | None, header: FrameHeader, first: int) -> None:
     """Raise Corrupt unless a frame follows the previous one or, without one, starts at index `first`."""
-    if before is not None:
-        frame_format.check_follows(before, header)
+    if previous is not None:
+        frame_format.check_follows(previous, header)
     elif header.first_index != first:
         raise Corrupt(f"starts at {header.first_index}, {first} was requested")

@@ -75,7 +75,7 @@ def tally_jobs(view: View, now_ns: int, queue: str = "") -> dict[str, Tally]:
     if queue:
         tallies[queue] = Tally()
 
-    for group in _groups(view, DUE, queue):
+    for group in _groups_by_queue(view, DUE, queue):
         jobs = [row for row in group.rows if not is_timer(row)]
         # The keys sort by due time, so the waiting jobs come before the delayed ones.
         waiting = bisect_left(jobs, row_key(DUE, key(group.queue, now_ns + 1)))
@@ -84,8 +84,8 @@ def tally_jobs(view: View, now_ns: int, queue: str = "") -> dict[str, Tally]:
         if delayed := len(jobs) - waiting:
             tallies[group.queue].add_delayed(delayed, _due_ns(jobs[waiting]))
 
-    leased = {_key_of(row) for group in _groups(view, LEASES, queue) for row in group.rows}
-    for group in _groups(view, TAKEN, queue):
+    leased = {_key_of(row) for group in _groups_by_queue(view, LEASES, queue) for row in group.rows}
+    for group in _groups_by_queue(view, TAKEN, queue):
         for row, taken_ns in zip(group.rows, group.times, strict=True):
             if _key_of(row) in leased:
                 tallies[group.queue].running += 1
@@ -93,7 +93,7 @@ def tally_jobs(view: View, now_ns: int, queue: str = "") -> dict[str, Tally]:
                 # Its worker has died. Even if no other worker is left, the job must not seem to run forever.
                 tallies[group.queue].add_waiting(1, taken_ns)
 
-    for group in _groups(view, FAILED, queue):
+    for group in _groups_by_queue(view, FAILED, queue):
         tallies[group.queue].failed += len(group.rows)
     return dict(tallies)
 
@@ -121,7 +121,7 @@ def counts_to_json(queues: dict[str, JobCounts]) -> JobsReply:
     }
 
 
-def _groups(view: View, table: str, queue: str) -> Iterator[_Group]:
+def _groups_by_queue(view: View, table: str, queue: str) -> Iterator[_Group]:
     """Yield the rows of `table` for one queue, or for all if `queue` is "". A queue may have many groups."""
     for run in view.runs(*scan_range(table, "", "", key(queue) if queue else "")):
         start = 0

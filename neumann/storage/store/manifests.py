@@ -17,7 +17,7 @@ from neumann.format import manifest as manifest_format
 from neumann.format import names
 from neumann.format.manifest import Manifest
 
-KEPT = 2
+KEPT_MANIFESTS = 2
 
 
 def write_manifest(disk: Disk, directory: str, manifest: Manifest) -> None:
@@ -41,7 +41,7 @@ def load_newest(disk: Disk, directory: str, below: int | None = None) -> Manifes
     With `below`, only manifests with a lower index count. If there are manifests but none is usable, raises
     the Corrupt error of the newest one.
     """
-    reason: Corrupt | None = None
+    newest_error: Corrupt | None = None
     for name in _newest_first(disk, directory):
         point = names.parse_manifest(name)
         if below is not None and point is not None and point[0] >= below:
@@ -49,14 +49,14 @@ def load_newest(disk: Disk, directory: str, below: int | None = None) -> Manifes
         path = posixpath.join(directory, name)
         try:
             manifest = read_manifest(disk, path)
-            _check_tables(disk, directory, manifest, path)
+            _require_tables(disk, directory, manifest, path)
         except Corrupt as error:
-            reason = reason or error
+            newest_error = newest_error or error
         else:
             return manifest
 
-    if reason is not None:
-        raise reason
+    if newest_error is not None:
+        raise newest_error
     return None
 
 
@@ -64,7 +64,7 @@ def check_usable(disk: Disk, directory: str, index: int, term: int) -> None:
     """Raise Corrupt, with the reason, if the manifest of that snapshot exists and is not usable."""
     path = posixpath.join(directory, names.manifest_name(index, term))
     if disk.exists(path):
-        _check_tables(disk, directory, read_manifest(disk, path), path)
+        _require_tables(disk, directory, read_manifest(disk, path), path)
 
 
 def kept_manifests(disk: Disk, directory: str) -> list[Manifest]:
@@ -73,7 +73,7 @@ def kept_manifests(disk: Disk, directory: str) -> list[Manifest]:
     The caller must keep their table files.
     """
     kept = []
-    for name in _newest_first(disk, directory)[:KEPT]:
+    for name in _newest_first(disk, directory)[:KEPT_MANIFESTS]:
         try:
             kept.append(read_manifest(disk, posixpath.join(directory, name)))
         except Corrupt:
@@ -81,17 +81,17 @@ def kept_manifests(disk: Disk, directory: str) -> list[Manifest]:
     return kept
 
 
-def unlink_naming(disk: Disk, directory: str, digest: bytes) -> bool:
+def unlink_manifests_with_table(disk: Disk, directory: str, digest: bytes) -> bool:
     """Unlink the older manifests that list the table file `digest`, and return True.
 
     If the newest manifest lists that file, unlink nothing and return False.
     """
     paths = [posixpath.join(directory, name) for name in _newest_first(disk, directory)]
-    naming = [path for path in paths if _names_table(disk, path, digest)]
-    if paths[0] in naming:
+    paths_with_table = [path for path in paths if _lists_table(disk, path, digest)]
+    if paths[0] in paths_with_table:
         return False
 
-    for path in naming:
+    for path in paths_with_table:
         disk.unlink(path)
     disk.sync_dir(directory)
     return True
@@ -99,7 +99,7 @@ def unlink_naming(disk: Disk, directory: str, digest: bytes) -> bool:
 
 def remove_old(disk: Disk, directory: str) -> None:
     """Unlink all manifests except the newest two."""
-    for name in _newest_first(disk, directory)[KEPT:]:
+    for name in _newest_first(disk, directory)[KEPT_MANIFESTS:]:
         disk.unlink(posixpath.join(directory, name))
 
 
@@ -109,7 +109,7 @@ def _newest_first(disk: Disk, directory: str) -> list[str]:
     return [name for _, name in sorted(parsed, reverse=True)]
 
 
-def _names_table(disk: Disk, path: str, digest: bytes) -> bool:
+def _lists_table(disk: Disk, path: str, digest: bytes) -> bool:
     """Return whether the manifest at `path` can be decoded, and lists the table file `digest`."""
     try:
         return any(ref.digest == digest for ref in read_manifest(disk, path).tables)
@@ -117,7 +117,7 @@ def _names_table(disk: Disk, path: str, digest: bytes) -> bool:
         return False
 
 
-def _check_tables(disk: Disk, directory: str, manifest: Manifest, path: str) -> None:
+def _require_tables(disk: Disk, directory: str, manifest: Manifest, path: str) -> None:
     """Raise Corrupt if a table file of `manifest`, which was read from `path`, is missing."""
     for ref in manifest.tables:
         table = posixpath.join(directory, names.table_name(ref.digest))

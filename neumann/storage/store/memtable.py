@@ -45,7 +45,7 @@ class KeyOrder:
         `rows` belongs to the frozen memtable, or is a copy of the active one from any time. The runs start
         short and then grow, because most scans are short.
         """
-        keys, size = self._including(rows), _SCAN_RUN_ROWS_MIN
+        keys, size = self._sorted_keys(rows), _SCAN_RUN_ROWS_MIN
         low, high = bisect_left(keys, start), len(keys) if stop is None else bisect_left(keys, stop)
         while low < high:
             size = min(size, high - low)
@@ -59,25 +59,25 @@ class KeyOrder:
                 yield _columns(rows, run)
             size = min(2 * size, _SCAN_RUN_ROWS_MAX)
 
-    def _including(self, rows: Rows) -> list[str]:
+    def _sorted_keys(self, rows: Rows) -> list[str]:
         """Return a sorted list with at least the keys of `rows`, and cache it."""
-        known = self._keys
-        if len(known) >= len(rows):
-            return known
+        cached = self._keys
+        if len(cached) >= len(rows):
+            return cached
 
         # A memtable never removes a key, and a dictionary keeps the order of insertion. So the keys that the
         # cache lacks are the last ones of `rows`.
-        added = sorted(islice(reversed(rows), len(rows) - len(known)))
-        if 16 * len(added) > len(known):  # comparing every key is cheaper than so many searches
-            keys = sorted(known + added)
+        added = sorted(islice(reversed(rows), len(rows) - len(cached)))
+        if 16 * len(added) > len(cached):  # comparing every key is cheaper than so many searches
+            keys = sorted(cached + added)
         else:
             keys, low = [], 0
             for key in added:
-                high = bisect_left(known, key, low)
-                keys += known[low:high]
+                high = bisect_left(cached, key, low)
+                keys += cached[low:high]
                 keys.append(key)
                 low = high
-            keys += known[low:]
+            keys += cached[low:]
 
         # Another thread may have cached a longer list in the meantime.
         self._keys = max(self._keys, keys, key=len)
@@ -101,7 +101,7 @@ class Memtable:
         self.is_read = False
         self.order = KeyOrder()
         self._rows: Rows = {}
-        self._unread: deque[tuple[Frame, Sequence[int]]] = deque()
+        self._pending_frames: deque[tuple[Frame, Sequence[int]]] = deque()
         """The frames whose rows are not in `_rows` yet, each with the indexes of its skipped entries."""
         self._mutex = Mutex()
 
@@ -109,13 +109,13 @@ class Memtable:
     def rows(self) -> Rows:
         """All rows. Pending frames are decoded first, which takes some milliseconds for 10,000 rows."""
         self.is_read = True
-        if self._unread:
+        if self._pending_frames:
             with self._mutex:
-                while self._unread:  # the event loop may add one concurrently
-                    frame, skipped = self._unread[0]
+                while self._pending_frames:  # the event loop may add one concurrently
+                    frame, skipped = self._pending_frames[0]
                     derive_rows(frame.header, decode_body(frame.body), frozenset(skipped), self._rows)
                     # Remove the frame only now, because other readers skip the mutex if none is pending.
-                    self._unread.popleft()
+                    self._pending_frames.popleft()
         return self._rows
 
     def note(self, frame: Frame, skipped: Sequence[int], *, is_written: bool = True) -> None:
@@ -128,7 +128,7 @@ class Memtable:
         if skipped:
             self.skipped.extend(skipped)
         if not is_written:
-            self._unread.append((frame, skipped))
+            self._pending_frames.append((frame, skipped))
 
 
 class FrozenMemtable:

@@ -35,22 +35,22 @@ def merge(
     The keys within a run always ascend. With `reverse`, the runs come from the highest to the lowest, and the
     sources must yield theirs in that order too.
     """
-    waiting = [_Source(source, reverse) for source in sources]
-    while waiting := [source for source in waiting if source.has_rows()]:
+    cursors = [_Cursor(source, reverse) for source in sources]
+    while cursors := [cursor for cursor in cursors if cursor.refill()]:
         if reverse:
-            bound = max(source.rows.keys[0] for source in waiting)
+            bound = max(cursor.rows.keys[0] for cursor in cursors)
         else:
-            bound = min(source.rows.keys[-1] for source in waiting)
+            bound = min(cursor.rows.keys[-1] for cursor in cursors)
 
-        complete = [taken for source in waiting if (taken := source.take(bound)).keys]
-        merged = complete[0] if len(complete) == 1 else _newest(complete)
+        runs = [taken for cursor in cursors if (taken := cursor.take(bound)).keys]
+        merged = runs[0] if len(runs) == 1 else _newest_versions(runs)
         if drop_tombstones:
             merged = without_tombstones(merged)
         if merged.keys:
             yield merged
 
 
-class _Source:
+class _Cursor:
     """A cursor in one source. `rows` is its current run, of which the positions [low, high) are left."""
 
     __slots__ = ("_reverse", "_runs", "high", "low", "rows")
@@ -60,7 +60,7 @@ class _Source:
         self._reverse = reverse
         self.rows, self.low, self.high = NO_ROWS, 0, 0
 
-    def has_rows(self) -> bool:
+    def refill(self) -> bool:
         """Read the next run if the current one is used up, and return whether any rows are left.
 
         `take` does not read ahead, because a short scan often ends before it needs the next run.
@@ -83,7 +83,7 @@ class _Source:
         return rows if high - low == len(rows.keys) else rows.cut(low, high)
 
 
-def _newest(runs: list[Columns]) -> Columns:
+def _newest_versions(runs: list[Columns]) -> Columns:
     """Combine two or more runs, given newest first, into one with the newest version of each key."""
     # The oldest run goes first and the sort is stable, so the newest of equal keys comes last.
     joined = concatenate(runs[::-1])

@@ -20,19 +20,19 @@ from neumann.format.node_files import decode_note, encode_note
 
 def renew(disk: Disk, paths: Paths, token: bytes) -> None:
     """Give both directories a new token."""
-    note = encode_note([token.hex(), _read(disk, f"{paths.raft}/pair")[0]])
+    note = encode_note([token.hex(), _read_tokens(disk, f"{paths.raft}/pair")[0]])
     write_durable(disk, f"{paths.store}/pair", note)
     write_durable(disk, f"{paths.raft}/pair", note)
 
 
 def is_copied(disk: Disk, paths: Paths) -> bool:
     """Return whether store/ comes from a different point in time than raft/. False if either has no token."""
-    token = _read(disk, f"{paths.raft}/pair")[0]
-    store_tokens = _read(disk, f"{paths.store}/pair")
-    return bool(token) and bool(store_tokens[0]) and token not in store_tokens
+    raft_token = _read_tokens(disk, f"{paths.raft}/pair")[0]
+    store_tokens = _read_tokens(disk, f"{paths.store}/pair")
+    return bool(raft_token) and bool(store_tokens[0]) and raft_token not in store_tokens
 
 
-def _read(disk: Disk, path: str) -> list[str]:
+def _read_tokens(disk: Disk, path: str) -> list[str]:
     """Return the current and the previous token. Both are empty if the file is missing or corrupt."""
     try:
         return decode_note(read_file(disk, path), path)

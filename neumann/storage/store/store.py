@@ -46,7 +46,7 @@ class _Levels(NamedTuple):
     tables: tuple[Table, ...]
 
 
-class _Released(Memtable):
+class _ReleasedMemtable(Memtable):
     """The active memtable of a released tree, which refuses to be read.
 
     Every read begins at the active memtable, so none can mistake a released tree for an empty one.
@@ -124,18 +124,18 @@ class LsmTree:
         disk read can tell. See `Table.peek` for `tries_page_cache`.
         """
         # Read the cache's version before the levels, so that `RowCache.put` notices a concurrent `adopt`.
-        version, levels = self.rows.version, self._levels
-        newest = self._in_memory(row, levels)
+        cache_version, levels = self.rows.version, self._levels
+        newest = self._find_in_memory(row, levels)
         if newest is not None or not levels.tables:
             return newest
 
-        mark = fingerprint_of(row)
+        fingerprint = fingerprint_of(row)
         for table in levels.tables:
-            peeked = table.peek(row, mark, tries_page_cache)
+            peeked = table.peek(row, fingerprint, tries_page_cache)
             if peeked is COLD:
                 return COLD
             if peeked is not None:
-                self._keep(row, peeked, version)
+                self._cache_row(row, peeked, cache_version)
                 return peeked
         return None
 
@@ -146,17 +146,17 @@ class LsmTree:
         The list ends early, after the row that takes this size over `bytes_max`.
         """
         # HOT PATH. A row that was written or read recently costs no Python call.
-        written = self._levels.active.rows.get
-        read = self.rows.young().get
+        get_written = self._levels.active.rows.get
+        get_cached = self.rows.young().get
         # A frozen memtable may have a newer version than the row cache.
         is_cache_current = not self._levels.frozen
 
         versions: list[Version | None] = []
         hits = size = 0
         for row in rows:
-            version = written(row)
+            version = get_written(row)
             if version is None:
-                if is_cache_current and (version := read(row)) is not None:
+                if is_cache_current and (version := get_cached(row)) is not None:
                     hits += 1
                 elif (peeked := self.peek(row, len(rows) == 1)) is COLD:
                     return None
@@ -191,20 +191,20 @@ class LsmTree:
 
     def get(self, row: str) -> Version | None:
         """Return the same version as `peek`, but read the disk if necessary. Thread-safe."""
-        version, levels = self.rows.version, self._levels
-        newest = self._in_memory(row, levels)
+        cache_version, levels = self.rows.version, self._levels
+        newest = self._find_in_memory(row, levels)
         if newest is not None or not levels.tables:
             return newest
 
-        mark = fingerprint_of(row)
+        fingerprint = fingerprint_of(row)
         for table in levels.tables:
-            newest = table.get(row, mark)
+            newest = table.get(row, fingerprint)
             if newest is not None:
-                self._keep(row, newest, version)
+                self._cache_row(row, newest, cache_version)
                 return newest
         return None
 
-    def _in_memory(self, row: str, levels: _Levels) -> Version | None:
+    def _find_in_memory(self, row: str, levels: _Levels) -> Version | None:
         """Look up a row in the memtables, and then in the row cache."""
         newest = levels.active.rows.get(row)
         if newest is not None:
@@ -215,10 +215,10 @@ class LsmTree:
                 return newest
         return self.rows.get(row)
 
-    def _keep(self, row: str, newest: Version, version: int) -> None:
+    def _cache_row(self, row: str, newest: Version, cache_version: int) -> None:
         """Cache a row that was read from a table file. Skip a tombstone, because a merge may drop it."""
         if newest[0] is not None:
-            self.rows.put(row, newest, version)
+            self.rows.put(row, newest, cache_version)
 
     def view(self) -> View:
         """Return an immutable view of the current state, which any thread may read later.
@@ -243,10 +243,10 @@ class LsmTree:
         except WouldBlock:
             return None
 
-    def _view(self, newest: dict[str, Version]) -> View:
+    def _view(self, active_rows: dict[str, Version]) -> View:
         active, frozen, tables = self._levels
         skipping = Skipping(active.first.index, self._table_ends, self._deleted.known, self._deleted)
-        return View(newest, frozen, tables, skipping, active.order)
+        return View(active_rows, frozen, tables, skipping, active.order)
 
     def freeze(self, point: LogPoint, time_ns: int) -> FrozenMemtable:
         """End the active memtable at a snapshot marker, and begin the next one after it."""
@@ -292,19 +292,21 @@ class LsmTree:
         # The row cache may hold older versions of the flushed rows. Drop those while the memtables still hide
         # them.
         active, frozen, _ = self._levels
-        for one in frozen:
-            if one.point.index <= manifest.point.index:
-                self.rows.forget(one.rows if one.is_read else None)
+        for memtable in frozen:
+            if memtable.point.index <= manifest.point.index:
+                self.rows.forget(memtable.rows if memtable.is_read else None)
 
-        waiting = tuple(one for one in frozen if one.point.index > manifest.point.index)
-        self._levels = _Levels(active, waiting, opened)
-        self._table_ends = self._ends_of(manifest, frozen)
+        unflushed = tuple(memtable for memtable in frozen if memtable.point.index > manifest.point.index)
+        self._levels = _Levels(active, unflushed, opened)
+        self._table_ends = self._next_table_ends(manifest, frozen)
         self.manifest = manifest
 
-    def _ends_of(self, manifest: Manifest, frozen: Sequence[FrozenMemtable]) -> tuple[int, ...]:
+    def _next_table_ends(self, manifest: Manifest, frozen: Sequence[FrozenMemtable]) -> tuple[int, ...]:
         """Compute `_table_ends` for the manifest that is being adopted."""
         index = manifest.point.index
-        before_flush = next((one.first.index for one in frozen if one.point.index == index), index)
+        before_flush = next(
+            (memtable.first.index for memtable in frozen if memtable.point.index == index), index
+        )
         known = dict(zip(self.manifest.tables, self._table_ends, strict=True))
         ends = (known.get(ref, before_flush if older else index) for older, ref in enumerate(manifest.tables))
         return tuple(accumulate(ends, min))
@@ -314,7 +316,7 @@ class LsmTree:
 
         A read that another thread has begun keeps its levels, and their files close when it ends.
         """
-        self._levels = _Levels(_Released(self.manifest.point), (), ())
+        self._levels = _Levels(_ReleasedMemtable(self.manifest.point), (), ())
         self.cache = BlockCache(0)
         self.rows.forget(None)
 
@@ -325,13 +327,13 @@ class LsmTree:
         yet.
         """
         needed = {ref.digest for ref in self.manifest.tables} | set(keep)
-        gone = []
+        unlinked = []
         for name in self._disk.list(self.directory):
             digest = names.parse_table(name)
             if digest is not None and digest not in needed:
                 self._disk.unlink(posixpath.join(self.directory, name))
-                gone.append(name)
-        return gone
+                unlinked.append(name)
+        return unlinked
 
 
 __all__ = ["COLD", "LsmTree"]

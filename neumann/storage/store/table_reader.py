@@ -146,7 +146,7 @@ class Table:
         weakref.finalize(self, file.close).atexit = False
         size_bytes = file.size()
         try:
-            footer, index = _read_end(file, size_bytes, path)
+            footer, index = _read_footer_and_index(file, size_bytes, path)
         except Corrupt as error:
             error.detail = {"path": path}
             raise
@@ -171,43 +171,47 @@ class Table:
         """The mean size of an uncompressed block."""
         return self.ref.raw_bytes // len(self._first_keys)
 
-    def peek(self, key: str, mark: str, tries_page_cache: bool = False) -> PeekResult:
+    def peek(self, key: str, fingerprint: str, tries_page_cache: bool = False) -> PeekResult:
         """Look up a key without waiting for the disk, and return COLD if that is not possible.
 
-        `mark` is `fingerprint_of(key)`. With `tries_page_cache`, this also decodes a block that the operating
-        system has in memory.
+        `fingerprint` is `fingerprint_of(key)`. With `tries_page_cache`, this also decodes a block that the
+        operating system has in memory.
         """
         number = bisect_right(self._bounds, key) - 1
-        fingerprints = self._fingerprints[number]
-        if fingerprints is not None and mark not in fingerprints:
+        block_filter = self._fingerprints[number]
+        if block_filter is not None and fingerprint not in block_filter:
             return None
 
         if (rows := self._cache.block((self._digest, number))) is not None:
             return _find(rows, key)
-        if not tries_page_cache or fingerprints is None or (stored := self._stored_in_memory(number)) is None:
+        if (
+            not tries_page_cache
+            or block_filter is None
+            or (stored := self._read_from_page_cache(number)) is None
+        ):
             return COLD
         try:
-            return self._find_stored(stored, number, fingerprints.index(mark), key)
+            return self._find_stored(stored, number, block_filter.index(fingerprint), key)
         except Corrupt:  # `get` raises it again in an I/O thread, whose caller has the file repaired.
             return COLD
 
-    def get(self, key: str, mark: str) -> Version | None:
+    def get(self, key: str, fingerprint: str) -> Version | None:
         """Return the version of a key, or None if this file has none. Reads the disk if necessary."""
         number = bisect_right(self._bounds, key) - 1
-        fingerprints = self._fingerprints[number]
-        if fingerprints is None:
-            fingerprints = self._load_prints(number)
-        if mark not in fingerprints:
+        block_filter = self._fingerprints[number]
+        if block_filter is None:
+            block_filter = self._load_fingerprints(number)
+        if fingerprint not in block_filter:
             return None
 
         if (rows := self._cache.block((self._digest, number))) is not None:
             return _find(rows, key)
-        return self._find_stored(self._stored(number), number, fingerprints.index(mark), key)
+        return self._find_stored(self._read_stored(number), number, block_filter.index(fingerprint), key)
 
-    def get_many(self, keys: Sequence[str], marks: Sequence[str]) -> Iterator[tuple[str, Version]]:
+    def get_many(self, keys: Sequence[str], fingerprints: Sequence[str]) -> Iterator[tuple[str, Version]]:
         """Yield (key, version) for those of the ascending `keys` that this file has.
 
-        `marks` has the fingerprint of each key. A block is read at most once, and is not cached.
+        `fingerprints` has the fingerprint of each key. A block is read at most once, and is not cached.
         """
         bounds = self._bounds
         low, end = bisect_left(keys, bounds[0]), bisect_left(keys, bounds[-1])
@@ -216,10 +220,12 @@ class Table:
             number = bisect_right(bounds, keys[low]) - 1
             high = bisect_left(keys, bounds[number + 1], low + 1)
 
-            fingerprints = self._fingerprints[number] or self._load_prints(number)
-            if likely := [*compress(keys[low:high], map(fingerprints.__contains__, marks[low:high]))]:
-                _, rows = self._decode(self._stored(number), number)
-                for key in likely:
+            block_filter = self._fingerprints[number] or self._load_fingerprints(number)
+            if candidates := [
+                *compress(keys[low:high], map(block_filter.__contains__, fingerprints[low:high]))
+            ]:
+                _, rows = self._decode(self._read_stored(number), number)
+                for key in candidates:
                     if (version := _find(rows, key)) is not None:
                         yield key, version
             low = high
@@ -230,15 +236,15 @@ class Table:
         `position` is that of the block's first row with the key's fingerprint.
         """
         block = self._digest, number
-        content = self._content(stored, number)
+        content = self._decompress(stored, number)
         if not self._cache.note_read(block, len(content)):
             # At the first read of a block, decode only that row. If this finds nothing, for example because
             # two keys share a fingerprint, search all rows.
             version = table_format.find_version(content, position, key)
-            return version or _find(self._rows(content, number), key)
+            return version or _find(self._decode_rows(content, number), key)
 
         # The block was read recently too, so decode and cache all its rows.
-        rows = self._rows(content, number)
+        rows = self._decode_rows(content, number)
         self._cache.put_rows(block, rows, len(content))
         return _find(rows, key)
 
@@ -265,17 +271,17 @@ class Table:
         number = first
         while number < end:
             # Choose the next blocks, [low, high). A reverse scan mirrors them within [first, end).
-            is_cached = number - first < cached_blocks
+            uses_cache = number - first < cached_blocks
             low = number
-            high = number = min(low + (1 if is_cached else blocks_per_read), end)
+            high = number = min(low + (1 if uses_cache else blocks_per_read), end)
             if reverse:
                 low, high = first + end - high, first + end - low
 
-            rows = self._cache.block((self._digest, low)) if is_cached else None
+            rows = self._cache.block((self._digest, low)) if uses_cache else None
             if rows is None:
                 if not may_block:
                     raise WouldBlock
-                rows = self._run_for_cache(low) if is_cached else self._run(low, high)
+                rows = self._read_and_admit(low) if uses_cache else self._read_run(low, high)
 
             # The blocks at both ends may have rows outside the range.
             first_row = bisect_left(rows.keys, start) if rows.keys[0] < start else 0
@@ -296,7 +302,7 @@ class Table:
         offset = HEADER_BYTES + int(fraction * (starts[-1] - HEADER_BYTES))
         number = bisect_right(starts, offset) - 1
         start, end = starts[number : number + 2]
-        return self._run(number, number + 1), (offset - start) / (end - start)
+        return self._read_run(number, number + 1), (offset - start) / (end - start)
 
     def reopen(self) -> None:
         """Switch to the file that is now at `path`, after a repair has replaced the corrupt one."""
@@ -317,25 +323,25 @@ class Table:
         """Yield the rows of each block, bypassing the cache. At the end, every byte has been verified."""
         table_format.check_magic(self._opened.file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
         digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
-        rows = tombstones = raw_bytes = 0
-        before = ""
+        row_count = tombstones = raw_bytes = 0
+        last_key = ""
         fingerprints: list[bytes] = []
 
         for number, first_key in enumerate(self._first_keys):
             where = f"{self.path}, offset {self._opened.starts[number]}"
-            content, block = self._decode(self._stored(number), number)
+            content, block = self._decode(self._read_stored(number), number)
             digest.update(content)
             keys = block.keys
             if set(map(type, keys)) != {str}:
                 raise Corrupt(f"{where}: the address of a row is not a string")
-            if keys[0] != first_key or keys[0] <= before or any(map(ge, keys, keys[1:])):
+            if keys[0] != first_key or keys[0] <= last_key or any(map(ge, keys, keys[1:])):
                 raise Corrupt(f"{where}: the rows are out of order")
-            before = keys[-1]
-            rows += len(keys)
+            last_key = keys[-1]
+            row_count += len(keys)
             tombstones += block.count_tombstones()
             raw_bytes += len(content)
             fingerprints.append(table_format.fingerprints_of(keys))
-            if rows != self._opened.index.row_ends[number]:
+            if row_count != self._opened.index.row_ends[number]:
                 raise Corrupt(f"{where}: the row count does not match the index")
             yield block
 
@@ -344,7 +350,7 @@ class Table:
                 self._check_filter(number // FILTER_BLOCKS, b"".join(fingerprints))
                 fingerprints.clear()
 
-        actual = TableRef(digest.digest(), rows, tombstones, raw_bytes, self._first_keys[0], before)
+        actual = TableRef(digest.digest(), row_count, tombstones, raw_bytes, self._first_keys[0], last_key)
         if actual != self.ref:
             raise Corrupt(f"{self.path}: the rows do not match the footer")
 
@@ -356,59 +362,59 @@ class Table:
         in another thread.
         """
         table_format.check_magic(self._opened.file.pread(HEADER_BYTES, 0), f"{self.path}, offset 0")
-        plain = hashlib.blake2b(digest_size=DIGEST_BYTES)
-        digest = ConcurrentDigest(plain) if on_two_cores else plain
+        hasher = hashlib.blake2b(digest_size=DIGEST_BYTES)
+        digest = ConcurrentDigest(hasher) if on_two_cores else hasher
         for number in range(len(self._first_keys)):
-            digest.update(self._content(self._stored(number), number))
+            digest.update(self._decompress(self._read_stored(number), number))
 
         if digest.digest() != self.ref.digest:
             raise Corrupt(f"{self.path}: the rows do not match the footer")
         for number in range(0, len(self._first_keys), FILTER_BLOCKS):
             self._read_filter(number // FILTER_BLOCKS)
 
-    def _check_filter(self, number: int, fingerprints: bytes) -> None:
-        if self._read_filter(number) != fingerprints:
-            where = f"{self.path}, offset {self._opened.index.filter_extent(number)[0]}"
+    def _check_filter(self, filter_number: int, fingerprints: bytes) -> None:
+        if self._read_filter(filter_number) != fingerprints:
+            where = f"{self.path}, offset {self._opened.index.filter_extent(filter_number)[0]}"
             raise Corrupt(f"{where}: the filter is not that of the rows")
 
-    def _load_prints(self, number: int) -> str:
+    def _load_fingerprints(self, number: int) -> str:
         """Read and cache the filter that covers block `number`, and return that block's fingerprints."""
         first = number - number % FILTER_BLOCKS
         fingerprints = table_format.searchable(self._read_filter(number // FILTER_BLOCKS))
 
         # Cut the filter into one string for each of its blocks.
-        before = self._opened.index.rows_before(first)
-        ends = [rows - before for rows in self._opened.index.row_ends[first : first + FILTER_BLOCKS]]
+        rows_before = self._opened.index.rows_before(first)
+        ends = [rows - rows_before for rows in self._opened.index.row_ends[first : first + FILTER_BLOCKS]]
         parts = [fingerprints[start:end] for start, end in pairwise((0, *ends))]
         self._cache.keep_fingerprints(self._fingerprints, first, parts)
         return parts[number - first]
 
-    def _read_filter(self, number: int) -> bytes:
+    def _read_filter(self, filter_number: int) -> bytes:
         opened = self._opened
-        offset, size = opened.index.filter_extent(number)
+        offset, size = opened.index.filter_extent(filter_number)
         where = f"{self.path}, offset {offset}"
         try:
-            fingerprints = table_format.decode_filter(self._piece(opened.file, size, offset), where)
-            if not opened.index.matches_filter(number, fingerprints):
+            fingerprints = table_format.decode_filter(self._read_bounded(opened.file, size, offset), where)
+            if not opened.index.matches_filter(filter_number, fingerprints):
                 raise Corrupt(f"{where}: the filter is not that of the rows")
         except Corrupt as error:
             error.detail = {"path": self.path, "offset": offset}
             raise
         return fingerprints
 
-    def _run_for_cache(self, number: int) -> Columns:
+    def _read_and_admit(self, number: int) -> Columns:
         """Read the rows of one block, and cache them if the block was also read recently."""
-        content, rows = self._decode(self._stored(number), number)
+        content, rows = self._decode(self._read_stored(number), number)
         if self._cache.note_read(block := (self._digest, number), len(content)):
             self._cache.put_rows(block, rows, len(content))
         return rows
 
-    def _run(self, low: int, high: int) -> Columns:
+    def _read_run(self, low: int, high: int) -> Columns:
         """Return the rows of the blocks [low, high), with a single read that bypasses the cache."""
         opened = self._opened
         starts = opened.starts
         base = starts[low]
-        stored = memoryview(self._piece(opened.file, starts[high] - base, base, high - low))
+        stored = memoryview(self._read_bounded(opened.file, starts[high] - base, base, high - low))
 
         blocks = []
         for number in range(low, high):
@@ -416,7 +422,7 @@ class Table:
             blocks.append(self._decode(block, number)[1])
         return blocks[0] if len(blocks) == 1 else table_format.concatenate(blocks)
 
-    def _content(self, stored: bytes, number: int) -> bytes:
+    def _decompress(self, stored: bytes, number: int) -> bytes:
         """Check and decompress a stored block. A Corrupt error gets the path and the offset as its detail."""
         offset = self._opened.starts[number]
         try:
@@ -427,10 +433,10 @@ class Table:
 
     def _decode(self, stored: bytes, number: int) -> tuple[bytes, Columns]:
         """Return both the content and the rows of a stored block."""
-        content = self._content(stored, number)
-        return content, self._rows(content, number)
+        content = self._decompress(stored, number)
+        return content, self._decode_rows(content, number)
 
-    def _rows(self, content: bytes, number: int) -> Columns:
+    def _decode_rows(self, content: bytes, number: int) -> Columns:
         offset = self._opened.starts[number]
         try:
             return table_format.decode_rows(content, f"{self.path}, offset {offset}")
@@ -438,12 +444,12 @@ class Table:
             error.detail = {"path": self.path, "offset": offset}
             raise
 
-    def _stored(self, number: int) -> bytes:
+    def _read_stored(self, number: int) -> bytes:
         opened = self._opened
         offset = opened.starts[number]
-        return self._piece(opened.file, opened.starts[number + 1] - offset, offset)
+        return self._read_bounded(opened.file, opened.starts[number + 1] - offset, offset)
 
-    def _stored_in_memory(self, number: int) -> bytes | None:
+    def _read_from_page_cache(self, number: int) -> bytes | None:
         """Return a stored block if it is small and the operating system has it in memory, or else None."""
         opened = self._opened
         offset = opened.starts[number]
@@ -453,7 +459,7 @@ class Table:
         stored = cast("CachedFile", opened.file).pread_cached(size, offset)
         return stored if stored and table_format.uncompressed_bytes(stored) <= _PEEKED_BYTES_MAX else None
 
-    def _piece(self, file: ReadableFile, size: int, offset: int, count: int = 1) -> bytes:
+    def _read_bounded(self, file: ReadableFile, size: int, offset: int, count: int = 1) -> bytes:
         """Read `count` blocks or a filter. `size` is checked first, because the index may claim anything."""
         if not 0 <= size <= PIECE_BYTES_MAX * count:
             raise Corrupt(f"{self.path}, offset {offset}: the index claims {size} bytes there")
@@ -473,8 +479,8 @@ class UnverifiedTable(Table):
         self._cache.put_rows((self._digest, number), rows, len(content))
         return _find(rows, key)
 
-    def _rows(self, content: bytes, number: int) -> Columns:
-        rows = super()._rows(content, number)
+    def _decode_rows(self, content: bytes, number: int) -> Columns:
+        rows = super()._decode_rows(content, number)
         keys = rows.keys
         if (
             len(keys) != self._opened.index.row_ends[number] - self._opened.index.rows_before(number)
@@ -497,7 +503,7 @@ def _find(block: Columns, key: str) -> Version | None:
     return None
 
 
-def _read_end(file: ReadableFile, file_bytes: int, path: str) -> tuple[Footer, Index]:
+def _read_footer_and_index(file: ReadableFile, file_bytes: int, path: str) -> tuple[Footer, Index]:
     where = f"{path}, its last {FOOTER_BYTES} bytes"
     footer = table_format.decode_footer(file.pread(FOOTER_BYTES, max(0, file_bytes - FOOTER_BYTES)), where)
 

@@ -22,7 +22,7 @@ from neumann.format.manifest import TableRef
 from neumann.format.table import FILTER_BLOCKS, NO_ROWS, ROW_WEIGHT, Columns, Index
 from neumann.storage.store.table_reader import Table
 
-_WRITE_BYTES = 512 * 1024
+_BUFFER_BYTES = 512 * 1024
 
 
 class TableWriter:
@@ -38,27 +38,27 @@ class TableWriter:
         self._directory = directory
         self._block_bytes = block_bytes
 
-        self._temporary = posixpath.join(directory, label + names.TEMPORARY)
-        if disk.exists(self._temporary):
-            disk.unlink(self._temporary)
-        self._file = disk.open(self._temporary, write=True, create=True)
+        self._temporary_path = posixpath.join(directory, label + names.TEMPORARY)
+        if disk.exists(self._temporary_path):
+            disk.unlink(self._temporary_path)
+        self._file = disk.open(self._temporary_path, write=True, create=True)
 
         # The encoded bytes that are not written yet, and the size of the file so far.
-        self._pending = [table_format.MAGIC]
-        self._pending_bytes = len(table_format.MAGIC)
+        self._buffer = [table_format.MAGIC]
+        self._buffer_bytes = len(table_format.MAGIC)
         self._written_bytes = 0
         # The last rows, which do not fill a block yet.
-        self._waiting: Columns = NO_ROWS
+        self._partial_block: Columns = NO_ROWS
 
         # One item for each block, for the index and the filters.
         self._first_keys: list[str] = []
-        self._ends: list[int] = []
+        self._block_ends: list[int] = []
         self._row_ends: list[int] = []
         self._fingerprints: list[bytes] = []
 
         # The last key and the totals so far, for the end of the file.
         self._last_key = ""
-        self._rows = self._tombstones = self._raw_bytes = 0
+        self._row_count = self._tombstones = self._raw_bytes = 0
         self._digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
 
     def add(self, rows: Columns) -> None:
@@ -69,9 +69,9 @@ class TableWriter:
         """
         if not rows.keys:
             return
-        if self._waiting.keys:
-            assert self._waiting.keys[-1] < rows.keys[0], "rows out of order"
-            rows = table_format.concatenate((self._waiting, rows))
+        if self._partial_block.keys:
+            assert self._partial_block.keys[-1] < rows.keys[0], "rows out of order"
+            rows = table_format.concatenate((self._partial_block, rows))
         try:
             value_bytes = list(map(len, rows.values))  # type: ignore[arg-type]
         except TypeError:  # there is a tombstone
@@ -84,67 +84,69 @@ class TableWriter:
             stop = bisect_left(weights, weights[start] + self._block_bytes, start + 1)
             self._write_block(rows.cut(start, stop))
             start = stop
-        self._waiting = rows.cut(start, len(rows.keys))
+        self._partial_block = rows.cut(start, len(rows.keys))
 
     def finish(self) -> TableRef | None:
         """Make the file durable under its final name. Without any rows, create none and return None."""
-        if self._waiting.keys:
-            self._write_block(self._waiting)
-        if not self._rows:
+        if self._partial_block.keys:
+            self._write_block(self._partial_block)
+        if not self._row_count:
             return None
 
-        index = Index(self._first_keys, self._ends, self._row_ends, self._last_key)
+        index = Index(self._first_keys, self._block_ends, self._row_ends, self._last_key)
         for first in range(0, len(self._fingerprints), FILTER_BLOCKS):
             self._append(
                 table_format.encode_filter(b"".join(self._fingerprints[first : first + FILTER_BLOCKS]))
             )
         digest = self._digest.digest()
-        self._append(table_format.encode_end(index, self._rows, self._tombstones, self._raw_bytes, digest))
+        self._append(
+            table_format.encode_end(index, self._row_count, self._tombstones, self._raw_bytes, digest)
+        )
         self._flush()
         self._file.sync()
 
         ref = TableRef(
-            digest, self._rows, self._tombstones, self._raw_bytes, self._first_keys[0], self._last_key
+            digest, self._row_count, self._tombstones, self._raw_bytes, self._first_keys[0], self._last_key
         )
         path = posixpath.join(self._directory, names.table_name(digest))
         # The same rows give the same name, so the file may exist. Replace it only if it is corrupt: a
         # snapshot may be linking it right now, and link() fails if a rename removes its source.
         if not _is_intact(self._disk, path, ref):
-            self._disk.rename(self._temporary, path)
+            self._disk.rename(self._temporary_path, path)
         self._disk.sync_dir(self._directory)  # The writer of an existing file may have died before this step.
         return ref
 
     def close(self) -> None:
         """Close the file, and remove it if it still has its temporary name."""
         self._file.close()
-        if self._disk.exists(self._temporary):
-            self._disk.unlink(self._temporary)
+        if self._disk.exists(self._temporary_path):
+            self._disk.unlink(self._temporary_path)
 
     def _write_block(self, rows: Columns) -> None:
         content = table_format.encode_content(rows)
         self._digest.update(content)
         self._raw_bytes += len(content)
-        self._rows += len(rows.keys)
+        self._row_count += len(rows.keys)
         self._tombstones += rows.count_tombstones()
         self._first_keys.append(rows.keys[0])
         self._last_key = rows.keys[-1]
 
         self._append(table_format.encode_block(content))
-        self._ends.append(self._written_bytes + self._pending_bytes)
-        self._row_ends.append(self._rows)
+        self._block_ends.append(self._written_bytes + self._buffer_bytes)
+        self._row_ends.append(self._row_count)
         self._fingerprints.append(table_format.fingerprints_of(rows.keys))
 
     def _append(self, data: bytes) -> None:
-        self._pending.append(data)
-        self._pending_bytes += len(data)
-        if self._pending_bytes >= _WRITE_BYTES:
+        self._buffer.append(data)
+        self._buffer_bytes += len(data)
+        if self._buffer_bytes >= _BUFFER_BYTES:
             self._flush()
 
     def _flush(self) -> None:
-        self._file.pwrite(b"".join(self._pending), self._written_bytes)
-        self._written_bytes += self._pending_bytes
-        self._pending = []
-        self._pending_bytes = 0
+        self._file.pwrite(b"".join(self._buffer), self._written_bytes)
+        self._written_bytes += self._buffer_bytes
+        self._buffer = []
+        self._buffer_bytes = 0
 
 
 def _is_intact(disk: Disk, path: str, ref: TableRef) -> bool:

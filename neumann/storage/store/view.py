@@ -35,9 +35,9 @@ _NONBLOCKING_ROWS_MAX = 4096
 class SortedRows(Protocol):
     """What a view needs of a table file. `Table` describes the methods."""
 
-    def get(self, key: str, mark: str) -> Version | None: ...
+    def get(self, key: str, fingerprint: str) -> Version | None: ...
 
-    def get_many(self, keys: Sequence[str], marks: Sequence[str]) -> Iterator[tuple[str, Version]]: ...
+    def get_many(self, keys: Sequence[str], fingerprints: Sequence[str]) -> Iterator[tuple[str, Version]]: ...
 
     def chunks(
         self,
@@ -106,9 +106,9 @@ class View:
             if version is not None:
                 return version
         if self._tables:
-            mark = fingerprint_of(row)
+            fingerprint = fingerprint_of(row)
             for table in self._tables:
-                version = table.get(row, mark)
+                version = table.get(row, fingerprint)
                 if version is not None:
                     return version
         return None
@@ -120,15 +120,15 @@ class View:
         """
         keys = sorted(rows)
         # The rows that were not found yet, in ascending order, each with its fingerprint.
-        unknown = dict(zip(keys, searchable(fingerprints_of(keys)), strict=True))
+        remaining = dict(zip(keys, searchable(fingerprints_of(keys)), strict=True))
 
         for memtable in (self._newest, *(frozen.rows for frozen in self._frozen)):
-            for row in sorted(unknown.keys() & memtable.keys()):
-                del unknown[row]
+            for row in sorted(remaining.keys() & memtable.keys()):
+                del remaining[row]
                 yield row, memtable[row]
         for table in self._tables:
-            for row, version in table.get_many([*unknown], [*unknown.values()]):
-                del unknown[row]
+            for row, version in table.get_many([*remaining], [*remaining.values()]):
+                del remaining[row]
                 yield row, version
 
     def scan(
@@ -227,16 +227,18 @@ class View:
 
         # A table file may skip a deleted range if it has no write after that range's `as_of`.
         deleted = sorted(known for known in skipping.known if known.stop > start)
-        for table, end in zip(self._tables, skipping.table_ends, strict=True):
-            parts = list(subtract(start, stop, (known for known in deleted if known.as_of >= end)))
+        for table, table_end_index in zip(self._tables, skipping.table_ends, strict=True):
+            parts = list(
+                subtract(start, stop, (known for known in deleted if known.as_of >= table_end_index))
+            )
             sources.append(_table_runs(table, parts, reverse, reading))
 
         # The merge keeps the tombstones, so that `_live_runs` can find further deleted ranges.
         runs = merge(sources, drop_tombstones=False, reverse=reverse)
-        return _live_runs(runs if reading.may_block else _bounded(runs), start, stop, reverse, skipping)
+        return _live_runs(runs if reading.may_block else _limit_rows(runs), start, stop, reverse, skipping)
 
 
-def _bounded(runs: Iterator[Columns]) -> Iterator[Columns]:
+def _limit_rows(runs: Iterator[Columns]) -> Iterator[Columns]:
     """Pass the runs through, and raise WouldBlock once they have too many rows for the event loop."""
     rows = 0
     for run in runs:
@@ -261,32 +263,32 @@ def _live_runs(
     As the scan proceeds, [start, stop) shrinks to the range that it has not returned yet. Appending a NUL to
     a key gives the next possible key.
     """
-    tombstones, highest = 0, ""
+    tombstones, highest_key = 0, ""
 
-    def remember(low: str, high: str | None) -> None:
+    def record_if_long(low: str, high: str | None) -> None:
         if tombstones >= TOMBSTONES_MIN:
             skipping.discovered.add(
-                DeletedRange(low, highest + "\0" if high is None else high, skipping.as_of)
+                DeletedRange(low, highest_key + "\0" if high is None else high, skipping.as_of)
             )
 
     for run in runs:
         live = without_tombstones(run)
-        highest = max(highest, run.keys[-1])
+        highest_key = max(highest_key, run.keys[-1])
         if not live.keys:
             tombstones += len(run.keys)
             continue
 
         # A live row ends the current stretch of tombstones.
-        first, after = live.keys[0], live.keys[-1] + "\0"
+        live_start, live_stop = live.keys[0], live.keys[-1] + "\0"
         if reverse:
-            remember(after, stop)
-            stop = first
+            record_if_long(live_stop, stop)
+            stop = live_start
         else:
-            remember(start, first)
-            start = after
+            record_if_long(start, live_start)
+            start = live_stop
         tombstones = 0
         yield live
-    remember(start, stop)
+    record_if_long(start, stop)
 
 
 def scan_range(table: str, start: str, stop: str, prefix: str) -> tuple[str, str]:

@@ -145,7 +145,7 @@ async def test_a_restore_finishes_a_large_merge_only_when_files_pile_up(it, monk
 
     monkeypatch.setattr(compaction, "SMALL_MERGE_BYTES_MAX", 0)
     monkeypatch.setattr(compaction, "_purge", lambda tables: ())
-    monkeypatch.setattr(Checkpointer, "_merging", outlast_the_run)
+    monkeypatch.setattr(Checkpointer, "_run_merge", outlast_the_run)
     await it.start()
     counts = []
     for _ in range(OVERDUE_FILES + 3):

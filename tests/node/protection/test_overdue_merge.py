@@ -19,14 +19,14 @@ RUNS = 4 * compaction.FAN
 async def short_runs(it, monkeypatch, merge_s, runs=RUNS):
     """A first run orders a large merge, and each later one adds a table file. Returns the number of table
     files in each run, and the duration of each stop."""
-    world, merge = it.world, Checkpointer._merging
+    world, merge = it.world, Checkpointer._run_merge
 
     async def slow_merge(self, params):
         await asyncio.sleep(merge_s)
         return await merge(self, params)
 
     monkeypatch.setattr(compaction, "SMALL_MERGE_BYTES_MAX", 0)
-    monkeypatch.setattr(Checkpointer, "_merging", slow_merge)
+    monkeypatch.setattr(Checkpointer, "_run_merge", slow_merge)
     await it.start(upload_interval=3600.0)
     [host], counts, stops_s = world.hosts, [], []
     await world.write()

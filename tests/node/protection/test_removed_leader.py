@@ -76,7 +76,7 @@ async def test_its_stop_does_not_warn_of_a_verification_that_the_voter_will_do(i
 async def test_its_stop_does_not_wait_for_an_overdue_merge(it, monkeypatch):
     leader = await leader_of_two(it)
     monkeypatch.setattr(compaction, "SMALL_MERGE_BYTES_MAX", 0)
-    monkeypatch.setattr(Checkpointer, "_merging", never_finish)
+    monkeypatch.setattr(Checkpointer, "_run_merge", never_finish)
     await it.world.write()
     leader.process.run(leader.node.replica.full_merges.order)
     for _ in range(compaction.FAN + 1):

@@ -114,13 +114,13 @@ async def test_one_catch_up_does_not_cause_another_for_each_periodic_batch(world
 async def test_a_slow_full_merge_publishes_only_its_output(world, monkeypatch, is_requested):
     await burst(world, "tt")
     leading, seen = world.leading(), set()
-    run_merge = Checkpointer._merging
+    run_merge = Checkpointer._run_merge
 
     async def slowly(*arguments):
         await asyncio.sleep(2 * INTERVAL_S)
         return await run_merge(*arguments)
 
-    monkeypatch.setattr(Checkpointer, "_merging", slowly)
+    monkeypatch.setattr(Checkpointer, "_run_merge", slowly)
 
     async def merge(node):
         return await node.admin.run("compact") if is_requested else node.replica.full_merges.order()
