@@ -88,22 +88,17 @@ async def fetch_part(
         await io_thread.run(partial(_rewrite, disk, temporary, start, min(offset, start + step)))
 
     loop = asyncio.get_running_loop()
-    is_short, wanted_bytes = False, 0
+    chunk_bytes = min(_CHUNK_BYTES_MIN, CHUNK_BYTES)
+    is_short = False  # If the size is unknown, a short response marks the end of the file.
     while not is_short and (part.bytes is None or offset < part.bytes):
-        chunk_bytes = min(max(wanted_bytes, _CHUNK_BYTES_MIN), CHUNK_BYTES)
         end = offset + chunk_bytes * _CHUNKS_PER_ROUND
         if part.bytes is not None:
             end = min(part.bytes, end)
-        calls = [
-            call(net, address, part.method, [*part.params, start, min(chunk_bytes, end - start)])
-            for start in range(offset, end, chunk_bytes)
-        ]
+
         began_s = loop.time()
-        chunks = [chunk for chunk in await asyncio.gather(*calls) if isinstance(chunk, bytes)]
-        wanted_bytes = int(chunk_bytes * _ROUND_S / max(loop.time() - began_s, _ROUND_S / _GROWTH_MAX))
-        if len(chunks) != len(calls):
-            raise Corrupt(f"invalid response from {address} to {part.method} for {part.path}: expected bytes")
-        data = b"".join(chunks)
+        data = await _fetch_round(net, address, part, offset, end, chunk_bytes)
+        chunk_bytes = _next_chunk_bytes(chunk_bytes, round_s=loop.time() - began_s)
+
         is_short = len(data) < end - offset
         if is_short and part.bytes is not None:
             raise Corrupt(f"{address} sent {len(data)} bytes of {part.path} where {end - offset} were due")
@@ -124,6 +119,24 @@ async def call(net: Net, address: str, method: str, params: list[object]) -> obj
                 raise
             await asyncio.sleep(_RETRY_S * attempt)
     raise AssertionError("unreachable")
+
+
+async def _fetch_round(net: Net, address: str, part: Part, offset: int, end: int, chunk_bytes: int) -> bytes:
+    """Request the bytes [offset, end) of the file, in concurrent chunks."""
+    calls = [
+        call(net, address, part.method, [*part.params, start, min(chunk_bytes, end - start)])
+        for start in range(offset, end, chunk_bytes)
+    ]
+    chunks = [chunk for chunk in await asyncio.gather(*calls) if isinstance(chunk, bytes)]
+    if len(chunks) != len(calls):
+        raise Corrupt(f"invalid response from {address} to {part.method} for {part.path}: expected bytes")
+    return b"".join(chunks)
+
+
+def _next_chunk_bytes(chunk_bytes: int, round_s: float) -> int:
+    """Scale the chunk size of a round that took `round_s`, so that the next one takes about _ROUND_S."""
+    wanted_bytes = int(chunk_bytes * _ROUND_S / max(round_s, _ROUND_S / _GROWTH_MAX))
+    return min(max(wanted_bytes, _CHUNK_BYTES_MIN), CHUNK_BYTES)
 
 
 def _resume_or_create(disk: Disk, path: str, size: int | None) -> int:

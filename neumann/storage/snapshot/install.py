@@ -103,7 +103,7 @@ async def fetch(
     for name, size in segments:
         path = f"{scratch}/{names.WAL}/{name}"
         if not await io_thread.run(partial(disk.exists, path)):
-            parts.append(Part("segment.read", [name], size, path, partial(_check_segment, disk)))
+            parts.append(_segment_part(disk, name, size, path))
 
     total_bytes = sum(part.bytes or 0 for part in parts)
     for part in parts:
@@ -114,6 +114,18 @@ async def fetch(
     segment_names = tuple(sorted(name for name, _ in segments))
     await io_thread.run(partial(_check_chain, disk, scratch, manifest, segment_names))
     return FetchedSnapshot(manifest, segment_names, done_bytes)
+
+
+async def fetch_segment(
+    net: Net, address: str, disk: Disk, io_thread: IoThread, path: str, name: str, size: int
+) -> None:
+    """Download one sealed segment of a peer's log to `path`, and verify every byte.
+
+    Raises the errors of `fetch_part`, such as Corrupt or Unavailable.
+    """
+    part = _segment_part(disk, name, size, path)
+    async for _ in fetch_part(net, address, disk, io_thread, part):
+        pass
 
 
 def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: int) -> None:
@@ -141,21 +153,26 @@ def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: 
     create_log(disk, scratch, manifest, segment_bytes)
     manifest_name = names.manifest_name(manifest.point.index, manifest.point.term)
     write_durable(disk, f"{scratch}/{manifest_name}", manifest_format.encode(manifest))
-    inside = f"{names.SCRATCH}/install"
-    log, mark = f"{names.RAFT}/{names.WAL}", f"{names.RAFT}/{names.SYNC_MARK}"
+
     disk.remove_tree(f"{paths.scratch}/old")
-    aside = ((log, f"{names.SCRATCH}/old/{names.WAL}"),) if disk.exists(paths.wal) else ()
-    swap = Journal(
-        "install",
-        aside,
-        (
-            (f"{inside}/{names.WAL}", log),
-            (f"{inside}/{manifest_name}", f"{names.STORE}/{manifest_name}"),
-            (f"{inside}/{names.SYNC_MARK}", mark),
+    renames.run(disk, paths, _plan_swap(manifest_name, has_old_log=disk.exists(paths.wal)))
+
+
+def _plan_swap(manifest_name: str, *, has_old_log: bool) -> Journal:
+    """Return the renames that put the prepared log, manifest and sync mark into place."""
+    new = f"{names.SCRATCH}/install"
+    old = f"{names.SCRATCH}/old"
+    log = f"{names.RAFT}/{names.WAL}"
+    return Journal(
+        purpose="install",
+        aside=((log, f"{old}/{names.WAL}"),) if has_old_log else (),
+        place=(
+            (f"{new}/{names.WAL}", log),
+            (f"{new}/{manifest_name}", f"{names.STORE}/{manifest_name}"),
+            (f"{new}/{names.SYNC_MARK}", f"{names.RAFT}/{names.SYNC_MARK}"),
         ),
-        (inside, f"{names.SCRATCH}/old"),
+        remove=(new, old),
     )
-    renames.run(disk, paths, swap)
 
 
 def _parse_description(
@@ -211,8 +228,9 @@ def _link_local_tables(
         if disk.exists(path):  # An earlier attempt has verified it.
             continue
         for directory in directories:
-            if disk.exists(f"{directory}/{name}") and _is_intact(verify, f"{directory}/{name}", ref):
-                sync_and_link(disk, f"{directory}/{name}", path)
+            local_copy = f"{directory}/{name}"
+            if disk.exists(local_copy) and _is_intact(verify, local_copy, ref):
+                sync_and_link(disk, local_copy, path)
                 break
         else:
             missing.append(ref)
@@ -236,16 +254,8 @@ def _table_part(scratch: str, manifest: Manifest, ref: TableRef, size: int, veri
     return Part("snapshot.read", [manifest.snapshot_id, name], size, path, partial(verify, ref))
 
 
-async def fetch_segment(
-    net: Net, address: str, disk: Disk, io_thread: IoThread, path: str, name: str, size: int
-) -> None:
-    """Download one sealed segment of a peer's log to `path`, and verify every byte.
-
-    Raises the errors of `fetch_part`, such as Corrupt or Unavailable.
-    """
-    part = Part("segment.read", [name], size, path, partial(_check_segment, disk))
-    async for _ in fetch_part(net, address, disk, io_thread, part):
-        pass
+def _segment_part(disk: Disk, name: str, size: int, path: str) -> Part:
+    return Part("segment.read", [name], size, path, partial(_check_segment, disk))
 
 
 def _check_segment(disk: Disk, path: str) -> None:

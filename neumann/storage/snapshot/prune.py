@@ -88,12 +88,16 @@ class Ages:
         self._first_seen_ns = {
             snapshot_id: seen_ns for snapshot_id, seen_ns in self._first_seen_ns.items() if snapshot_id in ids
         }
-        return {
-            snapshot.id: now_ns - self._began_ns + self._newest_ns - snapshot.time_ns
-            if snapshot.time_ns <= self._newest_ns
-            else now_ns - self._first_seen_ns.setdefault(snapshot.id, now_ns)
-            for snapshot in published
-        }
+        return {snapshot.id: self._age_ns(snapshot, now_ns) for snapshot in published}
+
+    def _age_ns(self, snapshot: Published, now_ns: int) -> int:
+        if snapshot.time_ns <= self._newest_ns:
+            age_at_start_ns = self._newest_ns - snapshot.time_ns
+            return age_at_start_ns + now_ns - self._began_ns
+        return now_ns - self._first_seen_ns.setdefault(snapshot.id, now_ns)
+
+
+# --- Deciding what to keep, without I/O ----------------------------------------------------------
 
 
 def choose(
@@ -204,6 +208,9 @@ def left_by_request(
 
 def _was_taken_in_pause(snapshot: Published) -> bool:
     return snapshot.manifest is not None and snapshot.manifest.pause is not None
+
+
+# --- Listing and removing snapshots on disk ------------------------------------------------------
 
 
 def prune(

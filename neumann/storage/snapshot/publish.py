@@ -67,13 +67,15 @@ class Published(NamedTuple):
     corruption: str = ""
 
 
+# --- Publishing and repairing the node's snapshots -----------------------------------------------
+
+
 def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False) -> str:
     """Publish a snapshot whose table files are in store/, and return its directory. Idempotent.
 
     `asked` marks the snapshot as requested.
     """
-    snapshot_id = manifest.snapshot_id
-    directory = f"{paths.snapshots}/{snapshot_id}"
+    directory = f"{paths.snapshots}/{manifest.snapshot_id}"
     disk.make_dirs(paths.snapshots)
 
     if _reuse_or_vacate(disk, directory, manifest):
@@ -82,20 +84,139 @@ def publish(disk: Disk, paths: Paths, manifest: Manifest, *, asked: bool = False
             write_new(disk, f"{directory}/{REQUESTED}", b"")
             disk.sync_dir(directory)
     else:
-        temporary = directory + names.TEMPORARY
-        disk.remove_tree(temporary)
-        disk.make_dirs(temporary)
-        for ref in manifest.tables:
-            name = names.table_name(ref.digest)
-            hard_link(disk, f"{paths.store}/{name}", f"{temporary}/{name}")
-        if asked:
-            write_new(disk, f"{temporary}/{REQUESTED}", b"")
-        write_new(disk, f"{temporary}/{names.MANIFEST}", manifest_format.encode(manifest))
-        disk.sync_dir(temporary)
-        disk.rename(temporary, directory)
-        disk.sync_dir(paths.snapshots)
+        _create_directory(disk, paths, manifest, directory, asked=asked)
+
     _update_latest(disk, paths)
     return directory
+
+
+def put_back(disk: Disk, paths: Paths, published: Published) -> None:
+    """Link the table files that store/ lacks from a complete snapshot. The caller writes the manifest."""
+    assert published.complete and published.manifest is not None
+    disk.make_dirs(paths.store)
+    for ref in published.manifest.tables:
+        name = names.table_name(ref.digest)
+        if not disk.exists(f"{paths.store}/{name}"):
+            sync_and_link(disk, table_path(disk, published.path, ref.digest), f"{paths.store}/{name}")
+    disk.sync_dir(paths.store)
+
+
+def relink(disk: Disk, paths: Paths, name: str) -> None:
+    """Link every published snapshot with the table file `name` to the file that has replaced it in store/."""
+    for snapshot in filter(names.parse_snapshot, disk.list(paths.snapshots)):
+        path = f"{paths.snapshots}/{snapshot}/{name}"
+        if disk.exists(path) and link_over(disk, f"{paths.store}/{name}", path):
+            disk.sync_dir(f"{paths.snapshots}/{snapshot}")
+
+
+def audit(disk: Disk, paths: Paths, manifest: Manifest) -> int:
+    """Repair the newest published snapshot, which has this `manifest`; return how many files were missing.
+
+    This also removes what a crash left half-built. It runs at start and every minute.
+    """
+    disk.make_dirs(paths.snapshots)
+    for name in disk.list(paths.snapshots):
+        if name.endswith(names.TEMPORARY):
+            _remove_file_or_tree(disk, f"{paths.snapshots}/{name}")
+
+    if not _reuse_or_vacate(disk, f"{paths.snapshots}/{manifest.snapshot_id}", manifest):
+        publish(disk, paths, manifest)
+        return len(manifest.tables) + 1  # The manifest was missing too.
+    missing = _restore_missing_files(disk, paths, manifest)
+    _update_latest(disk, paths)
+    return missing
+
+
+def _create_directory(disk: Disk, paths: Paths, manifest: Manifest, directory: str, *, asked: bool) -> None:
+    """Build a snapshot under a temporary name, and rename it to `directory`."""
+    temporary = directory + names.TEMPORARY
+    disk.remove_tree(temporary)
+    disk.make_dirs(temporary)
+
+    for ref in manifest.tables:
+        name = names.table_name(ref.digest)
+        hard_link(disk, f"{paths.store}/{name}", f"{temporary}/{name}")
+    if asked:
+        write_new(disk, f"{temporary}/{REQUESTED}", b"")
+    write_new(disk, f"{temporary}/{names.MANIFEST}", manifest_format.encode(manifest))
+
+    disk.sync_dir(temporary)
+    disk.rename(temporary, directory)
+    disk.sync_dir(paths.snapshots)
+
+
+def _reuse_or_vacate(disk: Disk, path: str, manifest: Manifest) -> bool:
+    """Return whether `path` already holds this snapshot, complete or not. Move anything else out of the way.
+
+    A different snapshot is renamed to `<path>.<n>`: those of two clusters may well have the same index and
+    term. A directory without a readable manifest counts as this snapshot.
+    """
+    if not disk.exists(path):
+        return False
+    try:
+        decoded = manifest_format.decode(read_file(disk, f"{path}/{names.MANIFEST}"), path)
+        if layout_digest(decoded) == layout_digest(manifest):
+            return True
+    except (FileNotFoundError, Corrupt, FormatTooNew):
+        return True
+    except NotADirectoryError:
+        pass  # a user's file with that name
+
+    numbered_paths = (f"{path}.{number}" for number in itertools.count(1))
+    unused_path = next(itertools.filterfalse(disk.exists, numbered_paths))
+    disk.rename(path, unused_path)
+    disk.sync_dir(posixpath.dirname(path))
+    return False
+
+
+def _restore_missing_files(disk: Disk, paths: Paths, manifest: Manifest) -> int:
+    """Restore the table files and the manifest that a published snapshot lacks, and return their number."""
+    directory = f"{paths.snapshots}/{manifest.snapshot_id}"
+    missing = 0
+    for ref in manifest.tables:
+        name = names.table_name(ref.digest)
+        if not disk.exists(f"{directory}/{name}"):
+            hard_link(disk, f"{paths.store}/{name}", f"{directory}/{name}")
+            missing += 1
+
+    if not disk.exists(f"{directory}/{names.MANIFEST}"):
+        temporary = f"{directory}/{names.MANIFEST}{names.TEMPORARY}"
+        if disk.exists(temporary):
+            disk.unlink(temporary)
+        write_new(disk, temporary, manifest_format.encode(manifest))
+        disk.rename(temporary, f"{directory}/{names.MANIFEST}")
+        missing += 1
+
+    if missing:
+        disk.sync_dir(directory)
+    return missing
+
+
+def _update_latest(disk: Disk, paths: Paths) -> None:
+    """Point `latest` to the newest complete snapshot, if it points elsewhere."""
+    newest = _newest_in_subdirectory(disk, paths.snapshots)
+    link = f"{paths.snapshots}/{names.LATEST}"
+    if newest is None or _link_target(disk, link) == posixpath.basename(newest.path):
+        return
+    if disk.exists(link) and _link_target(disk, link) is None:
+        return  # Something other than a link has that name, and is left alone.
+
+    temporary = link + names.TEMPORARY
+    if disk.exists(temporary):
+        disk.unlink(temporary)
+    disk.symlink(posixpath.basename(newest.path), temporary)
+    disk.rename(temporary, link)
+    disk.sync_dir(paths.snapshots)
+
+
+def _remove_file_or_tree(disk: Disk, path: str) -> None:
+    if _link_target(disk, path) is None and disk.stat(path).is_directory:
+        disk.remove_tree(path)
+    else:
+        disk.unlink(path)
+
+
+# --- Finding and reading snapshots in any directory ----------------------------------------------
 
 
 def list_published(
@@ -166,106 +287,6 @@ def open_published(disk: Files, directory: str) -> Manifest:
     return manifest
 
 
-def put_back(disk: Disk, paths: Paths, published: Published) -> None:
-    """Link the table files that store/ lacks from a complete snapshot. The caller writes the manifest."""
-    assert published.complete and published.manifest is not None
-    disk.make_dirs(paths.store)
-    for ref in published.manifest.tables:
-        name = names.table_name(ref.digest)
-        if not disk.exists(f"{paths.store}/{name}"):
-            sync_and_link(disk, table_path(disk, published.path, ref.digest), f"{paths.store}/{name}")
-    disk.sync_dir(paths.store)
-
-
-def relink(disk: Disk, paths: Paths, name: str) -> None:
-    """Link every published snapshot with the table file `name` to the file that has replaced it in store/."""
-    for snapshot in filter(names.parse_snapshot, disk.list(paths.snapshots)):
-        path = f"{paths.snapshots}/{snapshot}/{name}"
-        if disk.exists(path) and link_over(disk, f"{paths.store}/{name}", path):
-            disk.sync_dir(f"{paths.snapshots}/{snapshot}")
-
-
-def audit(disk: Disk, paths: Paths, manifest: Manifest) -> int:
-    """Repair the newest published snapshot, which has this `manifest`; return how many files were missing.
-
-    This also removes what a crash left half-built. It runs at start and every minute.
-    """
-    disk.make_dirs(paths.snapshots)
-    for name in disk.list(paths.snapshots):
-        if name.endswith(names.TEMPORARY):
-            _remove_file_or_tree(disk, f"{paths.snapshots}/{name}")
-
-    if not _reuse_or_vacate(disk, f"{paths.snapshots}/{manifest.snapshot_id}", manifest):
-        publish(disk, paths, manifest)
-        return 1 + len(manifest.tables)
-    missing = _restore_missing_files(disk, paths, manifest)
-    _update_latest(disk, paths)
-    return missing
-
-
-def _reuse_or_vacate(disk: Disk, path: str, manifest: Manifest) -> bool:
-    """Return whether `path` already holds this snapshot, complete or not. Move anything else out of the way.
-
-    A different snapshot is renamed to `<path>.<n>`: those of two clusters may well have the same index and
-    term. A directory without a readable manifest counts as this snapshot.
-    """
-    if not disk.exists(path):
-        return False
-    try:
-        decoded = manifest_format.decode(read_file(disk, f"{path}/{names.MANIFEST}"), path)
-        if layout_digest(decoded) == layout_digest(manifest):
-            return True
-    except (FileNotFoundError, Corrupt, FormatTooNew):
-        return True
-    except NotADirectoryError:
-        pass  # a user's file with that name
-
-    beside = next(name for n in itertools.count(1) if not disk.exists(name := f"{path}.{n}"))
-    disk.rename(path, beside)
-    disk.sync_dir(posixpath.dirname(path))
-    return False
-
-
-def _restore_missing_files(disk: Disk, paths: Paths, manifest: Manifest) -> int:
-    """Restore the table files and the manifest that a published snapshot lacks, and return their number."""
-    directory = f"{paths.snapshots}/{manifest.snapshot_id}"
-    missing = 0
-    for ref in manifest.tables:
-        name = names.table_name(ref.digest)
-        if not disk.exists(f"{directory}/{name}"):
-            hard_link(disk, f"{paths.store}/{name}", f"{directory}/{name}")
-            missing += 1
-
-    if not disk.exists(f"{directory}/{names.MANIFEST}"):
-        temporary = f"{directory}/{names.MANIFEST}{names.TEMPORARY}"
-        if disk.exists(temporary):
-            disk.unlink(temporary)
-        write_new(disk, temporary, manifest_format.encode(manifest))
-        disk.rename(temporary, f"{directory}/{names.MANIFEST}")
-        missing += 1
-
-    if missing:
-        disk.sync_dir(directory)
-    return missing
-
-
-def _update_latest(disk: Disk, paths: Paths) -> None:
-    """Point `latest` to the newest complete snapshot, if it points elsewhere."""
-    newest = _newest_in_subdirectory(disk, paths.snapshots)
-    link = f"{paths.snapshots}/{names.LATEST}"
-    if newest is None or _link_target(disk, link) == posixpath.basename(newest.path):
-        return
-    if disk.exists(link) and _link_target(disk, link) is None:
-        return  # Something other than a link has that name, and is left alone.
-
-    temporary = link + names.TEMPORARY
-    if disk.exists(temporary):
-        disk.unlink(temporary)
-    disk.symlink(posixpath.basename(newest.path), temporary)
-    disk.rename(temporary, link)
-    disk.sync_dir(paths.snapshots)
-
-
 def latest(disk: Files, directory: str) -> str:
     """Return the id of the snapshot that `latest` points to, or "" if there is no such link."""
     return _link_target(disk, f"{directory}/{names.LATEST}") or ""
@@ -275,14 +296,19 @@ def _newest_in_subdirectory(disk: Files, directory: str) -> Published | None:
     """Return the newest complete snapshot that has a directory of its own, unlike a flat copy."""
     candidates = [path for path in _candidates(disk, directory) if path != directory]
     named = {path: point for path in candidates if (point := names.parse_snapshot(posixpath.basename(path)))}
-    newest_first = sorted(named, key=named.__getitem__, reverse=True)
-    own = next((snapshot for path in newest_first if (snapshot := _describe(disk, path)).complete), None)
-    strange = [
-        snapshot for path in candidates if path not in named and (snapshot := _describe(disk, path)).complete
-    ]
-    return max(
-        [*filter(None, [own]), *strange], key=lambda snapshot: (snapshot.index, snapshot.term), default=None
-    )
+    complete = []
+
+    # Regular names give the order, so older manifests usually need not be read.
+    for path in sorted(named, key=named.__getitem__, reverse=True):
+        if (snapshot := _describe(disk, path)).complete:
+            complete.append(snapshot)
+            break
+
+    # With any other name, only the manifest tells how new the snapshot is.
+    for path in candidates:
+        if path not in named and (snapshot := _describe(disk, path)).complete:
+            complete.append(snapshot)
+    return max(complete, key=lambda snapshot: (snapshot.index, snapshot.term), default=None)
 
 
 def _link_target(disk: Files, path: str) -> str | None:
@@ -349,15 +375,7 @@ def _describe(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = f
         data = read_file(disk, f"{path}/{names.MANIFEST}")
         manifest = manifest_format.decode(data, f"{path}/{names.MANIFEST}")
     except (FileNotFoundError, NotADirectoryError, Corrupt, FormatTooNew) as error:
-        corruption = str(error)
-        if isinstance(error, OSError):
-            corruption = (
-                "its manifest is missing" if isinstance(error, FileNotFoundError) else "is not a directory"
-            )
-        index, term = names.parse_snapshot(posixpath.basename(path)) or (0, 0)
-        return Published(
-            names.snapshot_name(index, term), index, term, 0, path, size, False, asked, None, corruption
-        )
+        return _without_manifest(path, size, error, asked=asked)
 
     # Table files that are not in the snapshot's directory may be in the pool.
     absent = {names.table_name(ref.digest) for ref in manifest.tables} - present
@@ -368,21 +386,38 @@ def _describe(disk: Files, path: str, pool: str = "", pooled: frozenset[str] = f
     missing = absent - present
     corruption = f"{len(missing)} of its {len(manifest.tables)} table files are missing" if missing else ""
     return Published(
-        manifest.snapshot_id,
-        manifest.point.index,
-        manifest.point.term,
-        manifest.time_ns,
-        path,
-        size,
-        not missing,
-        asked,
-        manifest,
-        corruption,
+        id=manifest.snapshot_id,
+        index=manifest.point.index,
+        term=manifest.point.term,
+        time_ns=manifest.time_ns,
+        path=path,
+        bytes=size,
+        complete=not missing,
+        asked=asked,
+        manifest=manifest,
+        corruption=corruption,
     )
 
 
-def _remove_file_or_tree(disk: Disk, path: str) -> None:
-    if _link_target(disk, path) is None and disk.stat(path).is_directory:
-        disk.remove_tree(path)
+def _without_manifest(path: str, size: int, error: Exception, *, asked: bool) -> Published:
+    """Describe a snapshot by the name of its directory, because reading its manifest raised `error`."""
+    if isinstance(error, FileNotFoundError):
+        corruption = "its manifest is missing"
+    elif isinstance(error, OSError):
+        corruption = "is not a directory"
     else:
-        disk.unlink(path)
+        corruption = str(error)
+
+    index, term = names.parse_snapshot(posixpath.basename(path)) or (0, 0)
+    return Published(
+        id=names.snapshot_name(index, term),
+        index=index,
+        term=term,
+        time_ns=0,
+        path=path,
+        bytes=size,
+        complete=False,
+        asked=asked,
+        manifest=None,
+        corruption=corruption,
+    )

@@ -111,7 +111,8 @@ def _move_or_roll_back(disk: Disk, paths: Paths, journal: Journal, source: str, 
         if error.errno not in _PERMANENT_ERRNOS:
             raise
         moves = [*journal.aside, *journal.place]
-        _roll_back(disk, paths, journal, moves[: moves.index((source, target))])
+        done = moves[: moves.index((source, target))]
+        _roll_back(disk, paths, journal, done)
         raise RefusedByState(
             f"cannot rename {paths.root}/{source} to {target}: {error.strerror}; nothing was changed",
             remedy="copy the whole data directory to one volume that this user may write, outside any "

@@ -34,13 +34,9 @@ def describe(
 
     An empty `snapshot_id` selects the newest complete snapshot. Raises NotFound if none matches.
     """
-    own = [
-        p
-        for p in publish.list_published(disk, paths.snapshots, with_sessions=False)
-        if p.complete and p.manifest is not None and p.manifest.history == history
-        if p.path == f"{paths.snapshots}/{p.id}"
-    ]
-    chosen = next((p for p in own if snapshot_id in ("", p.id)), None)
+    published = publish.list_published(disk, paths.snapshots, with_sessions=False)
+    servable = [snapshot for snapshot in published if _is_servable(snapshot, paths, history)]
+    chosen = next((snapshot for snapshot in servable if snapshot_id in ("", snapshot.id)), None)
     if chosen is None or chosen.manifest is None:
         raise NotFound(f"no complete published snapshot {snapshot_id or 'at all'} here")
 
@@ -50,9 +46,11 @@ def describe(
     ]
     unarchived: list[SegmentInfo] = []
     if archived_through is not None:
-        through, index = archived_through, chosen.manifest.point.index
+        snapshot_index = chosen.manifest.point.index
         unarchived = [
-            segment for segment in segments if segment.sealed and through < segment.last_index <= index
+            segment
+            for segment in segments
+            if segment.sealed and archived_through < segment.last_index <= snapshot_index
         ]
 
     return {
@@ -86,6 +84,19 @@ def read_segment(disk: Disk, paths: Paths, name: str, offset: int, length: int) 
     if names.parse_segment(name) is None:
         raise BadInput(f"{name!r} is not a segment")
     return _read_chunk(disk, f"{paths.wal}/{name}", offset, length)
+
+
+def _is_servable(snapshot: publish.Published, paths: Paths, history: History) -> bool:
+    """Return whether a snapshot is complete, and was published by this node on this timeline.
+
+    Users may put copies of other snapshots into the same directory.
+    """
+    return (
+        snapshot.complete
+        and snapshot.manifest is not None
+        and snapshot.manifest.history == history
+        and snapshot.path == f"{paths.snapshots}/{snapshot.id}"
+    )
 
 
 def _read_chunk(disk: Disk, path: str, offset: int, length: int) -> bytes:

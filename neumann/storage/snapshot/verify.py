@@ -53,18 +53,18 @@ def verify_tables(disk: Files, directory: str, manifest: Manifest) -> Summary:
 def summarize(manifest: Manifest, size: int) -> Summary:
     """Build the summary of a verified snapshot whose table files take `size` bytes."""
     return Summary(
-        manifest.snapshot_id,
-        manifest.point.index,
-        manifest.point.term,
-        manifest.time_ns,
-        len(manifest.tables),
-        sum(ref.rows for ref in manifest.tables),
-        layout_digest(manifest),
-        size,
+        id=manifest.snapshot_id,
+        index=manifest.point.index,
+        term=manifest.point.term,
+        time_ns=manifest.time_ns,
+        tables=len(manifest.tables),
+        rows=sum(ref.rows for ref in manifest.tables),
+        layout_digest=layout_digest(manifest),
+        bytes=size,
     )
 
 
 def open_view(disk: Files, directory: str, manifest: Manifest, cache: BlockCache | None = None) -> View:
     """Return a view that reads a snapshot's rows directly from its table files."""
     tables = [Table(disk, table_path(disk, directory, ref.digest), ref, cache) for ref in manifest.tables]
-    return View({}, (), tables)
+    return View(newest={}, frozen=(), tables=tables)
