@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from neumann.env.mutex import Mutex
 from neumann.format.table import PRINT_BYTES, Columns, Version
@@ -23,6 +24,15 @@ _FINGERPRINTS_OVERHEAD_BYTES = 82
 
 BlockId = tuple[bytes, int]
 """(digest of the table file, number of the block)."""
+
+
+class _CachedFilter(NamedTuple):
+    """The fingerprints in `slots[first : first + blocks]`, and the memory that they take."""
+
+    slots: list[str | None]
+    first: int
+    blocks: int
+    cost_bytes: int
 
 
 class BlockCache:
@@ -46,7 +56,7 @@ class BlockCache:
         self._recent_misses: set[BlockId] = set()
         """The candidates for admission. Cleared when they would no longer fit into the cache together."""
         self._recent_misses_bytes = 0
-        self._filters: deque[tuple[list[str | None], int, int, int]] = deque()
+        self._filters: deque[_CachedFilter] = deque()  # oldest first
         self._filters_bytes = 0
 
         self._mutex = Mutex()
@@ -62,7 +72,8 @@ class BlockCache:
                 return None
             self._blocks.move_to_end(block)
         self.hits += 1
-        return entry[0]
+        rows, _ = entry
+        return rows
 
     def note_read(self, block: BlockId, raw_bytes: int) -> bool:
         """Count a miss, and return whether the block is worth caching because it was also read recently.
@@ -101,16 +112,19 @@ class BlockCache:
                 return
 
             slots[first : first + len(fingerprints)] = fingerprints
-            self._filters.append((slots, first, len(fingerprints), cost))
+            self._filters.append(_CachedFilter(slots, first, len(fingerprints), cost))
             self._filters_bytes += cost
             self.size_bytes += cost
 
-            while self._filters_bytes > self.bytes_max // 2:
-                old, position, count, old_bytes = self._filters.popleft()
-                old[position : position + count] = [None] * count
-                self._filters_bytes -= old_bytes
-                self.size_bytes -= old_bytes
+            self._evict_filters()
             self._evict_blocks()
+
+    def _evict_filters(self) -> None:
+        while self._filters_bytes > self.bytes_max // 2:
+            slots, first, blocks, cost_bytes = self._filters.popleft()
+            slots[first : first + blocks] = [None] * blocks
+            self._filters_bytes -= cost_bytes
+            self.size_bytes -= cost_bytes
 
     def _evict_blocks(self) -> None:
         while self.size_bytes > self.bytes_max and self._blocks:
@@ -169,7 +183,8 @@ class RowCache:
             if cache_version != self.version or row in self._young:
                 return
             if self._young_bytes + cost > self._half_bytes:
-                self._old, self._young, self._young_bytes = self._young, {}, 0
+                self._old, self._young = self._young, {}
+                self._young_bytes = 0
             self._young[row] = cached
             self._young_bytes += cost
 
@@ -182,7 +197,8 @@ class RowCache:
         with self._mutex:
             self.version += 1
             if rows is None:
-                self._old, self._young, self._young_bytes = {}, {}, 0
+                self._old, self._young = {}, {}
+                self._young_bytes = 0
                 return
 
             for generation in (self._young, self._old):

@@ -157,8 +157,10 @@ class Checkpointer:
     def finished_compaction(self) -> int:
         """The `chosen_index` of the pending compaction if this node has finished its merge, or else 0."""
         compaction, merge = self._store.manifest.compaction, self._merge
-        is_done = merge is not None and merge.compaction == compaction and merge.task.done()
-        return compaction.chosen_index if compaction and is_done and not self._has_ended else 0
+        if compaction is None or merge is None or self._has_ended:
+            return 0
+        is_done = merge.compaction == compaction and merge.task.done()
+        return compaction.chosen_index if is_done else 0
 
     @property
     def inherited_compaction(self) -> int:
@@ -184,6 +186,8 @@ class Checkpointer:
         """Whether a further snapshot may free table files, kept for the previous manifest or by a pause."""
         manifest = self._store.manifest
         return manifest.pause is not None or not set(self._previous_tables) <= set(_table_digests(manifest))
+
+    # --- Starting, submitting and stopping -------------------------------------------------------
 
     async def start(self) -> None:
         """Remove the leftovers of a crash, and resume the pending compaction.
@@ -222,44 +226,6 @@ class Checkpointer:
         if self._pipeline is None or self._pipeline.done():
             self._pipeline = asyncio.create_task(self._run_pipeline())
 
-    async def drop_table(self, digest: bytes) -> bool:
-        """Unlink a table file, which may already be missing, and the older manifests that list it.
-
-        Returns False, and does nothing, if the file is needed or if a job may have written it for the next
-        manifest.
-        """
-        disk, directory = self._disk, self._store.directory
-        if self.is_busy or self._has_ended:
-            return False
-        needed = {*_table_digests(self._store.manifest), *self._unlisted_outputs.values()}
-        if digest in needed or digest in self._owner.pinned():
-            return False
-
-        def unlink() -> bool:
-            if not unlink_manifests_with_table(disk, directory, digest):
-                return False
-            with contextlib.suppress(FileNotFoundError):
-                disk.unlink(posixpath.join(directory, names.table_name(digest)))
-            return True
-
-        return bool(await self._io_thread.run(unlink))
-
-    async def unlink_unneeded(self) -> None:
-        """Unlink the files that are no longer needed.
-
-        While a job runs, this is postponed until it ends, because the name of its output is not known yet.
-        """
-        self._is_unlink_due = True
-        await self._unlink_if_due()
-
-    async def _unlink_if_due(self) -> None:
-        async with self._unlinking:
-            if self._is_unlink_due and not self._running_jobs and not self._has_ended:
-                self._is_unlink_due = False
-                named = [*self._previous_tables, *_table_digests(self._store.manifest)]
-                keep = [*named, *self._unlisted_outputs.values(), *self._owner.pinned()]
-                await self._run_disk_work(partial(self._unlink_except, keep))
-
     async def drain(self) -> None:
         """Wait until every submitted snapshot is durable, or the pipeline has failed."""
         if self._pipeline is not None:
@@ -282,6 +248,13 @@ class Checkpointer:
     def _running_tasks(self) -> list[asyncio.Task[Any]]:
         tasks = [self._pipeline, self._merge.task if self._merge else None]
         return [task for task in tasks if task is not None and not task.done()]
+
+    def _fail(self, error: Exception) -> None:
+        if not self._has_ended:
+            self._has_ended = True
+            self._owner.failed(error)
+
+    # --- The pipeline ----------------------------------------------------------------------------
 
     async def _run_pipeline(self) -> None:
         try:
@@ -356,6 +329,8 @@ class Checkpointer:
                 await self._unlink_if_due()
                 await asyncio.sleep(DISK_FULL_RETRY_S)
 
+    # --- Merges ----------------------------------------------------------------------------------
+
     def _begin_merge(self) -> None:
         """Start the merge for the manifest's pending compaction, unless it was started already."""
         manifest = self._store.manifest
@@ -376,7 +351,8 @@ class Checkpointer:
         """Run the merge job, with exponential backoff while the disk is too full for it."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        polls, free_bytes = 1, 0
+        polls = 1
+        free_bytes = 0  # not measured yet
         while True:
             try:
                 output = await self._run_job(store_jobs.MERGE, params)
@@ -396,11 +372,14 @@ class Checkpointer:
         A merge must not be retried eagerly, because each attempt fills the disk for the WAL too. `free_bytes`
         is the measurement from before the failed attempt.
         """
-        directory, inputs = self._store.directory, inputs_of(self._store.manifest)
+        directory = self._store.directory
+        inputs = inputs_of(self._store.manifest)
         input_bytes = sum(table.file_bytes for table in self._store.tables if table.ref in inputs)
         log.warning(
             "a merge of %d bytes does not fit into %s; retrying in %g s, or when disk space is freed",
-            *(input_bytes, directory, polls * DISK_FULL_RETRY_S),
+            input_bytes,
+            directory,
+            polls * DISK_FULL_RETRY_S,
         )
 
         self.merge_lacks_space = True
@@ -420,6 +399,8 @@ class Checkpointer:
     def _merge_ended(self, task: asyncio.Task[TableRef | None]) -> None:
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             self._fail(error)
+
+    # --- Retries ---------------------------------------------------------------------------------
 
     async def _run_job(self, job: HelperJob[RequestT, TableResult], params: RequestT) -> TableRef | None:
         """Run a job that writes a table file, and retry if its helper died or a corrupt input was repaired.
@@ -474,6 +455,46 @@ class Checkpointer:
                     raise StorageFailed(f"a snapshot could not be written: {error}") from error
                 await asyncio.sleep(DISK_FULL_RETRY_S)
 
+    # --- Unlinking files -------------------------------------------------------------------------
+
+    async def drop_table(self, digest: bytes) -> bool:
+        """Unlink a table file, which may already be missing, and the older manifests that list it.
+
+        Returns False, and does nothing, if the file is needed or if a job may have written it for the next
+        manifest.
+        """
+        disk, directory = self._disk, self._store.directory
+        if self.is_busy or self._has_ended:
+            return False
+        needed = {*_table_digests(self._store.manifest), *self._unlisted_outputs.values()}
+        if digest in needed or digest in self._owner.pinned():
+            return False
+
+        def unlink() -> bool:
+            if not unlink_manifests_with_table(disk, directory, digest):
+                return False
+            with contextlib.suppress(FileNotFoundError):
+                disk.unlink(posixpath.join(directory, names.table_name(digest)))
+            return True
+
+        return bool(await self._io_thread.run(unlink))
+
+    async def unlink_unneeded(self) -> None:
+        """Unlink the files that are no longer needed.
+
+        While a job runs, this is postponed until it ends, because the name of its output is not known yet.
+        """
+        self._is_unlink_due = True
+        await self._unlink_if_due()
+
+    async def _unlink_if_due(self) -> None:
+        async with self._unlinking:
+            if self._is_unlink_due and not self._running_jobs and not self._has_ended:
+                self._is_unlink_due = False
+                named = [*self._previous_tables, *_table_digests(self._store.manifest)]
+                keep = [*named, *self._unlisted_outputs.values(), *self._owner.pinned()]
+                await self._run_disk_work(partial(self._unlink_except, keep))
+
     def _remove_leftovers(self, keep: list[bytes]) -> None:
         remove_temporaries(self._disk, self._store.directory)
         kept = kept_manifests(self._disk, self._store.directory)
@@ -489,11 +510,6 @@ class Checkpointer:
         if self._store.manifest.pause is None:
             remove_old(self._disk, self._store.directory)
             self._store.collect(keep)
-
-    def _fail(self, error: Exception) -> None:
-        if not self._has_ended:
-            self._has_ended = True
-            self._owner.failed(error)
 
 
 def _table_digests(manifest: Manifest) -> list[bytes]:

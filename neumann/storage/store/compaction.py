@@ -62,9 +62,8 @@ def choose(manifest: Manifest, *, is_ordered: bool = False) -> Compaction | None
         return None
 
     level = manifest.feature_level
-    inputs = (
-        manifest.tables if is_ordered and level >= FULL_MERGE_LEVEL else _due_inputs(manifest.tables, level)
-    )
+    is_full_merge = is_ordered and level >= FULL_MERGE_LEVEL
+    inputs = manifest.tables if is_full_merge else _due_inputs(manifest.tables, level)
     digests = tuple(table.digest for table in inputs)
     return Compaction(manifest.point.index, digests, level) if digests else None
 
@@ -90,21 +89,20 @@ def _full_tier(tables: tuple[TableRef, ...]) -> tuple[TableRef, ...]:
     """Return FAN or more neighbours of the lowest tier that has so many, and smaller files among them."""
     tiers = [_tier(table) for table in tables]
     for tier in sorted(set(tiers)):
-        first = count = 0
-        for position in range(len(tiers) + 1):
-            if position < len(tiers) and tiers[position] <= tier:
-                count += tiers[position] == tier
-                continue
-            if count >= FAN:
-                return tables[first:position][-INPUTS_MAX:]
-            first, count = position + 1, 0
+        # Files of higher tiers divide the list into stretches. A merge stays within one stretch.
+        dividers = [position for position, other_tier in enumerate(tiers) if other_tier > tier]
+        start = 0
+        for end in (*dividers, len(tiers)):
+            if tiers[start:end].count(tier) >= FAN:
+                return tables[start:end][-INPUTS_MAX:]
+            start = end + 1
     return ()
 
 
 def _tier(table: TableRef) -> int:
-    tier, bytes_max = 0, TIER_BYTES_MIN
-    while table.raw_bytes > bytes_max:
-        tier, bytes_max = tier + 1, bytes_max * FAN
+    tier = 0
+    while table.raw_bytes > TIER_BYTES_MIN * FAN**tier:
+        tier += 1
     return tier
 
 
@@ -130,7 +128,8 @@ def is_optional(manifest: Manifest) -> bool:
     Other compactions are necessary, because they keep the number of files low.
     """
     assert manifest.compaction is not None
-    inputs, level = tuple(inputs_of(manifest)), manifest.compaction.feature_level
+    inputs = tuple(inputs_of(manifest))
+    level = manifest.compaction.feature_level
     return level >= FULL_MERGE_LEVEL and drops_tombstones(manifest) and _due_inputs(inputs, level) != inputs
 
 
@@ -159,7 +158,8 @@ def install(
     first = digests.index(compaction.inputs[0])
     end = first + len(compaction.inputs)
     assert tuple(digests[first:end]) == compaction.inputs
-    return (*tables[:first], *((output,) if output else ()), *tables[end:])
+    outputs = (output,) if output else ()
+    return (*tables[:first], *outputs, *tables[end:])
 
 
 def next_manifest(
@@ -180,8 +180,12 @@ def next_manifest(
     compaction = before.compaction
     if installs(before, marker):
         assert compaction is not None
-        tables, compaction = install(tables, compaction, merged), None
+        tables = install(tables, compaction, merged)
+        compaction = None
 
     manifest = state.manifest(before, tables, compaction)
+    if compaction is not None:
+        return manifest
+    # A marker orders a full merge by naming its own index as the compaction.
     is_ordered = marker.compaction == manifest.point.index
-    return manifest if compaction else manifest._replace(compaction=choose(manifest, is_ordered=is_ordered))
+    return manifest._replace(compaction=choose(manifest, is_ordered=is_ordered))

@@ -42,10 +42,11 @@ class Estimate(NamedTuple):
     @property
     def dead_bytes_min(self) -> int:
         """A lower bound on `dead_bytes` that allows for an unlucky sample."""
-        error = math.sqrt(1 + self.dead_samples * (self.samples - self.dead_samples) / self.samples)
-        return max(
-            0, int(self.total_bytes * (self.dead_samples - _MARGIN_STANDARD_ERRORS * error) / self.samples)
-        )
+        live_samples = self.samples - self.dead_samples
+        # This is the binomial variance, plus 1, which leaves a margin even if all samples agree.
+        variance = 1 + self.dead_samples * live_samples / self.samples
+        dead_samples_min = self.dead_samples - _MARGIN_STANDARD_ERRORS * math.sqrt(variance)
+        return max(0, int(self.total_bytes * dead_samples_min / self.samples))
 
 
 def draw_points(entropy: Entropy) -> list[float]:
@@ -60,13 +61,16 @@ def estimate(tables: Sequence[Table], points: Sequence[float]) -> Estimate:
 
     # Treat the files as one sequence of bytes, in which each point selects an offset.
     starts = [0, *accumulate(table.file_bytes for table in tables)]
+    total_bytes = starts[-1]
     dead_samples = 0
     for point in points:
-        offset = point * starts[-1]
+        offset = point * total_bytes
         number = bisect_right(starts, offset) - 1
-        key, value = _row_at(tables[number], (offset - starts[number]) / tables[number].file_bytes)
-        dead_samples += value is None or _is_in_any(tables[:number], key)
-    return Estimate(frozenset(table.ref for table in tables), starts[-1], dead_samples)
+        table, newer_tables = tables[number], tables[:number]
+        key, value = _row_at(table, (offset - starts[number]) / table.file_bytes)
+        if value is None or _is_in_any(newer_tables, key):
+            dead_samples += 1
+    return Estimate(frozenset(table.ref for table in tables), total_bytes, dead_samples)
 
 
 def _row_at(table: Table, fraction: float) -> tuple[str, bytes | None]:

@@ -145,14 +145,21 @@ def _read_frames(file: ReadableFile, offset: int, end: int) -> Iterator[Frame]:
 
     The reads are small, because the whole log of a flush would take as much memory again as its rows.
     """
-    buffer, position = b"", 0
+    buffer = b""
+    position = 0  # of the next frame in `buffer`
     while position < len(buffer) or offset < end:
         try:
             frame = frame_format.decode(buffer, position)
         except CorruptFrame as error:
-            if error.what != "short" or not (more := file.pread(min(_READ_BYTES, end - offset), offset)):
+            if error.what != "short":
                 raise
-            buffer, position, offset = buffer[position:] + more, 0, offset + len(more)
+            # The buffer ends before the frame does. That is corruption only if nothing is left to read.
+            more = file.pread(min(_READ_BYTES, end - offset), offset)
+            if not more:
+                raise
+            buffer = buffer[position:] + more
+            position = 0
+            offset += len(more)
         else:
             position += len(frame.data)
             yield frame

@@ -123,7 +123,8 @@ def counts_to_json(queues: dict[str, JobCounts]) -> JobsReply:
 
 def _groups_by_queue(view: View, table: str, queue: str) -> Iterator[_Group]:
     """Yield the rows of `table` for one queue, or for all if `queue` is "". A queue may have many groups."""
-    for run in view.runs(*scan_range(table, "", "", key(queue) if queue else "")):
+    prefix = key(queue) if queue else ""
+    for run in view.runs(*scan_range(table, start="", stop="", prefix=prefix)):
         start = 0
         while start < len(run.keys):
             # Parse only the first key of each group, because parsing a key costs far more than reading it.

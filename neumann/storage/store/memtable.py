@@ -26,7 +26,10 @@ from neumann.format.table import Columns
 from neumann.storage.machine.apply import Rows, derive_rows
 
 _RUN_ROWS = 2000
-_SCAN_RUN_ROWS_MIN, _SCAN_RUN_ROWS_MAX = 32, 512
+_SCAN_RUN_ROWS_MIN = 32
+_SCAN_RUN_ROWS_MAX = 512
+_KEYS_PER_SEARCH = 16
+"""With more than one new key for so many sorted ones, sorting all is cheaper than a search for each."""
 
 
 class KeyOrder:
@@ -45,15 +48,20 @@ class KeyOrder:
         `rows` belongs to the frozen memtable, or is a copy of the active one from any time. The runs start
         short and then grow, because most scans are short.
         """
-        keys, size = self._sorted_keys(rows), _SCAN_RUN_ROWS_MIN
-        low, high = bisect_left(keys, start), len(keys) if stop is None else bisect_left(keys, stop)
+        keys = self._sorted_keys(rows)
+        low = bisect_left(keys, start)
+        high = len(keys) if stop is None else bisect_left(keys, stop)
+
+        size = _SCAN_RUN_ROWS_MIN
         while low < high:
             size = min(size, high - low)
             if reverse:
-                run, high = keys[high - size : high], high - size
+                run = keys[high - size : high]
+                high -= size
             else:
-                run, low = keys[low : low + size], low + size
-            if len(keys) > len(rows):  # a newer copy was scanned before this one
+                run = keys[low : low + size]
+                low += size
+            if len(keys) > len(rows):  # The scan of a newer copy has added keys that this copy lacks.
                 run = [key for key in run if key in rows]
             if run:
                 yield _columns(rows, run)
@@ -68,16 +76,10 @@ class KeyOrder:
         # A memtable never removes a key, and a dictionary keeps the order of insertion. So the keys that the
         # cache lacks are the last ones of `rows`.
         added = sorted(islice(reversed(rows), len(rows) - len(cached)))
-        if 16 * len(added) > len(cached):  # comparing every key is cheaper than so many searches
+        if _KEYS_PER_SEARCH * len(added) > len(cached):
             keys = sorted(cached + added)
         else:
-            keys, low = [], 0
-            for key in added:
-                high = bisect_left(cached, key, low)
-                keys += cached[low:high]
-                keys.append(key)
-                low = high
-            keys += cached[low:]
+            keys = _insert_sorted(cached, added)
 
         # Another thread may have cached a longer list in the meantime.
         self._keys = max(self._keys, keys, key=len)
@@ -161,9 +163,23 @@ def sorted_runs(rows: Rows) -> Iterator[Columns]:
         yield _columns(rows, keys[start : start + _RUN_ROWS])
 
 
+def _insert_sorted(keys: list[str], added: list[str]) -> list[str]:
+    """Merge two sorted lists into a new one, with one binary search for each key of `added`."""
+    merged: list[str] = []
+    low = 0
+    for key in added:
+        high = bisect_left(keys, key, low)
+        merged += keys[low:high]
+        merged.append(key)
+        low = high
+    merged += keys[low:]
+    return merged
+
+
 def _columns(rows: Rows, keys: list[str]) -> Columns:
     """Return the rows with these keys as columns."""
     # One tight loop for each step lets the processor fetch many rows from memory at once. A single key is a
     # special case, because `itemgetter` then returns the item instead of a tuple of items.
     versions = itemgetter(*keys)(rows) if len(keys) > 1 else [rows[keys[0]]]
-    return Columns(keys, *[tuple(map(itemgetter(field), versions)) for field in range(3)])
+    values, revisions, times = [tuple(map(itemgetter(field), versions)) for field in range(3)]
+    return Columns(keys, values, revisions, times)

@@ -58,7 +58,8 @@ class _Cursor:
     def __init__(self, runs: Iterator[Columns], reverse: bool) -> None:
         self._runs = runs
         self._reverse = reverse
-        self.rows, self.low, self.high = NO_ROWS, 0, 0
+        self.rows = NO_ROWS
+        self.low = self.high = 0
 
     def refill(self) -> bool:
         """Read the next run if the current one is used up, and return whether any rows are left.
@@ -90,10 +91,12 @@ def _newest_versions(runs: list[Columns]) -> Columns:
     positions = sorted(range(len(joined.keys)), key=joined.keys.__getitem__)
     keys = itemgetter(*positions)(joined.keys)
 
-    if any(map(eq, keys, keys[1:])):
+    has_duplicates = any(map(eq, keys, keys[1:]))
+    if has_duplicates:
         is_newest = [*map(ne, keys, keys[1:]), True]
-        positions, keys = list(compress(positions, is_newest)), tuple(compress(keys, is_newest))
-        if len(keys) == 1:
+        positions = list(compress(positions, is_newest))
+        keys = tuple(compress(keys, is_newest))
+        if len(keys) == 1:  # With one position, `itemgetter` would not return a tuple.
             return joined.cut(positions[0], positions[0] + 1)
 
     gather = itemgetter(*positions)

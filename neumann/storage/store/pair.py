@@ -20,7 +20,8 @@ from neumann.format.node_files import decode_note, encode_note
 
 def renew(disk: Disk, paths: Paths, token: bytes) -> None:
     """Give both directories a new token."""
-    note = encode_note([token.hex(), _read_tokens(disk, f"{paths.raft}/pair")[0]])
+    previous_token = _read_tokens(disk, f"{paths.raft}/pair")[0]
+    note = encode_note([token.hex(), previous_token])
     write_durable(disk, f"{paths.store}/pair", note)
     write_durable(disk, f"{paths.raft}/pair", note)
 

@@ -26,7 +26,7 @@ from neumann.env import Disk
 from neumann.errors import Corrupt, Unavailable
 from neumann.format import names
 from neumann.format.ids import LogPoint
-from neumann.format.manifest import Manifest
+from neumann.format.manifest import Manifest, TableRef
 from neumann.format.table import Version, fingerprint_of
 from neumann.storage.store.cache import BlockCache, RowCache
 from neumann.storage.store.deleted import DeletedRanges
@@ -75,7 +75,7 @@ class LsmTree:
         self._deleted = DeletedRanges()
         self._table_ends = (manifest.point.index,) * len(manifest.tables)
         """For each table file, an upper bound on the log indexes of its writes."""
-        self._levels = _Levels(Memtable(manifest.point), (), ())
+        self._levels = _Levels(Memtable(manifest.point), frozen=(), tables=())
 
     @classmethod
     def open(cls, disk: Disk, directory: str, manifest: Manifest, cache_bytes_max: int) -> LsmTree:
@@ -116,6 +116,8 @@ class LsmTree:
     def largest_frozen_bytes(self) -> int:
         """The estimated size of the largest memtable that waits for its flush, or 0."""
         return max((frozen.size_bytes for frozen in self._levels.frozen), default=0)
+
+    # --- Reading ---------------------------------------------------------------------------------
 
     def peek(self, row: str, tries_page_cache: bool = False) -> PeekResult:
         """Return a row's newest version without waiting for the disk.
@@ -158,7 +160,9 @@ class LsmTree:
             if version is None:
                 if is_cache_current and (version := get_cached(row)) is not None:
                     hits += 1
-                elif (peeked := self.peek(row, len(rows) == 1)) is COLD:
+                # Reading one row from the page cache costs less than the switch to an I/O thread. Reading
+                # many would stall the event loop.
+                elif (peeked := self.peek(row, tries_page_cache=len(rows) == 1)) is COLD:
                     return None
                 else:
                     version = peeked
@@ -239,14 +243,22 @@ class LsmTree:
         if self._levels.frozen:  # each may still have to be decoded and sorted
             return None
         try:
-            return self._view(self.active.rows).scan(start, stop, limit, reverse, bytes_enough, False)
+            view = self._view(self.active.rows)
+            return view.scan(start, stop, limit, reverse, bytes_enough, may_block=False)
         except WouldBlock:
             return None
 
     def _view(self, active_rows: dict[str, Version]) -> View:
         active, frozen, tables = self._levels
-        skipping = Skipping(active.first.index, self._table_ends, self._deleted.known, self._deleted)
+        skipping = Skipping(
+            as_of=active.first.index,
+            table_ends=self._table_ends,
+            known=self._deleted.known,
+            discovered=self._deleted,
+        )
         return View(active_rows, frozen, tables, skipping, active.order)
+
+    # --- Changing the levels and their files -----------------------------------------------------
 
     def freeze(self, point: LogPoint, time_ns: int) -> FrozenMemtable:
         """End the active memtable at a snapshot marker, and begin the next one after it."""
@@ -258,20 +270,19 @@ class LsmTree:
     def open_tables(self, manifest: Manifest) -> tuple[Table, ...]:
         """Return the table files of a manifest, and open those that are not open yet. Thread-safe."""
         open_already = {table.ref.digest: table for table in self._levels.tables}
-        tables = []
-        for ref in manifest.tables:
-            table = open_already.get(ref.digest)
-            if table is None:
-                path = posixpath.join(self.directory, names.table_name(ref.digest))
-                if not self._disk.exists(path):
-                    raise Corrupt(
-                        f"{path} is missing, and the manifest of snapshot {manifest.snapshot_id} names it",
-                        remedy="fetch it from a peer or from a backup of that snapshot",
-                        detail={"path": path},
-                    )
-                table = Table(self._disk, path, ref, self.cache)
-            tables.append(table)
-        return tuple(tables)
+        return tuple(
+            open_already.get(ref.digest) or self._open_table(ref, manifest) for ref in manifest.tables
+        )
+
+    def _open_table(self, ref: TableRef, manifest: Manifest) -> Table:
+        path = posixpath.join(self.directory, names.table_name(ref.digest))
+        if not self._disk.exists(path):
+            raise Corrupt(
+                f"{path} is missing, and the manifest of snapshot {manifest.snapshot_id} names it",
+                remedy="fetch it from a peer or from a backup of that snapshot",
+                detail={"path": path},
+            )
+        return Table(self._disk, path, ref, self.cache)
 
     def reopen(self, digest: bytes) -> None:
         """Open a table file again after a repair has replaced the corrupt file. Thread-safe."""
@@ -307,8 +318,15 @@ class LsmTree:
         before_flush = next(
             (memtable.first.index for memtable in frozen if memtable.point.index == index), index
         )
-        known = dict(zip(self.manifest.tables, self._table_ends, strict=True))
-        ends = (known.get(ref, before_flush if older else index) for older, ref in enumerate(manifest.tables))
+        current_ends = dict(zip(self.manifest.tables, self._table_ends, strict=True))
+
+        # Only the newest file can hold the last flush. A new file below it is the output of a merge, and ends
+        # where that flush begins, or earlier.
+        ends = (
+            current_ends.get(ref, index if position == 0 else before_flush)
+            for position, ref in enumerate(manifest.tables)
+        )
+        # No file ends later than a newer one.
         return tuple(accumulate(ends, min))
 
     def release(self) -> None:
@@ -316,7 +334,7 @@ class LsmTree:
 
         A read that another thread has begun keeps its levels, and their files close when it ends.
         """
-        self._levels = _Levels(_ReleasedMemtable(self.manifest.point), (), ())
+        self._levels = _Levels(_ReleasedMemtable(self.manifest.point), frozen=(), tables=())
         self.cache = BlockCache(0)
         self.rows.forget(None)
 

@@ -31,7 +31,9 @@ def type_in(value: Any, name: str) -> int:
         return OTHER if lower in map(str.lower, map(str, value)) else ABSENT
 
     cell = value[name]
-    return OTHER if type(cell) is int and cell >= 2**63 else OF_CLASS.get(type(cell), OTHER)
+    if type(cell) is int and cell >= 2**63:
+        return OTHER
+    return OF_CLASS.get(type(cell), OTHER)
 
 
 def types_in(values: Sequence[Any], name: str) -> list[int]:

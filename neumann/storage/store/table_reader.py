@@ -162,6 +162,10 @@ class Table:
         starts.extend(index.ends)
         return _OpenedFile(file, size_bytes, ref, index, starts)
 
+    def reopen(self) -> None:
+        """Switch to the file that is now at `path`, after a repair has replaced the corrupt one."""
+        self._opened = self._open(self.ref)
+
     @property
     def file_bytes(self) -> int:
         return self._opened.size_bytes
@@ -170,6 +174,8 @@ class Table:
     def mean_block_bytes(self) -> int:
         """The mean size of an uncompressed block."""
         return self.ref.raw_bytes // len(self._first_keys)
+
+    # --- Lookups and scans -----------------------------------------------------------------------
 
     def peek(self, key: str, fingerprint: str, tries_page_cache: bool = False) -> PeekResult:
         """Look up a key without waiting for the disk, and return COLD if that is not possible.
@@ -184,11 +190,11 @@ class Table:
 
         if (rows := self._cache.block((self._digest, number))) is not None:
             return _find(rows, key)
-        if (
-            not tries_page_cache
-            or block_filter is None
-            or (stored := self._read_from_page_cache(number)) is None
-        ):
+
+        if not tries_page_cache or block_filter is None:
+            return COLD
+        stored = self._read_from_page_cache(number)
+        if stored is None:
             return COLD
         try:
             return self._find_stored(stored, number, block_filter.index(fingerprint), key)
@@ -221,9 +227,8 @@ class Table:
             high = bisect_left(keys, bounds[number + 1], low + 1)
 
             block_filter = self._fingerprints[number] or self._load_fingerprints(number)
-            if candidates := [
-                *compress(keys[low:high], map(block_filter.__contains__, fingerprints[low:high]))
-            ]:
+            passes_filter = map(block_filter.__contains__, fingerprints[low:high])
+            if candidates := [*compress(keys[low:high], passes_filter)]:
                 _, rows = self._decode(self._read_stored(number), number)
                 for key in candidates:
                     if (version := _find(rows, key)) is not None:
@@ -273,7 +278,8 @@ class Table:
             # Choose the next blocks, [low, high). A reverse scan mirrors them within [first, end).
             uses_cache = number - first < cached_blocks
             low = number
-            high = number = min(low + (1 if uses_cache else blocks_per_read), end)
+            high = min(low + (1 if uses_cache else blocks_per_read), end)
+            number = high
             if reverse:
                 low, high = first + end - high, first + end - low
 
@@ -304,9 +310,7 @@ class Table:
         start, end = starts[number : number + 2]
         return self._read_run(number, number + 1), (offset - start) / (end - start)
 
-    def reopen(self) -> None:
-        """Switch to the file that is now at `path`, after a repair has replaced the corrupt one."""
-        self._opened = self._open(self.ref)
+    # --- Verification ----------------------------------------------------------------------------
 
     def verify(self) -> None:
         """Read and verify every byte, and raise Corrupt at the first problem."""
@@ -330,12 +334,10 @@ class Table:
         for number, first_key in enumerate(self._first_keys):
             where = f"{self.path}, offset {self._opened.starts[number]}"
             content, block = self._decode(self._read_stored(number), number)
-            digest.update(content)
             keys = block.keys
-            if set(map(type, keys)) != {str}:
-                raise Corrupt(f"{where}: the address of a row is not a string")
-            if keys[0] != first_key or keys[0] <= last_key or any(map(ge, keys, keys[1:])):
-                raise Corrupt(f"{where}: the rows are out of order")
+            _check_keys(keys, first_key, last_key, where)
+
+            digest.update(content)
             last_key = keys[-1]
             row_count += len(keys)
             tombstones += block.count_tombstones()
@@ -377,6 +379,8 @@ class Table:
             where = f"{self.path}, offset {self._opened.index.filter_extent(filter_number)[0]}"
             raise Corrupt(f"{where}: the filter is not that of the rows")
 
+    # --- Reading filters and blocks --------------------------------------------------------------
+
     def _load_fingerprints(self, number: int) -> str:
         """Read and cache the filter that covers block `number`, and return that block's fingerprints."""
         first = number - number % FILTER_BLOCKS
@@ -405,7 +409,8 @@ class Table:
     def _read_and_admit(self, number: int) -> Columns:
         """Read the rows of one block, and cache them if the block was also read recently."""
         content, rows = self._decode(self._read_stored(number), number)
-        if self._cache.note_read(block := (self._digest, number), len(content)):
+        block = self._digest, number
+        if self._cache.note_read(block, len(content)):
             self._cache.put_rows(block, rows, len(content))
         return rows
 
@@ -419,7 +424,8 @@ class Table:
         blocks = []
         for number in range(low, high):
             block = bytes(stored[starts[number] - base : starts[number + 1] - base])
-            blocks.append(self._decode(block, number)[1])
+            _, rows = self._decode(block, number)
+            blocks.append(rows)
         return blocks[0] if len(blocks) == 1 else table_format.concatenate(blocks)
 
     def _decompress(self, stored: bytes, number: int) -> bytes:
@@ -501,6 +507,14 @@ def _find(block: Columns, key: str) -> Version | None:
     if position < len(block.keys) and block.keys[position] == key:
         return block.version(position)
     return None
+
+
+def _check_keys(keys: Sequence[str], first_key: str, previous_key: str, where: str) -> None:
+    """Raise Corrupt unless a block's keys are strings that ascend from `first_key`, after `previous_key`."""
+    if set(map(type, keys)) != {str}:
+        raise Corrupt(f"{where}: the address of a row is not a string")
+    if keys[0] != first_key or keys[0] <= previous_key or any(map(ge, keys, keys[1:])):
+        raise Corrupt(f"{where}: the rows are out of order")
 
 
 def _read_footer_and_index(file: ReadableFile, file_bytes: int, path: str) -> tuple[Footer, Index]:

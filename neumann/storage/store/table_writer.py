@@ -72,13 +72,8 @@ class TableWriter:
         if self._partial_block.keys:
             assert self._partial_block.keys[-1] < rows.keys[0], "rows out of order"
             rows = table_format.concatenate((self._partial_block, rows))
-        try:
-            value_bytes = list(map(len, rows.values))  # type: ignore[arg-type]
-        except TypeError:  # there is a tombstone
-            value_bytes = [len(value or b"") for value in rows.values]
-        row_bytes = map(add, map(len, rows.keys), value_bytes)
-        weights = list(accumulate(map(add, row_bytes, repeat(ROW_WEIGHT)), initial=0))
 
+        weights = _cumulative_weights(rows)
         start = 0
         while weights[-1] - weights[start] >= self._block_bytes:
             stop = bisect_left(weights, weights[start] + self._block_bytes, start + 1)
@@ -95,9 +90,8 @@ class TableWriter:
 
         index = Index(self._first_keys, self._block_ends, self._row_ends, self._last_key)
         for first in range(0, len(self._fingerprints), FILTER_BLOCKS):
-            self._append(
-                table_format.encode_filter(b"".join(self._fingerprints[first : first + FILTER_BLOCKS]))
-            )
+            fingerprints = b"".join(self._fingerprints[first : first + FILTER_BLOCKS])
+            self._append(table_format.encode_filter(fingerprints))
         digest = self._digest.digest()
         self._append(
             table_format.encode_end(index, self._row_count, self._tombstones, self._raw_bytes, digest)
@@ -147,6 +141,19 @@ class TableWriter:
         self._written_bytes += self._buffer_bytes
         self._buffer = []
         self._buffer_bytes = 0
+
+
+def _cumulative_weights(rows: Columns) -> list[int]:
+    """Return a list whose item n is the weight of the first n rows.
+
+    A row weighs the length of its key and of its value, plus ROW_WEIGHT.
+    """
+    try:
+        value_bytes = list(map(len, rows.values))  # type: ignore[arg-type]
+    except TypeError:  # The value of a tombstone is None, which needs the slower loop.
+        value_bytes = [len(value or b"") for value in rows.values]
+    row_bytes = map(add, map(len, rows.keys), value_bytes)
+    return list(accumulate(map(add, row_bytes, repeat(ROW_WEIGHT)), initial=0))
 
 
 def _is_intact(disk: Disk, path: str, ref: TableRef) -> bool:

@@ -146,11 +146,12 @@ class View:
         `may_block` is false, it raises WouldBlock instead of reading the disk or passing many rows.
         """
         assert limit is None or limit >= 0
-        value_bytes = 0
-        blocks_per_read = 1 if limit is not None and limit <= _SHORT_SCAN_ROWS else BLOCKS_PER_READ
+        is_short = limit is not None and limit <= _SHORT_SCAN_ROWS
+        reading = Reading(1 if is_short else BLOCKS_PER_READ, _CACHED_BLOCKS, may_block)
 
         page: list[tuple[str, Version]] = []
-        for run in self._runs(start, stop, reverse, Reading(blocks_per_read, _CACHED_BLOCKS, may_block)):
+        value_bytes = 0
+        for run in self._runs(start, stop, reverse, reading):
             versions = zip(run.values, run.revisions, run.times, strict=True)
             rows = zip(run.keys, versions, strict=True)
             wanted = None if limit is None else limit - len(page)
@@ -190,15 +191,17 @@ class View:
 
     def unflushed(self, start: str, stop: str) -> Iterator[Columns]:
         """Yield the newest versions in [start, stop) that are in no table file yet, including tombstones."""
-        return merge(self._memtable_runs(start, stop, False), drop_tombstones=False)
+        return merge(self._memtable_runs(start, stop, reverse=False), drop_tombstones=False)
 
     def tables(self) -> list[str]:
         """Return the sorted names of the tables (not table files) with a live row, at one seek for each."""
         names: list[str] = []
         rows = self.scan(limit=1)
         while rows:
-            names.append(split_row_key(rows[0][0])[0])
-            rows = self.scan(table_end(names[-1]), limit=1)
+            address, _ = rows[0]
+            name, _ = split_row_key(address)
+            names.append(name)
+            rows = self.scan(table_end(name), limit=1)
         return names
 
     def count(self, start: str = "", stop: str | None = None) -> int:
@@ -228,21 +231,23 @@ class View:
         # A table file may skip a deleted range if it has no write after that range's `as_of`.
         deleted = sorted(known for known in skipping.known if known.stop > start)
         for table, table_end_index in zip(self._tables, skipping.table_ends, strict=True):
-            parts = list(
-                subtract(start, stop, (known for known in deleted if known.as_of >= table_end_index))
-            )
+            skippable = (known for known in deleted if known.as_of >= table_end_index)
+            parts = list(subtract(start, stop, skippable))
             sources.append(_table_runs(table, parts, reverse, reading))
 
         # The merge keeps the tombstones, so that `_live_runs` can find further deleted ranges.
         runs = merge(sources, drop_tombstones=False, reverse=reverse)
-        return _live_runs(runs if reading.may_block else _limit_rows(runs), start, stop, reverse, skipping)
+        if not reading.may_block:
+            runs = _limit_rows(runs)
+        return _live_runs(runs, start, stop, reverse, skipping)
 
 
 def _limit_rows(runs: Iterator[Columns]) -> Iterator[Columns]:
     """Pass the runs through, and raise WouldBlock once they have too many rows for the event loop."""
     rows = 0
     for run in runs:
-        if (rows := rows + len(run.keys)) > _NONBLOCKING_ROWS_MAX:
+        rows += len(run.keys)
+        if rows > _NONBLOCKING_ROWS_MAX:
             raise WouldBlock
         yield run
 
@@ -263,13 +268,13 @@ def _live_runs(
     As the scan proceeds, [start, stop) shrinks to the range that it has not returned yet. Appending a NUL to
     a key gives the next possible key.
     """
-    tombstones, highest_key = 0, ""
+    tombstones = 0  # since the last run with a live row
+    highest_key = ""
 
     def record_if_long(low: str, high: str | None) -> None:
         if tombstones >= TOMBSTONES_MIN:
-            skipping.discovered.add(
-                DeletedRange(low, highest_key + "\0" if high is None else high, skipping.as_of)
-            )
+            end = highest_key + "\0" if high is None else high
+            skipping.discovered.add(DeletedRange(low, end, skipping.as_of))
 
     for run in runs:
         live = without_tombstones(run)
