@@ -131,8 +131,8 @@ async def fetch_segment(
 def activate(disk: Disk, paths: Paths, fetched: FetchedSnapshot, segment_bytes: int) -> None:
     """Make a fetched snapshot this node's store and log, without publishing it.
 
-    The log begins after the snapshot, as in a new member, and the vote stays. If the swap is interrupted at
-    any point, `renames.finish` completes it at the next start.
+    The log begins after the snapshot, as in a new member, and the vote stays. If this is interrupted after
+    the swap's journal is durable, `renames.finish` completes it at the next start.
     """
     scratch = scratch_directory(paths)
     manifest = fetched.manifest
