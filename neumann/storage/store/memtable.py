@@ -79,7 +79,15 @@ class KeyOrder:
         if _KEYS_PER_SEARCH * len(added) > len(cached):
             keys = sorted(cached + added)
         else:
-            keys = _insert_sorted(cached, added)
+            # Find each new key's place by binary search, and copy the cached keys in between as slices.
+            keys = []
+            low = 0
+            for key in added:
+                high = bisect_left(cached, key, low)
+                keys += cached[low:high]
+                keys.append(key)
+                low = high
+            keys += cached[low:]
 
         # Another thread may have cached a longer list in the meantime.
         self._keys = max(self._keys, keys, key=len)
@@ -161,19 +169,6 @@ def sorted_runs(rows: Rows) -> Iterator[Columns]:
     keys = sorted(rows)
     for start in range(0, len(keys), _RUN_ROWS):
         yield _columns(rows, keys[start : start + _RUN_ROWS])
-
-
-def _insert_sorted(keys: list[str], added: list[str]) -> list[str]:
-    """Merge two sorted lists into a new one, with one binary search for each key of `added`."""
-    merged: list[str] = []
-    low = 0
-    for key in added:
-        high = bisect_left(keys, key, low)
-        merged += keys[low:high]
-        merged.append(key)
-        low = high
-    merged += keys[low:]
-    return merged
 
 
 def _columns(rows: Rows, keys: list[str]) -> Columns:

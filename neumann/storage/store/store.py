@@ -250,12 +250,7 @@ class LsmTree:
 
     def _view(self, active_rows: dict[str, Version]) -> View:
         active, frozen, tables = self._levels
-        skipping = Skipping(
-            as_of=active.first.index,
-            table_ends=self._table_ends,
-            known=self._deleted.known,
-            discovered=self._deleted,
-        )
+        skipping = Skipping(active.first.index, self._table_ends, self._deleted.known, self._deleted)
         return View(active_rows, frozen, tables, skipping, active.order)
 
     # --- Changing the levels and their files -----------------------------------------------------
