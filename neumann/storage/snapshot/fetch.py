@@ -1,4 +1,4 @@
-"""Downloads one file from a peer, for the install of a snapshot or the repair of a corrupt file.
+"""Downloads one file from a peer, for example to install a snapshot or to repair a corrupt file.
 
 The file keeps a temporary name until it is verified, and is deleted if it fails that check.
 
@@ -76,7 +76,7 @@ async def fetch_part(
 ) -> AsyncIterator[range]:
     """Download and verify a file, and yield the range of offsets that each round has stored.
 
-    Raises Unavailable or OutcomeUnknown if the peer cannot be reached; the bytes that have arrived are kept.
+    Raises Unavailable or OutcomeUnknown if a call keeps failing; the bytes of earlier rounds are kept.
     Raises Corrupt if the peer does not send the requested file.
     """
     temporary = part.path + names.TEMPORARY

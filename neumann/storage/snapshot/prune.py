@@ -2,8 +2,8 @@
 
 `prune` keeps a snapshot if it is in use, or belongs to one of these groups:
 
-- Essential, whatever the settings say: the newest complete snapshot, and for a day each one that was
-  requested (`Published.asked`) instead of taken automatically.
+- Essential, whatever the settings say: the newest complete snapshot, and for a day each one that was, or
+  may have been, requested (`Published.asked`).
 - Recent: the newest `keep_newest`, and all that are younger than `keep_age_min_s`.
 - Daily: the newest of each day, for `keep_hourly_days`.
 - Hourly: the newest of each hour, for just as long, if it fits into a budget of disk space.

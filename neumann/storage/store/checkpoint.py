@@ -9,8 +9,9 @@ time. Each such checkpoint has these steps:
 4. Unlink the files that are no longer needed, and begin the next merge.
 
 A *compaction* is a manifest's plan to replace some table files by one, and a *merge* is this node's work on
-that plan. A later marker *installs* the result (compaction.py). So the speed of a node decides when a
-manifest is written, but never what it contains: a slow node falls behind, but does not diverge.
+that plan. A compaction is identified by its `chosen_index`, the log index of the marker that chose it, and a
+later marker *installs* the result (compaction.py). So the speed of a node decides when a manifest is written,
+but never what it contains: a slow node falls behind, but does not diverge.
 
 The pipeline runs on the event loop. Flushes and merges are *jobs* in a helper process (helper_jobs.py), and
 other disk work runs in the I/O thread.
@@ -140,7 +141,8 @@ class Checkpointer:
 
         # The state that decides which table files may be unlinked, and when.
         self._previous_tables: list[bytes] = []
-        """The table files of the manifest before the newest. After `start`, those of both kept manifests."""
+        """The table files of the manifest before the newest. From `start` until the first checkpoint, those
+        of both kept manifests."""
         self._unlisted_outputs: dict[str, bytes] = {}
         """The digest of each job's output, by the job's name, until a manifest lists it."""
         self._running_jobs = 0
@@ -258,9 +260,8 @@ class Checkpointer:
 
     async def _run_pipeline(self) -> None:
         try:
-            await (
-                self._leftovers_removed.wait()
-            )  # Otherwise the clean-up in `start` could remove a job's output.
+            # The clean-up in `start` must end first, because it could remove a job's output.
+            await self._leftovers_removed.wait()
             while self._queue and not self._has_ended:
                 await self._stagger(self._queue[0].wait_s)
                 await self._checkpoint(self._queue[0])

@@ -35,7 +35,7 @@ from neumann.storage.machine.state import MachineState
 FAN = 8
 """The fan-in: how many files fill a tier, and the size ratio of one tier to the next."""
 TIER_BYTES_MIN = 4 * 1024 * 1024
-"""The size of the largest file in the lowest tier."""
+"""The largest uncompressed size that still belongs to the lowest tier."""
 INPUTS_MAX = 64
 """The most files in a merge, unless it is an ordered full merge."""
 
@@ -55,8 +55,8 @@ _MERGED_ROWS_PER_S = 250_000
 def choose(manifest: Manifest, *, is_ordered: bool = False) -> Compaction | None:
     """Return the compaction that begins with this manifest, if one is due.
 
-    None begins while another is pending or writes are paused. `is_ordered` means that the manifest's marker
-    orders a full merge.
+    No compaction begins while another is pending or writes are paused. `is_ordered` means that the manifest's
+    marker orders a full merge.
     """
     if manifest.compaction is not None or manifest.pause is not None:
         return None

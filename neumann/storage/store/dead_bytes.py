@@ -41,7 +41,7 @@ class Estimate(NamedTuple):
 
     @property
     def dead_bytes_min(self) -> int:
-        """A lower bound on `dead_bytes` that allows for an unlucky sample."""
+        """The number of bytes that the merge frees even if the sample was unlucky."""
         live_samples = self.samples - self.dead_samples
         # This is the binomial variance, plus 1, which leaves a margin even if all samples agree.
         variance = 1 + self.dead_samples * live_samples / self.samples

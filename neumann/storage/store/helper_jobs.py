@@ -47,7 +47,7 @@ _READ_BYTES = 1024 * 1024
 
 
 def flush(disk: Disk, params: FlushRequest) -> TableResult:
-    """Write the table of the log's entries `first` to `last`."""
+    """Write a table file with the rows of the log's entries `first` to `last`."""
     rows: Rows = {}
     skipped = frozenset(params["skipped"])
     last_index = params["first"] - 1
@@ -87,7 +87,7 @@ def rows_of(frames: Iterable[tuple[bytes, Sequence[int]]]) -> Rows:
 
 
 def merge(disk: Disk, params: MergeRequest) -> TableResult:
-    """Merge tables into one."""
+    """Merge table files into one."""
     directory = params["directory"]
 
     def write() -> TableRef | None:
@@ -105,7 +105,7 @@ def merge(disk: Disk, params: MergeRequest) -> TableResult:
 
 
 def verify(disk: Disk, params: VerifyTablesRequest) -> EmptyResult:
-    """`Table.verify` of `tables`: (path, TableRef) of each. It writes nothing, and has no result."""
+    """Verify every byte of the given table files. This job writes nothing, and has no result."""
     for path, fields in params["tables"]:
         Table(disk, path, TableRef(*fields)).verify()
     return {}

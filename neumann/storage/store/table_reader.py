@@ -302,7 +302,7 @@ class Table:
     def block_at(self, fraction: float) -> tuple[Columns, float]:
         """Read the block at this fraction of the file, in [0, 1), bypassing the cache.
 
-        Returns its rows, and how far into the block that point is, again as a fraction.
+        Returns its rows, and how far into the block that point lies, also as a fraction.
         """
         starts = self._opened.starts
         offset = HEADER_BYTES + int(fraction * (starts[-1] - HEADER_BYTES))

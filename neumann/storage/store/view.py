@@ -228,7 +228,7 @@ class View:
             sources += [table.chunks(start, stop, reverse, *reading) for table in self._tables]
             return merge(sources, drop_tombstones=True, reverse=reverse)
 
-        # A table file may skip a deleted range if it has no write after that range's `as_of`.
+        # A deleted range need not be read from a table file that has no write after the range's `as_of`.
         deleted = sorted(known for known in skipping.known if known.stop > start)
         for table, table_end_index in zip(self._tables, skipping.table_ends, strict=True):
             skippable = (known for known in deleted if known.as_of >= table_end_index)
