@@ -16,16 +16,16 @@ DIGEST_BYTES = 32
 
 
 def crc32c(data: bytes, start: int = 0) -> int:
-    """CRC-32C of `data`, continued from `start` (0 at the beginning)."""
+    """Return the CRC-32C of `data`. To continue a checksum, pass that of the preceding bytes as `start`."""
     result: int = google_crc32c.extend(start, data) if start else google_crc32c.value(data)
     return result
 
 
 def crcs32c(parts: Iterable[bytes]) -> Iterator[int]:
-    """CRC-32C of each part. For many short parts this takes a third of the time of separate calls."""
+    """Yield the CRC-32C of each part. For many short parts this takes a third of the time of single calls."""
     return map(google_crc32c.value, parts)
 
 
 def digest(data: bytes) -> bytes:
-    """BLAKE2b-256 of `data`: 32 bytes."""
+    """Return the 32-byte BLAKE2b digest of `data`."""
     return hashlib.blake2b(data, digest_size=DIGEST_BYTES).digest()

@@ -1,4 +1,4 @@
-"""The record with which a cluster claims a repository. See archive/claim.py."""
+"""The record with which a cluster claims a repository. See backup/archive/claim.py."""
 
 from __future__ import annotations
 
@@ -14,8 +14,13 @@ _MAGIC = b"NEUCLM01"
 
 
 class Claim(NamedTuple):
-    """`history` is that of the owner's first timeline. `is_first_start` is false if the owner began with
-    restored data, or may have uploaded files before it wrote this record."""
+    """Identifies the cluster that owns a repository.
+
+    Attributes:
+        history: The history of the owner's first timeline.
+        is_first_start: False if the owner began with restored data, or may have uploaded files before it
+            wrote this record.
+    """
 
     history: History
     is_first_start: bool
@@ -26,7 +31,7 @@ def encode(claim: Claim) -> bytes:
 
 
 def decode(data: bytes, where: str) -> Claim:
-    """The claim in a file; Corrupt names `where`."""
+    """Decode a claim, or raise Corrupt. `where` names the file in errors."""
     try:
         history, is_first_start = checked(record.decode(_MAGIC, data, where), (tuple, bool))
         return Claim(history_format.from_plain(history), is_first_start)

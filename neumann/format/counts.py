@@ -4,16 +4,16 @@ from __future__ import annotations
 
 
 def counted(number: int, singular: str, plural: str = "") -> str:
-    """1 file; 2,500 files. Pass `plural` if it is not formed with an s."""
+    """Format a count, such as "1 file" or "2,500 files". Pass `plural` if it is not formed with an s."""
     noun = singular if number == 1 else plural or f"{singular}s"
     return f"{number:,} {noun}"
 
 
 def row_count(rows: int) -> str:
-    """1 row; 2,500 rows."""
+    """Format a count, such as "1 row" or "2,500 rows"."""
     return counted(rows, "row")
 
 
 def entry_count(entries: int) -> str:
-    """1 entry; 2,500 entries."""
+    """Format a count, such as "1 entry" or "2,500 entries"."""
     return counted(entries, "entry", "entries")

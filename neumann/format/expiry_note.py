@@ -1,4 +1,9 @@
-"""The note `raft/expiry`: the expiry records that end first. replica/expiry_note.py maintains it."""
+"""The file `raft/expiry`, in which a node without ports notes the expiry records that are due first.
+
+Each expiring row has an *expiry record* in an internal table (see `Expiring` in command.py). The note lists
+every record that is due before a log time, its *horizon*, and stays small by moving that horizon closer.
+node/replica/expiry_note.py maintains the file.
+"""
 
 from __future__ import annotations
 
@@ -20,30 +25,34 @@ Lifetime = tuple[int, int, int]
 
 
 def lifetime_of(version: Version, history: History) -> Lifetime | None:
-    """The lifetime of a record. None for a tombstone, and for a value that is not a record."""
+    """Return the lifetime of a stored expiry record, or None for a tombstone or any other value."""
     packed, revision, written_ns = version
     expiring = read_expiry_record(packed) if packed else None
     if expiring is None:
         return None
+
     revision, start_ns = expiring.start(revision, written_ns)
     due_ns = expiring.due_ns(written_ns)
+    # Time that an operator's restore has undone does not count, so it postpones the end.
     return due_ns + history.undone_ns(start_ns), revision, due_ns - start_ns
 
 
 @dataclass
 class Note:
-    """All records of the state at `index` that end before `horizon_ns`, by their addresses."""
+    """The expiry records that exist at the log index `index` and end before `horizon_ns`, by address."""
 
     index: int
     horizon_ns: int = _NEVER_NS
     lifetimes: dict[str, Lifetime] = field(default_factory=dict)
 
     def put(self, address: str, lifetime: Lifetime | None) -> None:
-        """Replace what is noted about a record."""
+        """Set the lifetime of a record. Drop the record if `lifetime` is None or reaches the horizon."""
         if lifetime is None or lifetime[0] >= self.horizon_ns:
             self.lifetimes.pop(address, None)
             return
+
         self.lifetimes[address] = lifetime
+        # Trimming sorts all records, so let the note grow to twice its limit first.
         if len(self.lifetimes) > 2 * _RECORDS_MAX:
             self.trim()
 
@@ -58,7 +67,11 @@ class Note:
             }
 
     def advance(self, index: int, runs: Iterable[Columns], history: History) -> None:
-        """Move to a later index. `runs` include the newest version of each record that changed until then."""
+        """Update the note to a later index.
+
+        `runs` are groups of rows, which must include the newest version of each record that changed until
+        then.
+        """
         for run in runs:
             for position, address in enumerate(run.keys):
                 if run.revisions[position] > self.index:
@@ -71,6 +84,6 @@ def encode(timeline: Timeline, note: Note) -> bytes:
 
 
 def decode(data: bytes, where: str) -> tuple[Timeline, Note]:
-    """The note and its timeline. Corrupt or FormatTooNew names `where`."""
+    """Decode the timeline and its note, or raise Corrupt or FormatTooNew. `where` names the file."""
     timeline, index, horizon_ns, lifetimes = record.decode(_MAGIC, data, where)
     return Timeline(*timeline), Note(index, horizon_ns, lifetimes)

@@ -14,18 +14,21 @@ from typing import Any, TypeVar, get_type_hints
 T = TypeVar("T", bound=tuple[Any, ...])
 
 make = tuple.__new__
-"""make(cls, fields): a NamedTuple whose fields are known to fit. Its own constructor is a Python function and
-costs three times as much, which matters only for what each put makes."""
+"""`make(cls, fields)` builds a NamedTuple from fields that are known to be valid. The class's constructor is
+a Python function and costs three times as much, which matters only for objects that every put creates."""
 
 
 @cache
 def types_of(cls: type) -> tuple[type, ...]:
-    """The types in a NamedTuple's annotations, in order."""
+    """Return the types in a NamedTuple's annotations, in order."""
     return tuple(get_type_hints(cls).values())
 
 
 def checked(values: Any, types: tuple[type, ...]) -> tuple[Any, ...]:
-    """Return `values` if it is a tuple of exactly these types; else ValueError. True is not an int here."""
+    """Return `values` if it is a tuple of exactly these types, without a negative integer.
+
+    Raises ValueError otherwise. A bool does not count as an int.
+    """
     if type(values) is not tuple or tuple(map(type, values)) != types:
         raise ValueError("fields of other types, or another number of them")
     for value in values:  # no generator: every field of every message and session passes here
@@ -51,5 +54,5 @@ def check_column(column: Sequence[Any], wanted: type) -> None:
 
 
 def build(cls: type[T], values: Any) -> T:
-    """The NamedTuple `cls` with these fields; ValueError if they have other types."""
+    """Build the NamedTuple `cls` from `values`. Raise ValueError unless `checked` accepts them."""
     return make(cls, checked(values, types_of(cls)))

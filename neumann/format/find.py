@@ -1,8 +1,15 @@
-"""The request of `find` and `count`, and which rows it selects in which order. PURE.
+"""Defines the query of `find` and `count`: which rows it selects, and in which order. No I/O.
 
-The *position* of a row is the sort keys of some of its fields (sort_keys.py), a NUL, and its key. The fields
-of the conditions come first, and the `order_by` field last. So conditions, bounds and a cursor together are
-one range of positions, and an index is the sorted positions of a table's rows.
+A *sort key* is a field's value, encoded so that comparing bytes compares values (sort_keys.py). A row's
+*position* joins the sort keys of the fields in the conditions, that of the `order_by` field, a NUL, and the
+row's key. For `find("users", {"city": "Oslo"}, order_by="age")` it is:
+
+    sort key of city + sort key of age + NUL + key
+
+All users in Oslo share a prefix, and follow each other by age. So conditions, bounds and a cursor together
+are one range of positions, and an index is the sorted positions of a table's rows.
+
+A client builds a `Query` with `make_query`, and the node validates it with `parse_query`.
 """
 
 from __future__ import annotations
@@ -30,14 +37,19 @@ from neumann.format.sort_keys import (
 FIELDS_MAX = 32
 _DEFAULT_BYTES_MAX = 4096
 """An index copies a default for each row that lacks the field, and checks its memory only between steps."""
-_COMPARED_BYTES = 4096
+_COMPARED_BYTES = 4096  # How far `text_equality` looks for a common prefix of the bounds.
 END = b"\xff"
-"""It sorts after every position, because no sort key and no UTF-8 text begins with it."""
+"""Sorts after every position, because no sort key and no UTF-8 text begins with it."""
 
 
 class Field(NamedTuple):
-    """A top-level field. The first of its `names` that a row has gives its value. `default` is the sort key
-    for a row that has none of them."""
+    """A top-level field of a row's value, and how to compare it.
+
+    Attributes:
+        names: The names under which it may be stored. The first one that a row has gives the value.
+        kind: How to interpret the value; one of `sort_keys.KINDS`.
+        default: The sort key for a row that has none of the names.
+    """
 
     names: tuple[str, ...]
     kind: str = PLAIN
@@ -48,6 +60,7 @@ class Field(NamedTuple):
         return self._replace(default=sort_key(self.kind, _as_stored(value)))
 
     def without_coercion(self) -> Field:
+        """Return this field without the conversion of other types, such as "1", to booleans or numbers."""
         return self._replace(kind=PLAIN) if self.kind in COERCING else self
 
     def sort_key_in(self, value: object) -> bytes:
@@ -69,7 +82,13 @@ class Field(NamedTuple):
 
 
 class Equality(NamedTuple):
-    """The first `field_count` fields have the sort keys `prefix`. Any such row contains the bytes `text`."""
+    """What all rows that a query selects have in common.
+
+    Attributes:
+        field_count: How many leading fields of the query are equal in those rows.
+        prefix: The joined sort keys of these fields.
+        text: Bytes that occur in the packed value of each such row.
+    """
 
     field_count: int
     prefix: bytes
@@ -79,7 +98,8 @@ class Equality(NamedTuple):
 class Query(NamedTuple):
     """Selects the rows whose position is in [`low`, `high`). `table` and `fields` identify the index.
 
-    It travels as it is, and `parse_query` checks it on arrival."""
+    The tuple is also the wire format.
+    """
 
     table: str
     fields: tuple[Field, ...]
@@ -92,15 +112,18 @@ class Query(NamedTuple):
         return position_of(self.fields, key, packed)
 
     def matches(self, key: str, packed: bytes | None) -> bool:
-        """Return whether it selects this row of its table. None is a deleted row."""
+        """Return whether the query selects this row of its table. `packed` is None for a deleted row."""
         return packed is not None and self.low <= self.position(key, packed) < self.high
 
     def text_equality(self) -> Equality | None:
         """Return what all selected rows have in common, if that includes a stored text."""
+        # Every position in the range begins with the common prefix of its bounds.
         shared = takewhile(
             lambda pair: pair[0] == pair[1], zip(self.low[:_COMPARED_BYTES], self.high, strict=False)
         )
         rest = bytes(byte for byte, _ in shared)
+
+        # Each complete sort key in that prefix fixes the value of one field.
         keys: list[bytes] = []
         texts = [b""]
         for field in self.fields:
@@ -108,8 +131,10 @@ class Query(NamedTuple):
                 break
             key, rest = split
             keys.append(key)
+            # A row can match a default without containing its text.
             if key != field.default:
                 texts.append(text_of(key))
+
         text = max(texts, key=len)
         return Equality(len(keys), b"".join(keys), text) if text else None
 
@@ -119,6 +144,7 @@ class Query(NamedTuple):
 
     def covering_without_coercion(self) -> list[Query]:
         """Return queries for release 0.5.0 that together select at least the rows of this one."""
+        # That release does not coerce, so add all rows whose stored type could be coerced into a match.
         coerced = [
             Query(self.table, (field.without_coercion(),), low, high, False)
             for field in self.fields
@@ -127,13 +153,14 @@ class Query(NamedTuple):
         return [self.without_coercion(), *coerced]
 
     def after(self, position: bytes) -> Query:
-        """Return the part that follows this position, in the direction of the query."""
+        """Return the rest of the range after this position, in the direction of the query."""
         if self.reverse:
             return self._replace(high=min(self.high, position))
+        # Keys contain no NUL, so appending the byte 1 gives the next possible position.
         return self._replace(low=max(self.low, position + b"\1"))
 
     def through(self, position: bytes) -> Query:
-        """Return the part up to and including this position, in the direction of the query."""
+        """Return the range up to and including this position, in the direction of the query."""
         if self.reverse:
             return self._replace(low=max(self.low, position))
         return self._replace(high=min(self.high, position + b"\1"))
@@ -146,7 +173,7 @@ def position_of(fields: Sequence[Field], key: str, packed: bytes) -> bytes:
 
 
 def value_of(packed: bytes) -> object:
-    """Unpack the value of a row. One that can't be unpacked has no fields."""
+    """Unpack the value of a row. If that fails, return None, which has no fields."""
     try:
         return unpack_value(packed)
     except (ValueError, TypeError, OverflowError, RecursionError):
@@ -154,7 +181,8 @@ def value_of(packed: bytes) -> object:
 
 
 def values_of(packed: Sequence[bytes]) -> list[Any]:
-    """Return `value_of` for each row. As one array they take a single call."""
+    """Return `value_of` for each row, in a single call of MessagePack if possible."""
+    # 0xDD and a count are the header of an array.
     values = value_of(b"\xdd" + len(packed).to_bytes(4, "big") + b"".join(packed))
     return values if isinstance(values, list) else list(map(value_of, packed))
 
@@ -178,10 +206,14 @@ def make_query(
     reverse: bool = False,
     field_of: Callable[[str], Field] = plain_field,
 ) -> Query:
-    """Build a request from values in their stored form."""
+    """Build a query from the arguments of `find`, whose values must be in their stored form.
+
+    `field_of` supplies the aliases, the kind and the default for a field's name.
+    """
     check_field_count(len(where))
     fields = [field_of(name) for name in sorted(where)]
     prefix = prefix_of(where, field_of)
+
     order = None if order_by is None else field_of(order_by)
     if order is not None:
         fields.append(order)
@@ -190,7 +222,7 @@ def make_query(
 
 
 def prefix_of(where: Mapping[str, Any], field_of: Callable[[str], Field]) -> bytes:
-    """Return how the positions of the rows that meet these conditions begin."""
+    """Return the prefix that the positions of all rows which meet these conditions share."""
     return b"".join(operand_key(field_of(name), where[name]) for name in sorted(where))
 
 
@@ -232,7 +264,7 @@ def index_name(table: str, fields: Sequence[Field]) -> str:
 
 
 def not_ready(query: Query, rows: int) -> Unavailable:
-    """Return the error of a call whose time ended while the node built its index."""
+    """Build the error for a call that timed out while the node was building its index."""
     return Unavailable(
         f"{index_name(query.table, query.fields)} is still being built, and has {row_count(rows)} so far",
         remedy="the build continues, so try again",
@@ -241,15 +273,21 @@ def not_ready(query: Query, rows: int) -> Unavailable:
 
 
 def _bounds(order: Field | None, start: object, stop: object) -> tuple[bytes, bytes]:
-    """A bound selects only values of its own type, so that "before today" does not include None."""
+    """Return the range of sort keys from `start` to `stop`, either of which may be None.
+
+    A bound selects only values of its own type, so that "before today" does not include None.
+    """
     if start is None and stop is None:
         return b"", END
     if order is None:
         raise BadInput("start and stop bound the order_by field", remedy="pass order_by")
+
     low = b"" if start is None else operand_key(order, start)
     high = b"" if stop is None else operand_key(order, stop)
     if low and high and low[0] != high[0]:
         raise BadInput(f"start and stop of the field {order.names[0]} have different types")
+
+    # The first byte of a sort key is its type. An open end extends to the limit of the other bound's type.
     return low or high[:1], high or bytes([low[0] + 1])
 
 
@@ -266,5 +304,6 @@ def operand_key(field: Field, value: object) -> bytes:
 
 
 def _as_stored(value: object) -> Any:
-    """A subclass, such as the member of a string enum, is stored as its base type."""
+    """Return `value` as it would be read back: a subclass, such as a string enum, becomes its base type."""
+    # Containers are incomparable whatever they hold, so an empty list stands for all of them.
     return [] if isinstance(value, dict | list | tuple) else unpack_value(pack_value(value))

@@ -62,7 +62,12 @@ _KINDS = {int(k): k for k in Kind}
 
 
 class CorruptFrame(Corrupt):
-    """Bytes that are not a frame. `what` is "short", "header" or "body"; with "body" the header is good."""
+    """Bytes that are not a valid frame.
+
+    Attributes:
+        what: "short" if the bytes end too early, or else the corrupt part: "header" or "body".
+        header: The header if it is intact, as it always is with "body".
+    """
 
     def __init__(self, what: str, message: str, header: FrameHeader | None = None) -> None:
         super().__init__(message)
@@ -109,20 +114,24 @@ class Frame(NamedTuple):
 def encode(
     kind: Kind, first_index: int, term: int, time_ns: int, parent: int, entries: Sequence[bytes]
 ) -> Frame:
-    """Make a frame of one or more entries. Only a leader does this, and once for each (index, term)."""
+    """Build a frame of one or more entries. Only a leader does this, and once for each (index, term)."""
     count = len(entries)
     assert 0 < count <= limits.FRAME_ENTRIES_MAX and first_index > 0 and term > 0
+
     if kind is Kind.DATA:
         body = _ARRAY32.pack(0xDD, count) + b"".join(entries)
     else:
         assert count == 1, "a special entry stands alone in its frame"
         body = entries[0]
     assert len(body) <= limits.FRAME_BODY_BYTES_MAX
+
+    # The header's CRC covers the rest of the header, so pack a placeholder for it and cut that off.
     body_crc = crc32c(body)
     rest = _HEADER.pack(
         0, body_crc, parent, len(body), count, kind, FRAME_VERSION, 0, first_index, term, time_ns
     )[4:]
     chain = crc32c(rest)
+
     last_index = first_index + count - 1
     header = make(
         FrameHeader, (first_index, last_index, term, kind, time_ns, parent, chain, body_crc, len(body))
@@ -131,9 +140,10 @@ def encode(
 
 
 def decode_header(buffer: bytes | memoryview, offset: int = 0) -> FrameHeader:
-    """Read and check the header at `offset`; CorruptFrame("short" or "header") if there is no good one."""
+    """Read and verify the header at `offset`, or raise CorruptFrame with "short" or "header"."""
     if len(buffer) - offset < HEADER_BYTES:
         raise CorruptFrame("short", f"frame header cut short at offset {offset}")
+
     fields = _HEADER.unpack_from(buffer, offset)
     chain, body_crc, parent, body_bytes, count, kind, version, zero, first_index, term, time_ns = fields
     if chain != crc32c(bytes(buffer[offset + 4 : offset + HEADER_BYTES])):
@@ -148,6 +158,7 @@ def decode_header(buffer: bytes | memoryview, offset: int = 0) -> FrameHeader:
         or not term
     ):
         raise CorruptFrame("header", f"frame header at offset {offset} has impossible fields")
+
     last_index = first_index + count - 1
     return make(
         FrameHeader,
@@ -156,10 +167,11 @@ def decode_header(buffer: bytes | memoryview, offset: int = 0) -> FrameHeader:
 
 
 def decode(buffer: bytes, offset: int = 0) -> Frame:
-    """Read and check the complete frame at `offset`. CorruptFrame if any bit of it is wrong."""
+    """Read and verify the complete frame at `offset`, or raise CorruptFrame."""
     header = decode_header(buffer, offset)
     frame_bytes = header.frame_bytes
     data = bytes(buffer[offset : offset + frame_bytes])
+
     if len(data) < frame_bytes:
         raise CorruptFrame("short", f"frame body cut short at offset {offset}", header)
     if crc32c(data[HEADER_BYTES:]) != header.body_crc:
@@ -184,8 +196,10 @@ def decode_run(buffer: bytes) -> tuple[Frame, ...]:
 def walk(
     buffer: bytes, offset: int, headers: Iterable[FrameHeader], kind: Kind | None = None
 ) -> Iterator[Frame]:
-    """Yield the consecutive frames from `offset` on whose `headers` a scan has found, or only those of one
-    kind. It verifies no checksum."""
+    """Yield the frames of a buffer that was already scanned, without verifying their checksums.
+
+    `headers` are those of the consecutive frames from `offset` on. With `kind`, other frames are skipped.
+    """
     for header in headers:
         end = offset + header.frame_bytes
         if kind is None or header.kind is kind:

@@ -1,8 +1,10 @@
-"""Timeline history: where each timeline left its parent, and how timelines are related.
+"""Records where each timeline left its parent, and works out how timelines are related.
 
-A history is a chain of records, from the cluster's first timeline to the newest. The CRC of the newest record
-is the chain value at that timeline's base: the `parent` of its first frame. The file `<timeline>.history` in
-the archive holds the complete chain, and so does each manifest.
+Every restore *forks* a new timeline. A *history* is a chain of records, from the cluster's first timeline to
+the newest. The file `<timeline>.history` in the archive holds the complete chain, and so does each manifest.
+
+A timeline's own log begins after its *base*. The CRC of its record is the chain value there: the `parent`
+checksum of its first frame (frame.py).
 """
 
 from __future__ import annotations
@@ -21,22 +23,28 @@ from neumann.format.fields import build, check_rows, checked
 from neumann.format.ids import LogPoint, Timeline
 
 _MAGIC = b"NEUHST01"
+# The field types of a stored HistoryRecord that has a parent.
 _ROW = (tuple, tuple, int, int, int, int, int, str)
 
-# These reasons mark a fork, and must never change. They are not fields, because released readers reject new
-# fields. Up to release 0.4, each of them was "restored to latest", which marks nothing.
+# These values of `HistoryRecord.reason` *mark* a fork: its restore was meant to keep all the parent's writes.
+# They must never change. They are not separate fields, because released readers reject new fields. Up to
+# release 0.4, each of them was "restored to latest", which marks nothing.
 LATEST_BY_OPERATOR = "restored to latest by an operator"
 LATEST_IF_MISSING = "restored to latest automatically"
 LATEST_OF_TIMELINE = "restored to latest of a chosen timeline"
 
 
 class HistoryRecord(NamedTuple):
-    """How one timeline began.
+    """Describes how one timeline began.
 
-    The parent's entries up to `fork_index` (time `fork_time_ns`) belong to this timeline. Its own entries
-    begin after `base_index`, in a term above `base_term`. `parent` is None for the first timeline. `time_ns`
-    is when this record was made; it is never earlier than any log or record that was found then. `reason` is
-    one line for people, and may mark the fork.
+    Attributes:
+        parent: The timeline from which it forked, or None for the first timeline.
+        fork_index: The last of the parent's entries that also belongs to this timeline.
+        fork_time_ns: The time of that entry.
+        base_index: This timeline's own entries begin after this index.
+        base_term: Their terms are above this term.
+        time_ns: When this record was created. It is never earlier than any log or record that was found then.
+        reason: One line for people. The `LATEST_*` values also mark the fork.
     """
 
     timeline: Timeline
@@ -65,8 +73,10 @@ class HistoryRecord(NamedTuple):
 
 
 class _Prefix(Sequence[HistoryRecord]):
-    """A view of the first records of a chain, which equals the tuple of them. With a copy for each ancestor,
-    memory would grow with the square of the number of timelines."""
+    """A view of the first records of a chain, which compares equal to a tuple of them.
+
+    With a copy for each ancestor, memory would grow with the square of the number of timelines.
+    """
 
     __slots__ = ("_chain", "_count")
     _chain: tuple[HistoryRecord, ...]
@@ -90,6 +100,7 @@ class _Prefix(Sequence[HistoryRecord]):
     def __getitem__(self, position: int | slice) -> HistoryRecord | tuple[HistoryRecord, ...]:
         if isinstance(position, slice):
             return self._chain[: self._count][position]
+        # The range checks the bounds, and resolves a negative position within the prefix.
         return self._chain[range(self._count)[position]]
 
     def __eq__(self, other: object) -> bool:
@@ -120,24 +131,27 @@ class History(NamedTuple):
         return LogPoint(last.base_index, last.base_term, chain_of(last))
 
     def record_of(self, timeline: Timeline) -> HistoryRecord | None:
-        """The record of `timeline`, or None if it is not in this history."""
+        """Return the record of `timeline`, or None if it is not in this history."""
         return next((r for r in self.records if r.timeline == timeline), None)
 
     def descends_from(self, other: History) -> bool:
-        """True if `other` is this history or an ancestor of it."""
+        """Return whether `other` is this history or an ancestor of it."""
         if self.cluster_id != other.cluster_id:
             return False
         return self.records[: len(other.records)] == other.records
 
     def shared_index(self, other: History) -> int:
-        """The last index that both lineages have. It is above any index if they are the same."""
+        """Return the last log index that both histories share, or 2**64 if they are the same."""
         shared = len({*self.records} & {*other.records})
         forks = [one.records[shared].fork_index for one in (self, other) if len(one.records) > shared]
         return min(forks, default=1 << 64)
 
     def undone_ns(self, written_ns: int) -> int:
-        """The time between the targets of an operator's restores and those restores, since `written_ns`.
-        It does not count toward the expiry of a row."""
+        """Return how much time operators' restores have undone since `written_ns`.
+
+        A restore at 15:00 to the state of 12:00 undoes three hours. That time does not count toward the
+        expiry of a row.
+        """
         return sum(
             max(0, record.time_ns - record.fork_time_ns)
             for record in self.records
@@ -145,19 +159,21 @@ class History(NamedTuple):
         )
 
     def prefix(self, count: int) -> History:
-        """The history of the first `count` timelines. It shares their records with this one."""
+        """Return the history of the first `count` timelines. It shares their records with this one."""
         assert 0 < count <= len(self.records)
         return History(self.cluster_id, _Prefix(self.records, count))
 
     def child(self, new: HistoryRecord) -> History:
-        """This history with one more timeline."""
+        """Return this history with one more timeline."""
         assert new.parent == self.timeline
         return History(self.cluster_id, (*self.records, new))
 
 
 class Seen(NamedTuple):
-    """The highest number of a timeline, and the highest index, term and time, of all that a restore can see.
-    Its own timeline is above all of them. `a | b` has the highest of both."""
+    """The highest timeline counter (`number`), index, term and time among all that a restore can see.
+
+    The restore starts its own timeline above all of them. `a | b` takes the maximum of each field.
+    """
 
     number: int = 0
     index: int = 0  # type: ignore[assignment]  # shadows tuple.index
@@ -166,7 +182,7 @@ class Seen(NamedTuple):
 
     @classmethod
     def of(cls, history: History) -> Seen:
-        """The beginning of this timeline."""
+        """Return the values at the start of the newest timeline in `history`."""
         newest = history.records[-1]
         return cls(newest.timeline.counter, newest.base_index, newest.base_term, newest.time_ns)
 
@@ -175,7 +191,10 @@ class Seen(NamedTuple):
 
 
 def relation(ours: History, theirs: History) -> str:
-    """ "same", "ancestor" (theirs is an ancestor of ours), "descendant", "sibling" or "foreign" (R11)."""
+    """Return what `theirs` is to `ours`: "same", "ancestor", "descendant", "sibling" or "foreign".
+
+    "foreign" means another cluster. See rule R11 in docs/internals/architecture.md.
+    """
     if ours.cluster_id != theirs.cluster_id:
         return "foreign"
     if ours.records == theirs.records:
@@ -186,7 +205,7 @@ def relation(ours: History, theirs: History) -> str:
 
 
 def chain_of(entry: HistoryRecord) -> int:
-    """The CRC of the record: the chain value at the base of its timeline's log."""
+    """Return the CRC of a record, which is the chain value at the base of its timeline's log."""
     return crc32c(msgpack.packb(_plain(entry), use_bin_type=True))
 
 
@@ -196,15 +215,17 @@ def _plain(entry: HistoryRecord) -> list[object]:
 
 
 def to_plain(history: History) -> list[object]:
-    """The history as plain arrays, to pack it inside another record such as a manifest."""
+    """Convert a history to plain arrays, for packing inside another record such as a manifest."""
     return [history.cluster_id, [_plain(r) for r in history.records]]
 
 
 def from_plain(plain: object) -> History:
-    """The inverse of to_plain; ValueError if `plain` is not a history."""
+    """Rebuild a history from the decoded arrays of `to_plain`. Raise ValueError if they are invalid."""
     cluster_id, rows = checked(plain, (bytes, tuple))
     if not rows:
         raise ValueError("not a timeline history")
+
+    # Only the first record may lack a parent. The others all have the same types, and are checked in bulk.
     first = _first_record(rows[0])
     check_rows(rows[1:], _ROW)
     timelines = tuple(row[0] for row in rows)
@@ -212,6 +233,7 @@ def from_plain(plain: object) -> History:
     check_rows(timelines + parents, (int, int))
     if parents != timelines[:-1]:
         raise ValueError("a timeline whose parent is not the one before it")
+
     return History(cluster_id, (first, *map(_later_record, rows[1:])))
 
 
@@ -224,7 +246,10 @@ def _first_record(row: object) -> HistoryRecord:
 
 @lru_cache(maxsize=1 << 16)
 def _later_record(row: tuple[Any, ...]) -> HistoryRecord:
-    """Every manifest repeats the records of its ancestors. The cache lets all share one copy in memory."""
+    """Build a record that has a parent, from a validated row.
+
+    Every manifest repeats the records of its ancestors. The cache lets them share one copy in memory.
+    """
     return HistoryRecord(Timeline(*row[0]), Timeline(*row[1]), *row[2:])
 
 
@@ -233,7 +258,7 @@ def encode(history: History) -> bytes:
 
 
 def decode(data: bytes, where: str) -> History:
-    """The history in a history file; Corrupt names `where`."""
+    """Decode a history file, or raise Corrupt. `where` names the file in errors."""
     try:
         return from_plain(record.decode(_MAGIC, data, where))
     except ValueError as error:

@@ -1,8 +1,12 @@
-"""Identity and position: ids of clusters, timelines and storages, and points in a log.
+"""The values that identify timelines, positions in the log, and the members of a cluster.
 
-`cluster_id` and `storage_id` are 16 random bytes, shown as 32 hex digits. A timeline is a counter, for
-people, and 64 random bits that make it unique; it is shown as `3-51d0c3a29f5b7e11`. Every restore counts from
-the highest timeline that it can see, so the highest is the newest. Ancestry is in format/history.py.
+A `cluster_id` names a cluster. A `storage_id` names the data directory (the *storage*) of a node, so a node
+that returns with a new disk can be told from its former self. Both are 16 random bytes, shown as 32 hex
+digits.
+
+A timeline is a counter, for people, and 64 random bits that make it unique; it is shown as
+`3-51d0c3a29f5b7e11`. Every restore counts on from the highest timeline that it can see, so the highest is the
+newest. Ancestry is in history.py.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ class Timeline(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Timeline:
-        """The inverse of str(); BadInput for anything else."""
+        """Parse the text that `str()` returns, or raise BadInput."""
         match = _TIMELINE.fullmatch(text)
         if match is None:
             raise BadInput(f"{text!r} is not a timeline", remedy="one looks like 1-51d0c3a29f5b7e11")
@@ -56,7 +60,10 @@ class Member(NamedTuple):
 
 
 class Candidate(NamedTuple):
-    """Who stands for election: a node and its storage. A vote is for both (decisions: Membership)."""
+    """A node that stands for election, with its storage.
+
+    A vote is for both (see "Membership" in docs/internals/decisions.md).
+    """
 
     node_id: str
     storage_id: bytes
@@ -67,7 +74,7 @@ NO_CANDIDATE = Candidate("", b"")
 
 
 class Incarnation(NamedTuple):
-    """Who exactly sends: which storage, and which start of it (0 if the message does not say)."""
+    """Identifies a message's sender by its storage, and by which start of it this is (0 if not reported)."""
 
     storage_id: bytes
     start_number: int = 0
@@ -78,12 +85,14 @@ LEARNER = "learner"
 
 
 class Configuration(NamedTuple):
-    """The membership, as a configuration entry carries it, ordered by node id.
+    """The membership of a cluster, as a configuration entry in the log carries it.
 
-    `removed` holds the ids of nodes that an operator removed: they are not added again automatically. `held`
-    holds learners that an operator wants to keep as learners: they are not promoted automatically. `replaced`
-    holds learners that came back to replace a voter, with another disk: they vote again once they have caught
-    up.
+    Attributes:
+        members: The voters and learners, ordered by node id.
+        removed: Ids of nodes that an operator removed. They are not added again automatically.
+        held: Ids of learners that an operator wants to keep as learners. They are not promoted automatically.
+        replaced: Ids of former voters that came back with another disk. They are learners until they have
+            caught up, and then vote again.
     """
 
     members: tuple[Member, ...] = ()
@@ -108,28 +117,29 @@ class Configuration(NamedTuple):
         return tuple(m.node_id for m in self.members if m.role == LEARNER)
 
     def with_member(self, member: Member) -> Configuration:
-        """The configuration with this member added, or replacing the one with its id. A voter is
-        never held or replaced."""
+        """Return a copy in which `member` is added, or replaces the member with the same id."""
         others = [m for m in self.members if m.node_id != member.node_id]
         members = tuple(sorted([*others, member]))
         removed = _without(self.removed, member.node_id)
+
+        # A voter is never held or replaced.
         held, replaced = self.held, self.replaced
         if member.role == VOTER:
             held, replaced = _without(held, member.node_id), _without(replaced, member.node_id)
         return Configuration(members, removed, held, replaced)
 
     def without(self, node_id: str) -> Configuration:
-        """The configuration without that member; it remembers that the member was removed."""
+        """Return a copy in which this node is no longer a member, and is listed as `removed`."""
         members = tuple(m for m in self.members if m.node_id != node_id)
         removed = tuple(sorted({*self.removed, node_id}))
         return Configuration(members, removed, _without(self.held, node_id), _without(self.replaced, node_id))
 
     def holding(self, node_id: str) -> Configuration:
-        """The configuration in which that learner stays a learner until an operator promotes it."""
+        """Return a copy in which this learner stays a learner until an operator promotes it."""
         return self._replace(held=tuple(sorted({*self.held, node_id})))
 
     def replacing(self, node_id: str, storage_id: bytes) -> Configuration:
-        """The configuration in which that voter is a learner with this storage until it has caught up."""
+        """Return a copy in which this voter has a new storage, and is a learner until it has caught up."""
         member = self.member(node_id)
         assert member is not None and member.role == VOTER, node_id
         members = self.with_member(member._replace(storage_id=storage_id, role=LEARNER))
@@ -141,7 +151,7 @@ def _without(node_ids: tuple[str, ...], node_id: str) -> tuple[str, ...]:
 
 
 def configuration_from_plain(fields: tuple[object, ...]) -> Configuration:
-    """The configuration in these decoded fields; ValueError if they hold none."""
+    """Build a configuration from its decoded fields. Raise ValueError if they are invalid."""
     members, removed, held, replaced = checked(fields, (tuple, tuple, tuple, tuple))
     return Configuration(
         tuple(build(Member, m) for m in members),
@@ -152,7 +162,7 @@ def configuration_from_plain(fields: tuple[object, ...]) -> Configuration:
 
 
 def voters_wanted(member_count: int) -> int:
-    """How many members should vote: the largest odd number up to `member_count`, or two of two."""
+    """Return how many members should vote: the largest odd number up to `member_count`, or two of two."""
     if member_count <= 2:
         return member_count
     return member_count if member_count % 2 else member_count - 1

@@ -19,12 +19,13 @@ Move = tuple[str, str]
 
 
 class Journal(NamedTuple):
-    """A swap that has begun.
+    """The steps of a swap that has begun, from which it can be finished after a crash.
 
-    purpose   one word for people
-    aside     moves that put old state out of the way; each is done once its target exists
-    place     moves that put new state in its place; each is done once its source is gone
-    remove    trees to remove at the end
+    Attributes:
+        purpose: One word for people.
+        aside: Moves that put the old state out of the way. Each is done once its target exists.
+        place: Moves that put the new state in place. Each is done once its source is gone.
+        remove: Directory trees to remove at the end.
     """
 
     purpose: str
@@ -38,7 +39,7 @@ def encode(journal: Journal) -> bytes:
 
 
 def decode(data: bytes, where: str) -> Journal:
-    """The journal in `data`; Corrupt names `where`."""
+    """Decode a journal, or raise Corrupt. `where` names the file in errors."""
     try:
         fields = checked(record.decode(_MAGIC, data, where), (str, tuple, tuple, tuple))
         purpose, aside, place, remove = fields

@@ -6,24 +6,26 @@ A leader may be configured with lower limits (`[limits]`); a reader accepts ever
 from __future__ import annotations
 
 KEY_BYTES_MAX = 64 * 1024
-TABLE_BYTES_MAX = 255
+TABLE_BYTES_MAX = 255  # The length of a table's name.
 VALUE_BYTES_MAX = 4 * 1024 * 1024
 VALUE_LIMIT_TEXT = f"limits.value_bytes_max can't exceed {VALUE_BYTES_MAX}"
 BATCH_ROWS_MAX = 100_000
 
 COMMAND_BYTES_MAX = 8 * 1024 * 1024
-"""For one entry. The configured limits on keys, values and rows apply first."""
+"""The largest log entry. The configured limits on keys, values and rows apply first."""
 
 FRAME_BODY_BYTES_MAX = 16 * 1024 * 1024
-"""For one frame. More than one command of the largest size always fits."""
+"""The largest body of a frame. More than one command of the largest size always fits."""
 
 FRAME_ENTRIES_MAX = 65_536
 
 RPC_MESSAGE_BYTES_MAX = 32 * 1024 * 1024
-"""Checked before anything is decoded. A frame of the largest size fits, with its envelope."""
+"""The largest RPC message, checked before decoding. A frame of the largest size fits, with its envelope."""
 
 UNCHECKED_ARRAY_MAX = 256
-"""msgpack allocates an array when it reads its header, so a few nested headers could claim gigabytes. A
+"""The longest array that is decoded from untrusted bytes without a prior check.
+
+msgpack allocates an array when it reads its header, so a few nested headers could claim gigabytes. A
 longer array from a client is decoded only after its items are known to be there."""
 
 HTTP_BODY_BYTES_MAX = 16 * 1024 * 1024
@@ -40,11 +42,13 @@ SESSIONS_MAX = 1024
 """How many client sessions the state remembers. One more evicts the least recently used."""
 
 SESSION_SERIALS_MAX = 128
-"""How many outcomes a session remembers, and so how many commands a client may have open in it."""
+"""How many outcomes a session remembers, and so how many commands a client may have in flight in it."""
 
 TERM_GAPS_MAX = 64
 """How many gaps between terms the state remembers, to know later when the cluster was inactive."""
 
+# A cluster's feature level says which additions to the format it may use. The leader raises the level only
+# when every member supports it, so that old and new releases can run side by side.
 FEATURE_LEVEL = 4
 """The newest feature level that this release writes and reads (docs/internals/format.md, "Versions")."""
 
@@ -58,4 +62,4 @@ ENCRYPTION_LEVEL = 3
 """From this level on, every member can write to an encrypted repository."""
 
 FENCING_LEVEL = 2
-"""The feature level from which on a timeline can end, and its gaps between terms are remembered."""
+"""From this level on, a timeline can end, and its gaps between terms are remembered."""

@@ -1,7 +1,8 @@
-"""The manifest: a snapshot is a manifest and the tables that it names.
+"""Encodes and decodes the manifest, which lists a snapshot's table files and holds the rest of its state.
 
-A manifest holds nothing that belongs to one node. At the same marker it has the same bytes on every replica,
-and replicas compare its BLAKE2b, the **layout digest** (R5). The file is one record (format/record.py).
+A manifest holds nothing that belongs to one node, so a snapshot at the same marker has the same bytes on
+every replica. Replicas compare their hash, the *layout digest*, to detect divergence (rule R5 in
+docs/internals/architecture.md). The file is one record (record.py).
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ from neumann.format.ids import Configuration, LogPoint, Timeline, configuration_
 from neumann.format.special import Ended, Pause, check_level
 
 MAGIC = b"NEUMAN01"
+# The values of `term_gaps` and `ended` in a manifest that omits them.
 _NOTHING_LATER: list[Any] = [(), None]
 
 
 class TableRef(NamedTuple):
-    """One immutable sorted table, named by the digest of its uncompressed content.
+    """Describes one immutable table file, which is named by the digest of its uncompressed content.
 
     `rows` counts tombstones too. `raw_bytes` is the uncompressed size, which is the same on every node.
     """
@@ -44,7 +46,12 @@ class TableRef(NamedTuple):
 
 
 class Compaction(NamedTuple):
-    """A merge in progress: its inputs (consecutive tables, newest first) and the marker that chose them."""
+    """A merge of table files that is in progress.
+
+    Attributes:
+        chosen_index: The index of the marker that chose the inputs.
+        inputs: The digests of consecutive table files, newest first.
+    """
 
     chosen_index: int
     inputs: tuple[bytes, ...]
@@ -52,7 +59,7 @@ class Compaction(NamedTuple):
 
 
 class Archiving(NamedTuple):
-    """Archiving as the log records it: enabled since the first `archived` entry, and its progress."""
+    """Archiving as the log records it: `on` since its first `Archived` entry, and `through` which index."""
 
     on: bool = False
     through: int = 0
@@ -66,7 +73,12 @@ class TermGap(NamedTuple):
 
 
 class SessionRecord(NamedTuple):
-    """A client session (machine/sessions.py). `answers`: (serial, index, outcome), oldest entry first."""
+    """A client session (storage/machine/sessions.py), whose commands are numbered by serials.
+
+    Attributes:
+        highest: The highest serial so far.
+        answers: The remembered (serial, index, outcome) of its commands, oldest entry first.
+    """
 
     id: int
     highest: int
@@ -74,12 +86,16 @@ class SessionRecord(NamedTuple):
 
 
 class Manifest(NamedTuple):
-    """A snapshot. `tables`: newest first. `time_ns`: the time of the frame at `point`.
+    """Describes the replicated state at one point in the log.
 
-    `configuration` is the one in force at that index. `block_bytes` is the cluster's block size for tables,
-    set when the cluster was created. `sessions`: least recently used first. `term_gaps`: the newest.
-    `ended`: this timeline has ended at or before `point`. The last two came with feature level 2. They
-    are written only where they say something, so other manifests have the bytes of level 1.
+    Attributes:
+        time_ns: The time of the frame that ends at `point`.
+        configuration: The membership in force at `point`.
+        tables: The table files, newest first.
+        block_bytes: The block size of table files, which was set when the cluster was created.
+        sessions: The client sessions, least recently used first.
+        term_gaps: The newest gaps between terms. Added in feature level 2.
+        ended: Set if this timeline has ended at or before `point`. Added in feature level 2.
     """
 
     history: History
@@ -98,17 +114,21 @@ class Manifest(NamedTuple):
 
     @property
     def snapshot_id(self) -> str:
-        """`<index>-<term>`."""
+        """The snapshot's id, `<index>-<term>`."""
         return f"{self.point.index}-{self.point.term}"
 
 
 def _body(manifest: Manifest) -> list[object]:
+    """Return the fields to store.
+
+    Trailing fields of feature level 2 are omitted if empty, so such a manifest has the bytes of level 1.
+    """
     empty = 0 if manifest.ended is not None else 1 if manifest.term_gaps else 2
     return [history_format.to_plain(manifest.history), *manifest[1 : len(manifest) - empty]]
 
 
 def layout_digest(manifest: Manifest) -> bytes:
-    """32 bytes that are equal on two replicas with the same state and tables at the same marker."""
+    """Return a digest that is equal on replicas with the same state and table files at the same marker."""
     return digest(msgpack.packb(_body(manifest), use_bin_type=True))
 
 
@@ -117,7 +137,7 @@ def encode(manifest: Manifest) -> bytes:
 
 
 def decode(data: bytes, where: str) -> Manifest:
-    """Read and check a manifest; Corrupt or FormatTooNew names `where`."""
+    """Decode and validate a manifest, or raise Corrupt or FormatTooNew. `where` names the file in errors."""
     payload = record.decode(MAGIC, data, where)
     try:
         manifest = _build(payload)
@@ -131,8 +151,10 @@ def _build(payload: tuple[Any, ...]) -> Manifest:
     plain_history, point, time_ns, configuration, pause, archiving, tables, compaction, *rest = payload
     feature_level, block_bytes, sessions, *later = rest
     term_gaps, ended = [*later, *_NOTHING_LATER[len(later) :]]
+
     checked((time_ns, tables, feature_level, block_bytes, sessions), (int, tuple, int, int, tuple))
     check_rows(checked(term_gaps, (tuple,) * len(term_gaps)), _GAP)
+
     return Manifest(
         history_format.from_plain(plain_history),
         build(LogPoint, point),

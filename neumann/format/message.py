@@ -1,13 +1,18 @@
-"""What peers say to each other: the values that raft/ works with, and their bytes on the wire.
+"""The Raft messages that peers exchange, as values for raft/ and as bytes on the wire.
 
 A peer message is a MessagePack array
 
     [cluster_id, counter, random, from_node, from_storage, kind, fields, status, frames]
 
-`frames` is a bin of complete frames; only Append has any. `status` (MemberReport) is what a follower reports
-about itself in its replies; it is nil in requests. Requests (VoteRequest, Append, SnapshotOffer, TimeoutNow)
-travel on a connection that the sender opened. The replies (VoteReply, AppendReply) come back on that same
-connection, and a reply from anywhere else is not trusted.
+`counter` and `random` are the sender's timeline. `kind` numbers the message's class, and `fields` holds its
+values. `frames` is a bin of complete frames; only Append has any. `status` (MemberReport) is what a follower
+reports about itself in its replies; it is nil in requests.
+
+Requests (VoteRequest, Append, SnapshotOffer,
+TimeoutNow) travel on a connection that the sender opened. The replies (VoteReply, AppendReply) come back on
+that same connection, and a reply from anywhere else is not trusted.
+
+Citations refer to the Raft paper, and to Diego Ongaro's thesis on Raft.
 """
 
 from __future__ import annotations
@@ -26,10 +31,12 @@ from neumann.format.limits import UNCHECKED_ARRAY_MAX
 
 
 class VoteRequest(NamedTuple):
-    """RequestVote, or its pre-vote form (raft paper 5.2, thesis 9.6).
+    """RequestVote (Raft paper 5.2).
 
-    `transfer`: the leader itself requested this election, so even a voter that hears from the leader may
-    reply.
+    Attributes:
+        pre: This is a pre-vote, which only asks whether the vote would be granted (thesis 9.6).
+        transfer: The leader itself requested this election, so even a voter that hears from the leader may
+            reply.
     """
 
     term: int
@@ -40,10 +47,12 @@ class VoteRequest(NamedTuple):
 
 
 class VoteReply(NamedTuple):
-    """`term` is the voter's own; a granted pre-vote repeats the requested term.
+    """The reply to a VoteRequest.
 
-    `candidate` is the storage id that sent the request. Two storages with one node id may stand in the
-    same term, and the newer connection gets the replies to both.
+    Attributes:
+        term: The voter's own term, except that a granted pre-vote repeats the requested term.
+        candidate: The storage id (see ids.py) that sent the request. Two storages with one node id may stand
+            in the same term, and the newer connection gets the replies to both.
     """
 
     term: int
@@ -53,12 +62,15 @@ class VoteReply(NamedTuple):
 
 
 class Append(NamedTuple):
-    """AppendEntries and heartbeat in one (raft paper figure 2).
+    """AppendEntries, which also serves as the heartbeat (Raft paper, figure 2).
 
-    (prev_index, prev_term, prev_chain) must be the end of a frame in the receiver's log. With `last_index`
-    the leader's core picks which frames to send (== prev_index: none). The replica attaches their bytes, and
-    the receiver finds them in `frames`. `round` numbers the leader's heartbeat rounds, for ReadIndex and
-    check-quorum; the reply repeats it.
+    (prev_index, prev_term, prev_chain) must be the end of a frame in the receiver's log.
+
+    Attributes:
+        round: Numbers the leader's heartbeat rounds, for ReadIndex and check-quorum. The reply repeats it.
+        last_index: The end of the frames to send, or `prev_index` for none. The leader's Raft core only picks
+            this index, and the replica attaches the bytes.
+        frames: Those frames, on the receiving side.
     """
 
     term: int
@@ -72,8 +84,13 @@ class Append(NamedTuple):
 
 
 class AppendReply(NamedTuple):
-    """`ok`: the log is durable up to (match_index, match_term). Otherwise the leader may try again after
-    match_index: the last index before the conflict, or the end of the log. match_term is its term."""
+    """The reply to an Append or a SnapshotOffer.
+
+    Attributes:
+        match_index: If `ok`, the follower's log is durable up to here. Otherwise the leader may retry after
+            this index, which is the last one before the conflict, or the end of the log.
+        match_term: The term at `match_index`.
+    """
 
     term: int
     ok: bool
@@ -102,6 +119,7 @@ class TimeoutNow(NamedTuple):
 
 
 Message = VoteRequest | VoteReply | Append | AppendReply | SnapshotOffer | TimeoutNow
+# A class's position in this tuple is its `kind` on the wire.
 _KINDS: tuple[type, ...] = (VoteRequest, VoteReply, Append, AppendReply, SnapshotOffer, TimeoutNow)
 _NUMBER = {cls: number for number, cls in enumerate(_KINDS)}
 _APPEND_FIELDS = 7
@@ -139,7 +157,7 @@ class Envelope(NamedTuple):
 
 
 def encode(envelope: Envelope, frames: bytes = b"") -> bytes:
-    """The bytes of a peer message. `frames` are the bytes of an Append's frames."""
+    """Encode a peer message. `frames` are the bytes of an Append's frames."""
     cluster_id, timeline, node_id, storage_id, message, status = envelope
     fields = message[:_APPEND_FIELDS] if isinstance(message, Append) else message
     packed = rpc.pack_small(
@@ -147,11 +165,13 @@ def encode(envelope: Envelope, frames: bytes = b"") -> bytes:
     )
     if not frames:
         return packed
+
+    # The shared packer is only for small messages, so splice the frames in for the empty bin at the end.
     return b"".join((packed[:-_EMPTY_BIN_BYTES], rpc.bin_header(len(frames)), frames))
 
 
 def decode(data: bytes) -> Envelope:
-    """The message in `data`; BadInput if it is invalid, Corrupt if its frames are corrupt."""
+    """Decode a peer message. Raise BadInput if it is invalid, and Corrupt if its frames are corrupt."""
     try:
         plain: tuple[Any, ...] = msgpack.unpackb(data, use_list=False, max_array_len=UNCHECKED_ARRAY_MAX)
         cluster_id, counter, random, node_id, storage_id, number, fields, status, frames = plain
@@ -161,16 +181,18 @@ def decode(data: bytes) -> Envelope:
         reported = None if status is None else build(MemberReport, status)
     except (ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
         raise BadInput(f"not a peer message: {error}") from error
+
     if kind is Append:
         fields = (*fields, _frames_of(fields, frames))
     elif frames:
         raise BadInput("not a peer message: only an append carries frames")
+
     timeline = make(Timeline, (counter, random))
     return make(Envelope, (cluster_id, timeline, node_id, storage_id, make(kind, fields), reported))
 
 
 def _frames_of(fields: tuple[Any, ...], data: bytes) -> tuple[Frame, ...]:
-    """The frames that travel with these fields of an Append."""
+    """Decode the frames of an Append, and check that they span the range that its `fields` announce."""
     _, prev_index, _, prev_chain, _, _, last_index = fields
     run = frame_format.decode_run(data)
     if run and (run[0].header.first_index, run[0].header.parent) != (prev_index + 1, prev_chain):

@@ -1,8 +1,14 @@
-"""Queries that look right, but would silently select the wrong rows. PURE.
+"""Detects `find` queries that look right, but would silently select the wrong rows. No I/O.
 
-A field may really be named "-age", and a table may really hold naive datetimes, so only the rows can tell. A
-request therefore names its *suspicions*, an index counts the *traits* of its rows, and the node refuses the
-request if no row has the trait that it needs, while some rows have the trait that suggests a mistake.
+One mistake is the syntax of another query language in a field's name, such as "-age", "age__gt" or
+"address.city". The other is a naive datetime as a bound on aware ones, or the reverse. But a field may really
+be named "-age", and a table may really hold naive datetimes, so only the rows can tell:
+
+1. The client attaches *suspicions* to its request (`suspicions_of`). Each names a *trait* that the query
+   needs in some row, such as having a field that is literally named "-age".
+2. The node's index counts the traits of its rows (`traits_in`).
+3. The node refuses the request if no row has the needed trait, while some rows have the trait that suggests
+   a mistake, such as a field named "age" (`check`).
 """
 
 from __future__ import annotations
@@ -15,12 +21,17 @@ from neumann.errors import BadInput
 from neumann.format.find import Field
 from neumann.format.sort_keys import DATETIME, INSTANT, NAIVE
 
-HAS_NAME = 1
-HAS_INTENDED_FIELD = 2
+# The traits of one field in one row, as bit flags.
+HAS_NAME = 1  # The row has the literal name, such as "-age".
+HAS_INTENDED_FIELD = 2  # It has only the field that was probably meant, such as "age".
 IS_NAIVE = 4
 IS_AWARE = 8
+
+# For each trait that a query may need, the trait that suggests a mistake.
 _SUGGESTS_MISTAKE = {HAS_NAME: HAS_INTENDED_FIELD, IS_NAIVE: IS_AWARE, IS_AWARE: IS_NAIVE}
 _TRAIT_OF_TYPE = {NAIVE: IS_NAIVE, INSTANT: IS_AWARE}
+
+# Suffixes that other query languages accept after "__", as in "age__gt".
 _RANGES = frozenset({"gt", "gte", "ge", "lt", "lte", "le", "range", "between", "startswith"})
 _EQUALITIES = frozenset({"eq", "exact"})
 _OTHER_COMPARISONS = frozenset(
@@ -30,14 +41,14 @@ _COMPARISONS = _RANGES | _EQUALITIES | _OTHER_COMPARISONS
 
 
 class Suspicion(NamedTuple):
-    """The query makes sense only if the field with this number has the trait `needed` in some row."""
+    """States that the query makes sense only if some row has the trait `needed` in `fields[field]`."""
 
     field: int
     needed: int
 
 
 class _Intent(NamedTuple):
-    """What a name would mean in other query languages."""
+    """What a name would mean in other query languages: "age__gt" is ("age", "gt"), and "-age" ("age", "")."""
 
     name: str
     comparison: str
@@ -55,6 +66,7 @@ def parse_suspicions(fields: Sequence[Field], plain: Sequence[Any]) -> tuple[Sus
     """Return the suspicions that a client has sent, or raise BadInput."""
     if len(plain) > len(fields) + 1:
         raise BadInput(f"a query of {len(fields)} fields can't have {len(plain)} suspicions")
+
     suspicions = []
     for one in plain:
         match one:
@@ -78,6 +90,7 @@ def traits_in(field: Field, value: object, sort_key: bytes) -> int:
     intent = _intent_of(field.names[0])
     if intent is None or not isinstance(value, dict):
         return traits
+
     if field.names[0] in value:
         return traits | HAS_NAME
     if intent.name in value or _has_path(value, intent.name):
@@ -96,10 +109,11 @@ def check(
 
 
 def remedy_for(name: str) -> str:
-    """Return the way to get what a name seems to mean, or "" for an ordinary name."""
+    """Return advice on how to express what `name` seems to mean, or "" for an ordinary name."""
     intent = _intent_of(name)
     if intent is None:
         return ""
+
     if "." in intent.name:
         field, _, path = intent.name.partition(".")
         return f"find compares only top-level fields; use SQL, with json_extract({field}, '$.{path}')"
@@ -116,6 +130,7 @@ def remedy_for(name: str) -> str:
 
 @lru_cache(256)
 def _intent_of(name: str) -> _Intent | None:
+    """Parse `name` as the syntax of another query language. Return None for an ordinary name."""
     intended = name.removeprefix("-")
     field, _, comparison = intended.rpartition("__")
     if field and comparison in _COMPARISONS:

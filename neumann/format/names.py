@@ -1,8 +1,8 @@
-"""Every file and directory name. Only this module builds and parses them.
+"""Builds and parses the names of files and directories. No other module does so.
 
     <data_dir>/
       lock                          flock of the running server, or of a tool that changes the directory
-      raft/                         what is only this node's, and the log
+      raft/                         the log, and the files that belong to this node alone
         identity  vote  sync-mark  restored  diverged  archived  skipped  expiry  committed
         <timeline>.history
         wal/<timeline>-<first index>.wal
@@ -10,12 +10,14 @@
         snapshots/latest            relative link to the newest
       store/                        the live state
         <index>-<term>.manifest  <digest>.table
-      restore.journal               a swap that has begun (data_directory/swap.py)
+      restore.journal               an unfinished replacement of the state (backup/restore/swap.py)
       aside/<utc>/                  old state, deleted only by an operator
 
 A timeline in a file name is `<counter:8>-<random:16 hex>`, so that names sort; a first index has 20 digits.
 In an archive `<timeline>.history` is stored beside the segments. A name that ends in `.tmp` is a leftover of
-a crash.
+a crash. docs/internals/format.md describes each file.
+
+Each `parse_*` function returns None for a name of another form.
 """
 
 from __future__ import annotations
@@ -50,12 +52,15 @@ RIVALS = "rivals"
 MANIFEST = "manifest"
 RESTORE_JOURNAL = "restore.journal"
 SCRATCH = "scratch"
+
+# Suffixes.
 SEGMENT = ".wal"
 TEMPORARY = ".tmp"
 PART = ".part"
 """Suffix of a segment's name in an archive while the segment is still being received."""
+
 OURS = frozenset({LOCK, RAFT, STORE, ASIDE, RESTORE_JOURNAL, SCRATCH})
-"""All that belongs in a data directory. A node refuses to start on a directory with anything else."""
+"""The entries that belong in a data directory. A node refuses to start on a directory with anything else."""
 OF_FILE_SYSTEM = frozenset({"lost+found", "aquota.user", "aquota.group", "System Volume Information"})
 """What a file system keeps in its own root. It is there if the data directory is a mount point."""
 
@@ -69,8 +74,10 @@ _TABLE = re.compile(r"([0-9a-f]{64})\.table")
 
 
 def is_foreign(name: str) -> bool:
-    """Whether an entry of a data directory is not ours. Our leftovers, hidden files and what belongs to the
-    file system are not foreign."""
+    """Return whether an entry does not belong in a data directory.
+
+    Our own temporary files, hidden files and the file system's entries are tolerated.
+    """
     return not name.startswith(".") and name.removesuffix(TEMPORARY) not in OURS | OF_FILE_SYSTEM
 
 
@@ -79,89 +86,92 @@ def _timeline(timeline: Timeline) -> str:
 
 
 def segment_name(timeline: Timeline, first_index: int) -> str:
-    """The name of a segment, such as `00000001-51d0c3a29f5b7e11-00000000000000000001.wal`."""
+    """Return the name of a segment, such as `00000001-51d0c3a29f5b7e11-00000000000000000001.wal`."""
     return f"{_timeline(timeline)}-{first_index:020d}.wal"
 
 
 class LogName(NamedTuple):
-    """What the name of a segment or part says."""
+    """The timeline and the first index in the name of a segment or part."""
 
     timeline: Timeline
     first_index: int
 
 
 def parse_segment(name: str) -> LogName | None:
-    """(timeline, first index), or None for another name."""
+    """Parse `<timeline>-<first index>.wal`."""
     match = _SEGMENT.fullmatch(name)
     return LogName(Timeline(int(match[1]), int(match[2], 16)), int(match[3])) if match else None
 
 
 def parse_part(name: str) -> LogName | None:
-    """(timeline, first index) of a partly received segment in an archive, or None for another name."""
+    """Parse the name of a *part*, which is a partly received segment in an archive, or a tail."""
     match = _PART.fullmatch(name)
     return LogName(Timeline(int(match[1]), int(match[2], 16)), int(match[3])) if match else None
 
 
 def tail_name(timeline: Timeline, first_index: int, last_index: int) -> str:
-    """The name of the part that a stopping node gives to archive_command. It includes the last index, so it
-    always denotes the same bytes."""
+    """Return the name of a *tail*: the part that a stopping node gives to archive_command.
+
+    It includes the last index, so the same name always denotes the same bytes.
+    """
     return f"{_timeline(timeline)}-{first_index:020d}.{last_index:020d}{SEGMENT}{PART}"
 
 
 def is_tail_name(name: str) -> bool:
+    """Return whether this names a part and includes a last index, as `tail_name` does."""
     return parse_part(name) is not None and parse_segment(name.removesuffix(PART)) is None
 
 
 def history_name(timeline: Timeline) -> str:
-    """The name of a history file, such as `00000001-51d0c3a29f5b7e11.history`."""
+    """Return the name of a history file, such as `00000001-51d0c3a29f5b7e11.history`."""
     return f"{_timeline(timeline)}.history"
 
 
 def parse_history(name: str) -> Timeline | None:
-    """The timeline, or None for another name."""
+    """Parse `<timeline>.history`."""
     match = _HISTORY.fullmatch(name)
     return Timeline(int(match[1]), int(match[2], 16)) if match else None
 
 
 def retired_name(timeline: Timeline) -> str:
-    """The name of the file that marks a timeline as retired, next to its history file."""
+    """Return the name of the file that marks a timeline as retired, next to its history file."""
     return f"{_timeline(timeline)}.retired"
 
 
 def parse_retired(name: str) -> Timeline | None:
-    """The timeline, or None for another name."""
+    """Parse `<timeline>.retired`."""
     return parse_history(f"{name.removesuffix('.retired')}.history") if name.endswith(".retired") else None
 
 
 def manifest_name(index: int, term: int) -> str:
-    """`<index>-<term>.manifest`, a file in store/."""
+    """Return the name of a manifest in store/."""
     return f"{index}-{term}.manifest"
 
 
 def parse_manifest(name: str) -> tuple[int, int] | None:
-    """(index, term), or None for another name."""
+    """Parse `<index>-<term>.manifest` into (index, term)."""
     match = _MANIFEST.fullmatch(name)
     return (int(match[1]), int(match[2])) if match else None
 
 
 def snapshot_name(index: int, term: int) -> str:
-    """`<index>-<term>`, a directory in raft/snapshots/; also the snapshot's id."""
+    """Return a snapshot's id, which also names its directory in raft/snapshots/."""
     return f"{index}-{term}"
 
 
 def parse_snapshot(name: str) -> tuple[int, int] | None:
-    """(index, term), or None for another name."""
+    """Parse a snapshot's id into (index, term)."""
     match = _SNAPSHOT.fullmatch(name)
     return (int(match[1]), int(match[2])) if match else None
 
 
 def table_name(digest: bytes) -> str:
-    """`<64 hex digits>.table`."""
+    """Return the name of the table file with this digest."""
     return f"{digest.hex()}.table"
 
 
 def parse_table(name: str) -> bytes | None:
-    """The digest, or None for another name."""
+    """Parse `<64 hex digits>.table` into the digest."""
     match = _TABLE.fullmatch(name)
     return bytes.fromhex(match[1]) if match else None
 
@@ -194,12 +204,14 @@ class Paths:
     def __init__(self, root: str) -> None:
         assert root.startswith("/"), "a data directory is named by its absolute path"
         self.root = root.rstrip("/")
+
         self.lock = f"{self.root}/{LOCK}"
         self.raft = f"{self.root}/{RAFT}"
         self.store = f"{self.root}/{STORE}"
         self.aside = f"{self.root}/{ASIDE}"
         self.scratch = f"{self.root}/{SCRATCH}"
         self.journal = f"{self.root}/{RESTORE_JOURNAL}"
+
         self.wal = f"{self.raft}/{WAL}"
         self.snapshots = f"{self.raft}/{SNAPSHOTS}"
         self.identity = f"{self.raft}/{IDENTITY}"

@@ -1,6 +1,10 @@
-"""The naming entry, which tells the readers of the log whose session a client has opened.
+"""Names the programs that write to the log, so that its readers can tell who made a change.
 
-It is an ordinary batch with one check, so it writes no row, and nodes of every release accept it.
+A *writer* is one run of a program, shown as `name:run`, such as `billing:42`. A *selector* is a value of
+`--writer`: `billing:42` selects that run, and `billing` all runs of the program.
+
+A *naming entry* in the log ties a client's session to its writer. It is an ordinary batch with one check,
+whose key carries the information. So it writes no row, and nodes of every release accept it.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ UNNAMED = "unnamed"
 WITHOUT_SESSION = f"{UNNAMED}:0"
 NAME_CHARACTERS_MAX = 100
 
+# The key of a naming entry: "<session> <run> <name>".
 _KEY = re.compile(r"([0-9]{1,20}) ([0-9]{1,20}) (.+)")
 
 
@@ -30,13 +35,16 @@ class Writer(NamedTuple):
 
 
 def program_of(writer: str) -> str:
-    """Return the text that selects all runs of a run's program. Sessions without a name are unrelated."""
+    """Return the selector for all runs of this writer's program.
+
+    Sessions without a name are unrelated to each other, so each counts as a program of its own.
+    """
     name, _, _ = writer.partition(":")
     return exact_selector(writer) if name == UNNAMED else name
 
 
 def exact_selector(writer: str) -> str:
-    """Return the text that selects this run and no other."""
+    """Return the selector for this run and no other."""
     return WITHOUT_SESSION if writer == UNNAMED else writer
 
 
@@ -87,6 +95,7 @@ def encode_naming(session: int, writer: Writer) -> bytes:
 def read_naming(command: object) -> tuple[int, Writer] | None:
     """Return the session that a decoded command names, and its writer. None for any other command."""
     match command:
+        # The shape of a batch that has no session of its own, and exactly one operation (command.py).
         case (op, _, _, _, 0, _, ((row_op, table, str() as key, _, _),)):
             if (op, row_op, table) == (BATCH, CHECK, WRITER_TABLE) and (parts := _KEY.fullmatch(key)):
                 session, run, name = parts.groups()

@@ -1,7 +1,12 @@
-"""The files that belong to one node alone: identity, vote, sync mark, divergence.
+"""Encodes and decodes the small files in raft/ that belong to one node alone.
 
-They are small files in raft/. They are never in raft/snapshots/ or store/, so that a backup can't clone a
-node. `vote` and `sync-mark` are two-slot files (format/record.py).
+They are never in raft/snapshots/ or store/, so that a backup can't clone a node. They have three forms:
+
+    identity, diverged    one checksummed record (record.py)
+    vote, sync-mark       two slots with a record each, of which the higher sequence number counts (record.py)
+    committed, skipped    a *note*: a checksum and a few strings, separated by NULs
+
+The decoders raise Corrupt for invalid content. Their `where` or `path` names the file in that error.
 """
 
 from __future__ import annotations
@@ -25,7 +30,10 @@ T = TypeVar("T", bound=tuple[object, ...])
 
 
 class Identity(NamedTuple):
-    """Whose data directory this is. Written once. Without a vote record beside it, it is a leftover."""
+    """Says to which node and cluster a data directory belongs.
+
+    It is written once. Without a vote file beside it, it is only a leftover.
+    """
 
     cluster_id: bytes
     timeline: Timeline
@@ -34,12 +42,18 @@ class Identity(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """Term, vote and floor in one record, and how often this directory was started.
+    """Raft's persistent term and vote, with the node's floor and its number of starts.
 
-    `voted_for` is a node id, or "" for no vote. `voted_storage` is the storage id of that candidate: if the
-    old disk of a replaced member comes back, it is not the candidate that got the vote. The floor is the
-    (term, index) of the last frame that may have been acknowledged before corruption was set aside; (0, 0)
-    for none.
+    The *floor* is the last frame that the node may have acknowledged before a corrupt part of its log was set
+    aside. Until its log reaches the floor again, it votes only for candidates at or above the floor.
+
+    Attributes:
+        voted_for: A node id, or "" for no vote.
+        voted_storage: The storage id of that candidate. If the old disk of a replaced member comes back, it
+            is not the candidate that got the vote.
+        floor_term: The term of the floor, or 0 for none.
+        floor_index: The index of the floor, or 0 for none.
+        start_number: How often a node was started on this directory.
     """
 
     term: int = 0
@@ -51,11 +65,15 @@ class Vote(NamedTuple):
 
 
 class SyncMark(NamedTuple):
-    """How far fdatasync has surely come: never ahead of it, and at most about 20 ms behind.
+    """Records that the log is durable up to the frame that ends at (index, term, chain).
 
-    `segment_first` and `offset` say where in the files the frame that ends at (index, term, chain) ends.
-    `manifest_index` and `manifest_term` name the newest durable manifest. An orderly stop sets `clean`: the
-    log ends here.
+    The mark is never ahead of fdatasync, and at most about 20 ms behind it.
+
+    Attributes:
+        segment_first: The first index of the segment with that frame.
+        offset: Where the frame ends in that segment.
+        manifest_index: With `manifest_term`, names the newest durable manifest.
+        clean: Set by an orderly shutdown, and means that the log ends here.
     """
 
     segment_first: int
@@ -69,7 +87,10 @@ class SyncMark(NamedTuple):
 
 
 class Diverged(NamedTuple):
-    """This replica differs from the others (R5): it does not serve or vote until it has joined again."""
+    """Records that this replica's state differs from the others' (R5 in docs/internals/architecture.md).
+
+    The node does not serve or vote until it has joined again.
+    """
 
     text: str
     found_ns: int
@@ -80,7 +101,7 @@ def encode_diverged(diverged: Diverged) -> bytes:
 
 
 def decode_diverged(data: bytes, where: str) -> Diverged:
-    """The record in `data`; Corrupt names `where`."""
+    """Decode `raft/diverged`."""
     try:
         return build(Diverged, record.decode(_DIVERGED_MAGIC, data, where))
     except ValueError as error:
@@ -93,7 +114,7 @@ def encode_identity(identity: Identity) -> bytes:
 
 
 def decode_identity(data: bytes, where: str) -> Identity:
-    """The identity in `data`; Corrupt names `where`."""
+    """Decode `raft/identity`."""
     try:
         fields = checked(record.decode(_IDENTITY_MAGIC, data, where), (bytes, tuple, str, bytes))
         cluster_id, timeline, node_id, storage_id = fields
@@ -107,12 +128,12 @@ def encode_vote_slot(sequence: int, vote: Vote) -> bytes:
 
 
 def decode_vote(data: bytes, where: str) -> tuple[int, Vote]:
-    """(sequence, vote) of the newest readable slot; Corrupt if neither is readable."""
+    """Return (sequence, vote) from the newest readable slot. One corrupt slot is tolerated."""
     return _slot_value(record.decode_slots(_VOTE_MAGIC, data, where), Vote, where)
 
 
 def decode_vote_slot(data: bytes, slot: int, where: str) -> tuple[int, Vote]:
-    """(sequence, vote) of one slot; Corrupt if any byte of the slot is wrong."""
+    """Return (sequence, vote) from one slot, all of whose bytes must be intact."""
     return _slot_value(record.decode_slot(_VOTE_MAGIC, data, slot, where), Vote, where)
 
 
@@ -121,12 +142,12 @@ def encode_mark_slot(sequence: int, mark: SyncMark) -> bytes:
 
 
 def decode_mark(data: bytes, where: str) -> tuple[int, SyncMark]:
-    """(sequence, mark) of the newest readable slot; Corrupt if neither is readable."""
+    """Return (sequence, mark) from the newest readable slot. One corrupt slot is tolerated."""
     return _slot_value(record.decode_slots(_MARK_MAGIC, data, where), SyncMark, where)
 
 
 def decode_mark_slot(data: bytes, slot: int, where: str) -> tuple[int, SyncMark]:
-    """(sequence, mark) of one slot; Corrupt if any byte of the slot is wrong."""
+    """Return (sequence, mark) from one slot, all of whose bytes must be intact."""
     return _slot_value(record.decode_slot(_MARK_MAGIC, data, slot, where), SyncMark, where)
 
 
@@ -139,13 +160,13 @@ def _slot_value(payload: tuple[object, ...], cls: type[T], where: str) -> tuple[
 
 
 def encode_note(words: Sequence[str]) -> bytes:
-    """A few words that only this node reads again, after their checksum."""
+    """Encode a few strings that only this node reads again, preceded by their checksum."""
     text = "\0".join(words).encode()
     return b"%08x\0%b" % (crc32c(text), text)
 
 
 def decode_note(data: bytes, path: str) -> list[str]:
-    """The words. Corrupt if the checksum does not fit."""
+    """Verify the checksum of a note, and return its strings."""
     checksum, _, text = data.partition(b"\0")
     if checksum != b"%08x" % crc32c(text):
         raise Corrupt(f"{path}: its checksum does not fit")
@@ -153,12 +174,12 @@ def decode_note(data: bytes, path: str) -> list[str]:
 
 
 def encode_committed(timeline: Timeline, point: LogPoint) -> bytes:
-    """The note `raft/committed`."""
+    """Encode `raft/committed`, which names the last entry that was committed and durable at a clean stop."""
     return encode_note([str(timeline), *map(str, point)])
 
 
 def decode_committed(data: bytes, path: str) -> tuple[str, LogPoint]:
-    """The name of the timeline, and the entry. Corrupt if the file is not such a note."""
+    """Decode `raft/committed` into the name of the timeline and the position of the entry."""
     try:
         timeline, index, term, chain = decode_note(data, path)
         return timeline, LogPoint(int(index), int(term), int(chain))
@@ -167,8 +188,10 @@ def decode_committed(data: bytes, path: str) -> tuple[str, LogPoint]:
 
 
 class Skipped(NamedTuple):
-    """Which entries in (`after`, `through`] of a timeline had no effect. `flags` has one byte per entry, 1
-    for those; trailing zeros may be missing."""
+    """Records for watches which entries in (`after`, `through`] of a timeline had no effect.
+
+    `flags` has one byte per entry, which is 1 if it had no effect. Trailing zeros may be missing.
+    """
 
     timeline: str
     after: int
@@ -177,13 +200,13 @@ class Skipped(NamedTuple):
 
 
 def encode_skipped(skipped: Skipped) -> bytes:
-    """The note `raft/skipped`."""
+    """Encode `raft/skipped`."""
     flags = zlib.compress(skipped.flags, 1).hex()
     return encode_note([skipped.timeline, str(skipped.after), str(skipped.through), flags])
 
 
 def decode_skipped(data: bytes, path: str) -> Skipped:
-    """Corrupt if the file is not such a note."""
+    """Decode `raft/skipped`."""
     try:
         timeline, after, through, flags = decode_note(data, path)
         return Skipped(timeline, int(after), int(through), zlib.decompress(bytes.fromhex(flags)))

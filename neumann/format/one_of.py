@@ -1,8 +1,11 @@
-"""The condition `one_of`, which merges several ranges of one index. PURE.
+"""Implements `one_of`, the condition of `find` that matches any of several values. No I/O.
 
-Each value gives the positions of its rows another prefix (find.py). The query is written for the lowest
-prefix, and the *merged position* of a row has that prefix in place of its own. So bounds, cursors and pages
-work as they do for a single value.
+An index orders rows by *position*: bytes that begin with the values of the conditions (find.py). So each
+value of a `one_of` selects its own range of the index, with its own prefix.
+
+To merge these ranges, the query is written for the lowest prefix, and a row's *merged position* has that
+prefix in place of its own. With the prefixes A and B, the row at B+x is ordered as if it were at A+x. Bounds,
+cursors and pages then work as they do for a single value.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ def one_of(values: Iterable[Any]) -> OneOf:
     """
     if isinstance(values, str | bytes | bytearray) or not isinstance(values, Iterable):
         raise BadInput(f"one_of takes a list of values, not a {type(values).__name__}")
+
     taken = tuple(islice(values, VALUES_MAX + 1))
     if len(taken) > VALUES_MAX:
         raise BadInput(f"one_of takes at most {VALUES_MAX} values", remedy="divide them among several calls")
@@ -81,7 +85,7 @@ class Prefixes(tuple[bytes, ...]):
         return query._replace(high=self[-1] + END) if self else query
 
     def merged(self, position: bytes) -> bytes:
-        """Return the merged position of a row. That of a row with another value stays outside the query."""
+        """Return the merged position of a row. A row that matches no value stays outside the query."""
         number = bisect_right(self, position) - 1
         if number > 0 and position.startswith(self[number]):
             return self[0] + position.removeprefix(self[number])

@@ -1,4 +1,4 @@
-"""Small records on disk: a checksummed MessagePack array after a magic number, and files of two slots.
+"""Encodes and decodes the *record*, the checksummed container of small files such as a manifest.
 
     offset bytes field
          0     8 magic        identifies the record and its version
@@ -10,8 +10,10 @@ The checksum covers the magic too, so a reader can tell a later version from a c
 have the same offsets in every version. A record fills its file.
 
 A **two-slot** file holds two records, each padded with zeros to SLOT_BYTES. The writer writes and syncs them
-in turn. At start it makes them equal before it sends any reply. The readable slot with the higher sequence
-counts; the sequence is the first element of the payload.
+in turn, so a crash tears at most one. At startup, a node makes them equal before it sends any reply. The
+readable slot with the higher sequence counts; the sequence is the first element of the payload.
+
+The parameter `where` names the file in errors.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from neumann.format.checksum import crc32c
 
 _HEAD = struct.Struct("<8sII")
 _MAGIC_BYTES = 8
-_NAME_BYTES = 6
+_NAME_BYTES = 6  # A magic is a name and two digits of version, as in b"NEUMAN01".
 _CRC_END = 12
 SLOT_BYTES = 4096
 SLOT_COUNT = 2
@@ -40,8 +42,10 @@ def encode(magic: bytes, payload: object) -> bytes:
 
 
 def decode(magic: bytes, data: bytes, where: str) -> tuple[Any, ...]:
-    """The payload of the record that fills `data`, arrays as tuples; Corrupt or FormatTooNew names
-    `where`."""
+    """Return the payload of the record that fills `data`, with arrays as tuples.
+
+    Raises FormatTooNew for an intact record of a later version, and Corrupt for any other mismatch.
+    """
     payload, end = _decode(magic, data, where)
     if end != len(data):
         raise Corrupt(f"{where}: {len(data) - end} bytes follow the record")
@@ -49,16 +53,19 @@ def decode(magic: bytes, data: bytes, where: str) -> tuple[Any, ...]:
 
 
 def _decode(magic: bytes, data: bytes, where: str) -> tuple[tuple[Any, ...], int]:
-    """(payload, end) of the record at the start of `data`."""
+    """Return the payload and the end offset of the record at the start of `data`."""
     if len(data) < _HEAD.size:
         raise Corrupt(f"{where}: {len(data)} bytes are too few for its header")
     actual, crc, length = _HEAD.unpack_from(data)
     end = _HEAD.size + length
+
+    # The version is checked after the checksum, so that corruption is not taken for a later release.
     if actual[:_NAME_BYTES] != magic[:_NAME_BYTES]:
         raise Corrupt(f"{where}: starts with {actual!r} and not with {magic!r}")
     if len(data) < end or crc != crc32c(actual + data[_CRC_END:end]):
         raise Corrupt(f"{where}: fails its checksum")
     check_version(actual, magic, where)
+
     try:
         payload = msgpack.unpackb(data[_HEAD.size : end], use_list=False, raw=False, strict_map_key=False)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -69,7 +76,10 @@ def _decode(magic: bytes, data: bytes, where: str) -> tuple[tuple[Any, ...], int
 
 
 def check_version(actual: bytes, magic: bytes, where: str) -> None:
-    """Raise unless `found`, from under a good checksum, is `magic`: 6 bytes of name, 2 digits of version."""
+    """Raise FormatTooNew if the magic `actual` has a later version than `magic`, or Corrupt if it differs.
+
+    The caller must have verified a checksum that covers `actual`.
+    """
     if actual == magic:
         return
     if actual[_NAME_BYTES:] > magic[_NAME_BYTES:]:
@@ -81,14 +91,14 @@ def check_version(actual: bytes, magic: bytes, where: str) -> None:
 
 
 def encode_slot(magic: bytes, payload: tuple[object, ...]) -> bytes:
-    """One slot of a two-slot file, padded. `payload[0]` is the sequence, which the writer increments."""
+    """Encode one padded slot. `payload[0]` is the sequence, which the writer increments."""
     data = encode(magic, payload)
     assert len(data) <= SLOT_BYTES
     return data.ljust(SLOT_BYTES, b"\0")
 
 
 def decode_slots(magic: bytes, data: bytes, where: str) -> tuple[Any, ...]:
-    """The payload of the newest readable slot; Corrupt if neither is readable."""
+    """Return the payload of the newest readable slot. Raise Corrupt if neither is readable."""
     readable: list[tuple[Any, ...]] = []
     first_error: Corrupt | None = None
     for slot in range(SLOT_COUNT):
@@ -96,6 +106,7 @@ def decode_slots(magic: bytes, data: bytes, where: str) -> tuple[Any, ...]:
             readable.append(decode_slot(magic, data, slot, where))
         except Corrupt as error:
             first_error = first_error or error
+
     if not readable:
         assert first_error is not None
         raise first_error
@@ -103,10 +114,11 @@ def decode_slots(magic: bytes, data: bytes, where: str) -> tuple[Any, ...]:
 
 
 def decode_slot(magic: bytes, data: bytes, slot: int, where: str) -> tuple[Any, ...]:
-    """The payload of one slot of a two-slot file; Corrupt if any byte of the slot is wrong."""
+    """Return the payload of one slot. Raise Corrupt if any of its bytes is wrong, including the padding."""
     where = f"{where}, slot {slot}"
     part = data[slot * SLOT_BYTES : (slot + 1) * SLOT_BYTES]
     payload, end = _decode(magic, part, where)
+
     if len(part) != SLOT_BYTES or any(part[end:]):
         raise Corrupt(f"{where}: the record is not followed by zeros to the end of the slot")
     if not payload or type(payload[0]) is not int:

@@ -17,10 +17,15 @@ _MAGIC = b"NEURST01"
 
 
 class Restored(NamedTuple):
-    """The reached point is the last entry that was taken from the parent timeline.
+    """The request and the result of the restore that created this state.
 
-    fingerprint: 32 bytes that stand for the request. timeline: the new one. digest: the content digest.
-    made_ns: the time of the restore.
+    Attributes:
+        fingerprint: 32 bytes that identify the request.
+        timeline: The new timeline.
+        reached_index: The last entry that was taken from the parent timeline.
+        reached_time_ns: The time of that entry.
+        digest: The content digest of the rows (see `table.content_bytes`).
+        made_ns: The time of the restore.
     """
 
     purpose: str
@@ -39,7 +44,7 @@ def encode(restored: Restored) -> bytes:
 
 
 def decode(data: bytes, where: str) -> Restored:
-    """The record in `data`; Corrupt names `where`."""
+    """Decode `raft/restored`, or raise Corrupt. `where` names the file in errors."""
     try:
         purpose, fingerprint, timeline, *rest = record.decode(_MAGIC, data, where)
         plain = (purpose, fingerprint, build(Timeline, timeline), *rest)

@@ -1,7 +1,11 @@
-"""A `find` as its caller sees it: the query, where it resumes, and its text cursor. PURE.
+"""Builds the requests of a `find`, and the text cursors with which its caller gets the next page. No I/O.
 
-A cursor is a row's position without the values of `where`, after a digest. The digest also covers the table,
-`where` and `order_by`, so that another query refuses the cursor. Bounds and direction may change.
+A query selects a range of *positions*, the byte strings by which rows are ordered (find.py). They all begin
+with a *prefix* that encodes the values of `where`. The remaining *suffix* locates a row within the result.
+
+A cursor is a digest and a row's suffix, in base64. The digest also covers the table, `where` and `order_by`,
+so that another query refuses the cursor. Bounds and direction may change between pages. HTTP wraps the cursor
+in a hexadecimal form that release 0.5.0 accepts too (`Search.http_cursor_at`).
 """
 
 from __future__ import annotations
@@ -21,27 +25,35 @@ from neumann.format.one_of import NO_PREFIXES, Prefixes, field_with_one_of
 from neumann.format.sort_keys import INCOMPARABLE, NO_VALUE
 
 CURSOR_MARK = "p"
-"""It tells a cursor from those of HTTP, which are hexadecimal."""
+"""Begins a cursor, and distinguishes it from HTTP cursors, which are hexadecimal."""
 _DIGEST_BYTES = 8
 _ENCLOSED = b"\xffcursor:"
-"""It precedes the cursor within an HTTP cursor. Its first byte sorts after any byte of a key."""
+"""Precedes the cursor within an HTTP cursor. Its first byte sorts after any byte of a key."""
 
 Place = tuple[str, bytes] | bytes
-"""The key and the packed value of a row, or its position without the prefix."""
+"""Locates a row in a result, either by its key and packed value, or by its suffix."""
 
 
 class Search(NamedTuple):
-    """`whole` selects the rows regardless of `after`. Their merged positions all begin with `prefix`."""
+    """A query, together with the row after which it resumes.
+
+    Attributes:
+        whole: The query for all rows, regardless of `after`.
+        prefix: The common start of their positions, or with `one_of`, of their merged positions (one_of.py).
+        order: The `order_by` field, if there is one.
+        suspicions: Likely mistakes that the node should check for (mistakes.py).
+        after: The row after which to resume, or None to start at the beginning.
+        one_of: The prefix for each value of a `one_of` condition.
+        checks_types: Whether to ask the node for the types of the `order_by` field.
+    """
 
     whole: Query
     prefix: bytes
     order: tuple[Field, ...]
-    """The `order_by` field, if there is one."""
     suspicions: tuple[Suspicion, ...]
     after: Place | None = None
     one_of: Prefixes = NO_PREFIXES
     checks_types: bool = False
-    """Whether to ask the node for the types of the `order_by` field."""
 
     @property
     def query(self) -> Query:
@@ -60,6 +72,7 @@ class Search(NamedTuple):
 
     def can_compare(self, stored_types: bytes) -> bool:
         """Return whether values of these types can be compared with each other, and with the bounds."""
+        # A type is one byte, the first of a sort key. Add that of the lower bound, if there is one.
         types = stored_types + self.whole.low.removeprefix(self.prefix)[:1]
         return len(set(types)) <= 1 and INCOMPARABLE not in types
 
@@ -81,12 +94,12 @@ class Search(NamedTuple):
         enclosed = _ENCLOSED + self.cursor_at(position.removeprefix(self.prefix)).encode()
         if not self.whole.fields:  # Only the key after the last NUL counts.
             return (b"\0" + enclosed + position).hex()
-        if self.whole.reverse:
+        if self.whole.reverse:  # Just below the row's position, instead of just above it.
             return (position[:-1] + bytes([position[-1] - 1]) + enclosed).hex()
         return (position + b"\0" + enclosed).hex()
 
     def resume_http(self, cursor: str) -> Search:
-        """`resume` that also accepts a cursor of release 0.5.0, which is a bare position in hexadecimal."""
+        """Resume like `resume`, but also accept a cursor of release 0.5.0: a bare position in hexadecimal."""
         with suppress(ValueError):
             position = bytes.fromhex(cursor)
             if position and position.startswith(self.prefix) and _ENCLOSED not in position:
@@ -97,9 +110,11 @@ class Search(NamedTuple):
         """Return the search that continues at a cursor, or raise BadInput. An empty one is the beginning."""
         if not cursor:
             return self
+
         with suppress(ValueError):
             bare = cursor if cursor.startswith(CURSOR_MARK) else _enclosed_in(cursor)
             rest = base64.urlsafe_b64decode(bare.removeprefix(CURSOR_MARK) + "==")[_DIGEST_BYTES:]
+            # Encoding it again verifies the digest.
             if self.cursor_at(rest) == bare:
                 return self._replace(after=rest)
         raise BadInput(
@@ -111,7 +126,10 @@ class Search(NamedTuple):
         return place if isinstance(place, bytes) else position_of(self.order, *place)
 
     def _digest(self, rest: bytes) -> bytes:
-        """It omits aliases, defaults and coercion, so a cursor outlives such changes of a model."""
+        """Return the digest that ties a suffix to this query.
+
+        It omits aliases, defaults and coercion, so a cursor outlives such changes of a model.
+        """
         fields = [(field.names[0], field.without_coercion().kind) for field in self.whole.fields]
         identity = pack_value(
             [self.whole.table, fields, len(self.order), self.prefix, rest, *self.one_of[1:]]
@@ -134,7 +152,8 @@ def make_search(
     reverse: bool = False,
     field_of: Callable[[str], Field] = plain_field,
 ) -> Search:
-    """Build a search from values in their stored form."""
+    """Build a search from the arguments of `find`, whose values must be in their stored form."""
+    # First build an ordinary query, with None as a placeholder for a `one_of`.
     chosen = field_with_one_of(where)
     equalities = where if chosen is None else {**where, chosen: None}
     query = make_query(
@@ -145,6 +164,8 @@ def make_search(
     order = query.fields[len(where) :]
     if chosen is None:
         return Search(query, prefix, order, suspicions)
+
+    # Then move its bounds from the placeholder's prefix to the lowest real one.
     one_of = _prefixes_of(where, chosen, field_of)
     low, high = (one_of[0] + bound.removeprefix(prefix) for bound in (query.low, query.high))
     return Search(query._replace(low=low, high=high), one_of[0], order, suspicions, one_of=one_of)
@@ -152,8 +173,10 @@ def make_search(
 
 def _prefixes_of(where: Mapping[str, Any], chosen: str, field_of: Callable[[str], Field]) -> Prefixes:
     """Return a prefix for each distinct value of the field that has `one_of`."""
+    # A prefix has the fields in the order of their names.
     before = prefix_of({name: value for name, value in where.items() if name < chosen}, field_of)
     after = prefix_of({name: value for name, value in where.items() if name > chosen}, field_of)
     field = field_of(chosen)
+    # An empty `one_of` still needs a prefix, so it gets one that no row has.
     keys = {operand_key(field, value) for value in where[chosen].values} or {NO_VALUE}
     return Prefixes(before + key + after for key in sorted(keys))

@@ -1,4 +1,6 @@
-"""A segment file: a header, then frames, and nothing else.
+"""Encodes and decodes the header of a segment, which is one file of the write-ahead log.
+
+Only frames follow the header. frame.py describes them, and the *chain values* that link them.
 
     offset bytes field
          0     8 magic            SEGMENT_MAGIC
@@ -56,9 +58,10 @@ def encode_header(header: SegmentHeader) -> bytes:
 
 
 def decode_header(data: bytes, where: str) -> SegmentHeader:
-    """Read and check the header; Corrupt or FormatTooNew names `where`."""
+    """Read and verify the header, or raise Corrupt or FormatTooNew. `where` names the file in errors."""
     if len(data) < SEGMENT_HEADER_BYTES:
         raise Corrupt(f"{where}: {len(data)} bytes are too few for a segment's header")
+
     magic, crc, version, cluster_id, counter, random, first_index, term, chain = _HEADER.unpack_from(data)
     if magic != SEGMENT_MAGIC:
         raise Corrupt(f"{where}: is not a log segment, or its header is corrupt")
@@ -69,4 +72,5 @@ def decode_header(data: bytes, where: str) -> SegmentHeader:
             f"{where}: segment format {version}; this release reads {SEGMENT_VERSION}",
             remedy="use the release that wrote it, or a newer one",
         )
+
     return SegmentHeader(cluster_id, Timeline(counter, random), first_index, term, chain)

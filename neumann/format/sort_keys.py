@@ -1,8 +1,11 @@
-"""Encodes a stored value as bytes that compare as `find` compares the value. PURE.
+"""Encodes a stored value as a *sort key*: bytes that compare as `find` compares the value. No I/O.
 
-The first byte is the type, and the types sort in the order of the constants below. No sort key is a prefix of
-another, so several can be concatenated. Clients and nodes exchange sort keys, so the encoding of a kind must
-never change. They are never stored.
+A field's *kind* says how to interpret its values. For example, the kind DATETIME orders ISO 8601 strings by
+time, while PLAIN orders them as text. `KINDS` has the encoder of each kind.
+
+The first byte of a sort key is its type, and the types sort in the order of the constants below. No sort key
+is a prefix of another, so several can be concatenated. Clients and nodes exchange sort keys, so the encoding
+of a kind must never change. They are never stored.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+# The kinds.
 PLAIN = "plain"
 DECIMAL = "decimal"
 DATETIME = "datetime"
@@ -24,6 +28,7 @@ NUMBER = "number"
 COERCING = (BOOLEAN, NUMBER)
 """These kinds also read other types, as pydantic does. Values of their own type have plain sort keys."""
 
+# The type bytes, in ascending order.
 NO_VALUE = b"\x00"
 """No row has this sort key."""
 MISSING = b"\x01"
@@ -33,8 +38,8 @@ _NUMBER = b"\x04"
 _NAN = b"\x05"
 _TEXT = b"\x06"
 _BYTES = b"\x07"
-NAIVE = b"\x08"
-INSTANT = b"\x09"
+NAIVE = b"\x08"  # A datetime without a time zone.
+INSTANT = b"\x09"  # A datetime with one.
 INCOMPARABLE = b"\x0a"
 """A list, a map, an extension type, or a value that does not parse as its kind."""
 
@@ -49,7 +54,7 @@ _BOOLEANS: dict[object, bool] = {
     **dict.fromkeys((1, "1", "on", "t", "true", "y", "yes"), True),
 }
 _INTEGER_DIGITS_MAX = 20
-_INVERTED = bytes(reversed(range(256)))
+_INVERTED = bytes(reversed(range(256)))  # Inverting each byte reverses the order, for negative numbers.
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _pack_double = struct.Struct(">d").pack
@@ -66,7 +71,7 @@ def sort_key(kind: str, value: Any) -> bytes:
 
 
 def sort_keys(kind: str, values: Iterable[Any]) -> list[bytes]:
-    """HOT PATH. `sort_key` for many values, without a call for each ordinary text."""
+    """Return the `sort_key` of each value. This is a hot path, so ordinary text is encoded inline."""
     is_plain = kind == PLAIN
     return [
         _TEXT + value.encode() + b"\0\0"
@@ -77,10 +82,11 @@ def sort_keys(kind: str, values: Iterable[Any]) -> list[bytes]:
 
 
 def split_first(kind: str, data: bytes) -> tuple[bytes, bytes] | None:
-    """Return the sort key that `data` begins with, and the rest. None if it is cut short, or a decimal."""
+    """Split `data` into its first sort key and the rest. Return None if that is truncated, or a decimal."""
     mark = data[:1]
     if not mark or kind == DECIMAL:
         return None
+
     if kind == UUID_KIND and mark == _BYTES:
         size = 17
     elif mark in (_TEXT, _BYTES):
@@ -108,18 +114,22 @@ def _plain(value: Any) -> bytes:
 
 
 def _terminated(data: bytes) -> bytes:
+    """Append two NULs and escape those inside, so that order is kept and no result is a prefix of another."""
     return data.replace(b"\0", b"\0\xff") + b"\0\0"
 
 
 def _signed(number: int, size: int) -> bytes:
+    """Encode a signed integer in `size` bytes, offset so that negative numbers sort first."""
     return (number + (1 << (8 * size - 1))).to_bytes(size, "big")
 
 
 def _number(value: float) -> bytes:
-    """The nearest float, and then the rounding error, which tells large integers apart."""
+    """Encode a number as the nearest float, and then the rounding error, which tells large integers apart."""
     nearest = float(value)
     if math.isnan(nearest):
         return _NAN
+
+    # The big-endian bytes of non-negative floats sort as the floats do.
     magnitude = _pack_double(abs(nearest))
     ordered = b"\0" + magnitude.translate(_INVERTED) if nearest < 0 else b"\1" + magnitude
     error = value - int(nearest) if isinstance(value, int) else 0
@@ -127,12 +137,14 @@ def _number(value: float) -> bytes:
 
 
 def _decimal(value: Any) -> bytes:
-    """The sign, the exponent and the significant digits. It uses no arithmetic, which would round."""
+    """Encode a decimal's sign, exponent and significant digits, without arithmetic, which would round."""
     if type(value) not in (str, int, float):
         return INCOMPARABLE
     number = Decimal(str(value))
     if number.is_nan():
         return _NAN
+
+    # The sign byte is 0 for a negative number, 1 for zero, and 2 for a positive number.
     if number.is_zero():
         return _NUMBER + b"\1"
     if number.is_infinite():
@@ -165,11 +177,15 @@ def _boolean(value: Any) -> bytes:
 
 
 def _coerced_number(value: Any) -> bytes:
+    """Encode a number, a bool, or the text of a number."""
     if type(value) in (bool, int, float):
         return _number(value)
+
     text = value.decode() if type(value) is bytes else value
     if type(text) is not str or not text.strip().isascii():
         return INCOMPARABLE
+
+    # Keep an integer exact, because a float would round a large one.
     exact = Decimal(text)
     is_integer = exact.is_finite() and exact.adjusted() < _INTEGER_DIGITS_MAX and exact == int(exact)
     return _number(int(exact) if is_integer else float(exact))

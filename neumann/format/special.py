@@ -1,7 +1,8 @@
-"""Special entries: what a leader tells the log itself. Each is alone in its frame.
+"""Encodes and decodes special entries: the log entries that concern the cluster itself, and write no row.
 
-The frame's kind identifies the entry; the body is one MessagePack array of the fields below, in order. An
-entry that can't be decoded changes nothing, on any node (R3): `decode` then returns None.
+A leader writes each one alone in a frame. The frame's kind identifies the entry's class, and the body is one
+MessagePack array of that class's fields, in order. An entry that can't be decoded changes nothing, on any
+node (rule R3 in docs/internals/architecture.md).
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Publish(IntEnum):
 
 
 TIME_ERROR_MAX_NS = 2_000_000_000
-"""Log time that may be further from the truth is wrong: a restore to such a time is refused."""
+"""Log time with a larger possible error is unreliable, and a restore to such a time is refused."""
 
 
 class Noop(NamedTuple):
@@ -35,22 +36,24 @@ class Noop(NamedTuple):
 
 
 class Marker(NamedTuple):
-    """A boundary in the log.
+    """Tells every replica to act at this index, for example to end the segment or take a snapshot.
 
-    seal              the segment ends after this frame
-    snapshot          every replica makes its snapshot at exactly this index
-    name              a restore point, "" for none
-    reported_index,
-    reported_digest   the newest snapshot that a majority reported; 0 and b"" for none
-    publish           whether the snapshot is also published; implies snapshot and seal
-    compaction        the index of the marker that chose the compaction installed here, 0 for none; from
-                      feature level 4 on, the marker's own index orders a merge of all table files
-    clock_ns          the median of the voters' clocks when the marker was made; its frame has the log time
-    spread_ns         the most that a majority of these clocks was apart, or that their median stepped by,
-                      since the marker before
-    clocks            how many were heard; 0 in a marker that does not say how true its time is
+    The last three fields show how accurate the frame's timestamp, the *log time*, is. They were added in
+    feature level 2, and a marker without them has the bytes of level 1.
 
-    The last three came with feature level 2. A marker without them has the bytes of level 1.
+    Attributes:
+        seal: The segment ends after this frame.
+        snapshot: Every replica takes a snapshot at exactly this index.
+        name: The name of a restore point, or "".
+        reported_index: The index of the newest snapshot that a majority reported, or 0.
+        reported_digest: The digest of that snapshot, or b"".
+        publish: Whether the snapshot is also published. That implies `snapshot` and `seal`.
+        compaction: The index of the marker that chose the compaction which is installed here, or 0. From
+            feature level 4 on, this marker's own index orders a merge of all table files.
+        clock_ns: The median of the voters' clocks when the marker was created.
+        spread_ns: The most that a majority of these clocks was apart, or that their median stepped by, since
+            the previous marker.
+        clocks: How many clocks were known, or 0 if the marker has no clock readings.
     """
 
     seal: bool = False
@@ -66,11 +69,11 @@ class Marker(NamedTuple):
     clocks: int = 0
 
     def time_error_ns(self, time_ns: int) -> int:
-        """How wrong the log time at its frame, which is `time_ns`, may be."""
+        """Return the possible error of `time_ns`, the log time of this marker's frame, or 0 if unknown."""
         return max(self.spread_ns, abs(time_ns - self.clock_ns)) if self.clocks else 0
 
     def time_is_unreliable(self, time_ns: int) -> bool:
-        """Whether that is more than a true time may have."""
+        """Return whether the possible error of that log time exceeds TIME_ERROR_MAX_NS."""
         return self.time_error_ns(time_ns) > TIME_ERROR_MAX_NS
 
 
@@ -95,7 +98,10 @@ class Archived(NamedTuple):
 
 
 class Break(NamedTuple):
-    """The entries first..last will never be archived; with first == 0 archiving ends here (R7)."""
+    """Declares that the entries `first` to `last` will never be archived.
+
+    If `first` is 0, archiving ends here (rule R7).
+    """
 
     first: int
     last: int
@@ -134,9 +140,10 @@ def check_level(level: int, where: str) -> None:
 
 
 def encode(special: Special) -> tuple[Kind, bytes]:
-    """(kind, body) for format.frame.encode."""
+    """Return the kind and the body of the frame for this entry, to pass to `frame.encode`."""
     if isinstance(special, Marker) and special.publish:
         assert special.snapshot and special.seal, "publish implies snapshot and seal"
+
     fields: tuple[object, ...] = special
     if isinstance(special, Marker) and not special.clocks:
         fields = special[:_MARKER_FIELDS_OF_LEVEL_1]
@@ -145,7 +152,7 @@ def encode(special: Special) -> tuple[Kind, bytes]:
 
 
 def decode(frame: Frame) -> Special | None:
-    """The special entry in this frame, or None if it can't be decoded."""
+    """Return the special entry in this frame, or None if it can't be decoded."""
     try:
         fields = msgpack.unpackb(frame.body, use_list=False, raw=False)
         return _build(frame.header.kind, fields)

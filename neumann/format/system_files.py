@@ -9,11 +9,14 @@ _NAMES = frozenset({"Thumbs.db", "desktop.ini", "lost+found", "System Volume Inf
 
 
 def is_system_file(name: str) -> bool:
-    """Whether this is a name like `@eaDir`, `.DS_Store` or `._x.json`. No file of a repository has one."""
+    """Return whether the name is like `@eaDir`, `.DS_Store` or `._x.json`. No repository file has one."""
     return name.startswith(_PREFIXES) or name in _NAMES
 
 
 def has_content(listed: Iterable[str]) -> bool:
-    """Whether a directory with these names holds more than system files. Any other unknown name counts,
-    because it may be a compressed segment, or a snapshot that an operator has renamed."""
+    """Return whether a directory with these names holds more than system files.
+
+    Any other unknown name counts, because it may be a compressed segment, or a snapshot that an operator has
+    renamed.
+    """
     return not all(map(is_system_file, listed))

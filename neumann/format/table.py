@@ -1,4 +1,7 @@
-"""The table file (SSTable): an immutable file of rows in the order of their addresses.
+"""Encodes and decodes the pieces of a table file (SSTable), an immutable file of sorted rows.
+
+Rows are sorted by *address*: the name of the user's table, a NUL and the key. A *tombstone* records that a
+row was deleted. storage/store/ does the I/O. The layout, with sizes in bytes:
 
     magic            8   "NEUTAB" and the version "01"
     blocks               in sequence, each:
@@ -27,6 +30,8 @@ The name of a table is its digest: BLAKE2b-256 over the uncompressed contents of
 another release of LZ4, which may compress differently, changes no digest; and the filters follow from the
 rows. All of this is feature level 1. `block_bytes` is set for each cluster and is part of its manifests. A
 table has no cluster id: its content names it, and the manifest that lists it names its cluster.
+
+The decoders raise Corrupt for invalid bytes. Their parameter `where` names the location in that error.
 """
 
 from __future__ import annotations
@@ -52,19 +57,22 @@ HEADER_BYTES = len(MAGIC)
 ROW_WEIGHT = 16
 _COMPRESSIBLE_BYTES_MIN = 512
 FILTER_BLOCKS = 64
-PRINT_BYTES = 2
+PRINT_BYTES = 2  # The size of a fingerprint.
 PIECE_BYTES_MAX = 16 * 1024 * 1024
-"""More than any block or filter has: a block ends with the row that fills it."""
+"""An upper bound on the size of a block or filter, since a block ends with the row that fills it."""
+
 _CRC_BYTES = 4
 _LENGTH_BYTES: Final = {0xDC: 3, 0xDD: 5}
-"""By its first byte, how many bytes the length of a packed array takes, if not one."""
+"""The size of a MessagePack array's header, by its first byte. Any other array has a header of one byte."""
 _NO_SURROGATES = bytes.maketrans(bytes(range(0xD8, 0xE0)), bytes(range(0xE0, 0xE8)))
-"""UTF-16 would join two prints with such bytes. So a few different prints look alike, which costs a read."""
+"""Replaces the bytes of UTF-16 surrogates, with which `searchable` would join two fingerprints into one
+character. A few different fingerprints then look alike, which costs a needless read."""
+
 _BLOCK = struct.Struct("<III")
 _FOOTER = struct.Struct("<IIQQQ32s28sI8s")
 FOOTER_BYTES = _FOOTER.size
 assert FOOTER_BYTES == 104
-_FOOTER_COVERED = FOOTER_BYTES - 12
+_FOOTER_COVERED = FOOTER_BYTES - 12  # The footer up to its CRC and magic.
 
 Version = tuple[bytes | None, int, int]
 """One version of a row: its packed value (None: deleted), its revision, its time in nanoseconds."""
@@ -82,11 +90,11 @@ class Columns(NamedTuple):
         return self.values[position], self.revisions[position], self.times[position]
 
     def count_tombstones(self) -> int:
-        """How many rows are deleted. `all` is the quick way to see that none is."""
+        """Count the deleted rows. `all` is a fast check for the case that there are none."""
         return 0 if all(self.values) else self.values.count(None)
 
     def cut(self, start: int, stop: int) -> Columns:
-        """The rows start to stop-1."""
+        """Return the rows in the slice [start:stop]."""
         return Columns(
             self.keys[start:stop], self.values[start:stop], self.revisions[start:stop], self.times[start:stop]
         )
@@ -96,7 +104,7 @@ NO_ROWS = Columns((), (), (), ())
 
 
 def stored_weight(key: str, value: bytes | None) -> int:
-    """A row's approximate share of a compressed block, relative to the other rows. It shapes no file."""
+    """Estimate a row's share of a compressed block, relative to other rows. This affects no file's layout."""
     stored = value or b""
     if len(stored) >= _COMPRESSIBLE_BYTES_MIN:
         stored = lz4.block.compress(stored)
@@ -104,12 +112,19 @@ def stored_weight(key: str, value: bytes | None) -> int:
 
 
 def concatenate(parts: Sequence[Columns]) -> Columns:
+    """Join several runs of rows, column by column."""
     return Columns(*[reduce(iadd, column, []) for column in zip(*parts, strict=True)])
 
 
 class Index(NamedTuple):
-    """Where a table's blocks are. Block n has the rows from first_keys[n] on and ends at the offset ends[n];
-    row_ends[n] counts the rows of all blocks up to its end."""
+    """Locates the blocks and filters of a table file.
+
+    Attributes:
+        first_keys: For each block, the address of its first row.
+        ends: For each block, the file offset at which it ends.
+        row_ends: For each block, the number of rows in it and all earlier blocks.
+        last_key: The address of the file's last row.
+    """
 
     first_keys: Sequence[str]
     ends: Sequence[int]
@@ -119,19 +134,22 @@ class Index(NamedTuple):
     @property
     def filters_bytes(self) -> int:
         """Size of all filters together; they begin at ends[-1]."""
-        count = -(-len(self.ends) // FILTER_BLOCKS)
+        count = -(-len(self.ends) // FILTER_BLOCKS)  # Rounded up.
         return count * _CRC_BYTES + self.row_ends[-1] * PRINT_BYTES
 
     def filter_extent(self, number: int) -> tuple[int, int]:
-        """(offset, bytes) of filter `number`."""
+        """Return the file offset and the size of filter `number`."""
         before = self.rows_before(number * FILTER_BLOCKS)
         last = min((number + 1) * FILTER_BLOCKS, len(self.ends)) - 1
         offset = self.ends[-1] + number * _CRC_BYTES + before * PRINT_BYTES
         return offset, _CRC_BYTES + (self.row_ends[last] - before) * PRINT_BYTES
 
     def matches_filter(self, number: int, prints: bytes) -> bool:
-        """Whether these prints fit the first key of each block of filter `number`. Neither its checksum
-        nor the table's digest covers its position, and a misplaced filter would hide rows."""
+        """Return whether these fingerprints match the first key of each block that filter `number` covers.
+
+        Neither a filter's checksum nor the file's digest covers its position, and a misplaced filter would
+        hide rows.
+        """
         first = number * FILTER_BLOCKS
         keys = self.first_keys[first : first + FILTER_BLOCKS]
         before = self.rows_before(first)
@@ -154,20 +172,21 @@ class Footer(NamedTuple):
     digest: bytes
 
     def ref(self, index: Index) -> TableRef:
-        """How a manifest names this table."""
+        """Return the entry with which a manifest lists this file."""
         return TableRef(
             self.digest, self.rows, self.tombstones, self.raw_bytes, index.first_keys[0], index.last_key
         )
 
 
 def encode_content(rows: Columns) -> bytes:
-    """A block's content, uncompressed. The digest covers this."""
+    """Encode rows as the uncompressed content of a block, which is what the file's digest covers."""
     assert rows.keys and len(rows.keys) == len(rows.values)
     packed: bytes = msgpack.packb([tuple(column) for column in rows], use_bin_type=True)
     return packed
 
 
 def encode_block(content: bytes) -> bytes:
+    """Compress the content of a block, and prepend its checksum and sizes."""
     stored = lz4.block.compress(content, store_size=False)
     covered = struct.pack("<II", len(content), len(stored)) + stored
     block: bytes = crc32c(covered).to_bytes(4, "little") + covered
@@ -175,12 +194,12 @@ def encode_block(content: bytes) -> bytes:
 
 
 def uncompressed_bytes(block: bytes) -> int:
-    """The size that a stored block claims for its content. It is not checked yet."""
+    """Return the size that a stored block claims for its content, without verifying the block."""
     return int(_BLOCK.unpack_from(block)[1]) if len(block) >= _BLOCK.size else 0
 
 
 def decode_content(block: bytes, where: str) -> bytes:
-    """Check a stored block and return its content; Corrupt names `where`."""
+    """Verify a stored block, and return its decompressed content."""
     if len(block) < _BLOCK.size:
         raise Corrupt(f"{where}: the block is cut short")
     crc, raw_bytes, stored_bytes = _BLOCK.unpack_from(block)
@@ -188,6 +207,7 @@ def decode_content(block: bytes, where: str) -> bytes:
         raise Corrupt(f"{where}: the block fails its checksum")
     if raw_bytes > PIECE_BYTES_MAX:
         raise Corrupt(f"{where}: the block claims {raw_bytes} bytes, and none is so large")
+
     try:
         content: bytes = lz4.block.decompress(memoryview(block)[_BLOCK.size :], uncompressed_size=raw_bytes)
     except (lz4.block.LZ4BlockError, ValueError) as error:
@@ -196,7 +216,7 @@ def decode_content(block: bytes, where: str) -> bytes:
 
 
 def decode_rows(content: bytes, where: str) -> Columns:
-    """The rows in a block's content; Corrupt names `where`."""
+    """Decode all rows in the content of a block."""
     try:
         columns = Columns(*checked(msgpack.unpackb(content, use_list=False, raw=False), (tuple,) * 4))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -207,14 +227,15 @@ def decode_rows(content: bytes, where: str) -> Columns:
 
 
 def find_version(content: bytes, position: int, address: str) -> Version | None:
-    """HOT PATH. The version of the row with this address, if it is at `position` in the content of a block.
+    """Return the version of the row with this address, if it is at `position` in the content of a block.
 
-    It creates no objects for the other rows. None is inconclusive: then call `decode_rows`, which also
-    reports a corrupt block. A test compares the two.
+    This is a hot path, so it creates no objects for the other rows. None is inconclusive: then call
+    `decode_rows`, which also reports a corrupt block. A test compares the two.
     """
     unpacker = msgpack.Unpacker(read_size=len(content), use_list=False, raw=False)
     unpacker.feed(content)
     try:
+        # Skip over the columns to find their offsets. The first begins at 1, after the outer array's header.
         unpacker.read_array_header()
         unpacker.skip()
         values = unpacker.tell()
@@ -222,6 +243,8 @@ def find_version(content: bytes, position: int, address: str) -> Version | None:
         revisions = unpacker.tell()
         unpacker.skip()
         times = unpacker.tell()
+
+        # All columns have the same length, and therefore the same header.
         length = content[1 : 1 + _LENGTH_BYTES.get(content[1], 1)]
         if _element(content, 1, values, length, position) != address:
             return None
@@ -235,10 +258,15 @@ def find_version(content: bytes, position: int, address: str) -> Version | None:
 
 
 def _element(content: bytes, start: int, end: int, length: bytes, position: int) -> Any:
-    """One element of the packed array at start to end-1, which begins with this `length`. MessagePack skips
-    an array in one step, so the elements before it are made an array of their own."""
+    """Decode only the element at `position` of the packed array in content[start:end].
+
+    Raises ValueError unless the array begins with the given header.
+    """
     if not content.startswith(length, start):
         raise ValueError("a column of another length")
+
+    # MessagePack skips a whole array in one call. So replace the header by one (0xDD and a count, 5 bytes)
+    # that makes the preceding elements an array of their own.
     unpacker = msgpack.Unpacker(read_size=end - start + 5, use_list=False, raw=False)
     unpacker.feed(b"\xdd" + position.to_bytes(4, "big"))
     unpacker.feed(memoryview(content)[start + len(length) : end])
@@ -247,22 +275,24 @@ def _element(content: bytes, start: int, end: int, length: bytes, position: int)
 
 
 def fingerprint_of(address: str) -> str:
-    """One row's print, as a character of `searchable`."""
+    """Return a row's fingerprint, as the character to look for in the result of `searchable`."""
     crc = crc32c(address.encode())
     return chr(_NO_SURROGATES[crc & 0xFF] | _NO_SURROGATES[crc >> 8 & 0xFF] << 8)
 
 
 def searchable(prints: bytes) -> str:
-    """Prints as a reader keeps them: one character each. Python finds a character several times as fast as
-    two bytes, and never across two prints."""
+    """Convert stored fingerprints to a string with one character for each.
+
+    Python finds a character several times as fast as two bytes, and never matches across two fingerprints.
+    """
     return prints.translate(_NO_SURROGATES).decode("utf-16-le")
 
 
 def fingerprints_of(addresses: Iterable[str]) -> bytes:
-    """The prints of many rows, joined in this order."""
+    """Return the stored fingerprints of these rows, joined in order."""
     crcs = tuple(crcs32c(map(str.encode, addresses)))
     halves = array("H", struct.pack(f"<{len(crcs)}I", *crcs))
-    return halves[::2].tobytes()
+    return halves[::2].tobytes()  # The low half of each little-endian CRC.
 
 
 def encode_filter(prints: bytes) -> bytes:
@@ -270,7 +300,7 @@ def encode_filter(prints: bytes) -> bytes:
 
 
 def decode_filter(data: bytes, where: str) -> bytes:
-    """Check a filter and return its prints; Corrupt names `where`."""
+    """Verify a filter, and return its fingerprints."""
     prints = data[_CRC_BYTES:]
     if int.from_bytes(data[:_CRC_BYTES], "little") != crc32c(prints):
         raise Corrupt(f"{where}: the filter fails its checksum")
@@ -278,25 +308,27 @@ def decode_filter(data: bytes, where: str) -> bytes:
 
 
 def encode_end(index: Index, rows: int, tombstones: int, raw_bytes: int, digest: bytes) -> bytes:
-    """The index and the footer, which follow the last filter."""
+    """Encode the index and the footer, which follow the last filter."""
     packed: bytes = msgpack.packb(
         (list(index.first_keys), list(index.ends), list(index.row_ends), index.last_key), use_bin_type=True
     )
+
     fields = (len(packed), crc32c(packed), rows, tombstones, raw_bytes, digest, bytes(28))
     covered = _FOOTER.pack(*fields, 0, MAGIC)[:_FOOTER_COVERED] + MAGIC
     return packed + _FOOTER.pack(*fields, crc32c(covered), MAGIC)
 
 
 def check_magic(magic: bytes, where: str) -> None:
-    """Raise Corrupt unless `found`, the first bytes of a table with a good footer, is the magic."""
+    """Check the first bytes of a file whose footer is valid."""
     if magic != MAGIC:
         raise Corrupt(f"{where}: invalid table file header")
 
 
 def decode_footer(data: bytes, where: str) -> Footer:
-    """Read and check a table's last FOOTER_BYTES; Corrupt or FormatTooNew names `where`."""
+    """Verify and decode the last FOOTER_BYTES of a file. Raise FormatTooNew for a later version."""
     if len(data) != FOOTER_BYTES:
         raise Corrupt(f"{where}: {len(data)} bytes are too few for a table file")
+
     *fields, zero, crc, magic = _FOOTER.unpack(data)
     if magic[:6] != MAGIC[:6]:
         raise Corrupt(f"{where}: is not a table file, or its footer is corrupt")
@@ -307,9 +339,10 @@ def decode_footer(data: bytes, where: str) -> Footer:
 
 
 def decode_index(data: bytes, footer: Footer, where: str) -> Index:
-    """Read and check a table's index; Corrupt names `where`."""
+    """Verify the index against the footer, and decode it."""
     if len(data) != footer.index_bytes or crc32c(data) != footer.index_crc:
         raise Corrupt(f"{where}: the table file's index fails its checksum")
+
     try:
         plain = msgpack.unpackb(data, use_list=False, raw=False)
         first_keys, ends, row_ends, last_key = checked(plain, (tuple, tuple, tuple, str))
@@ -318,17 +351,19 @@ def decode_index(data: bytes, footer: Footer, where: str) -> Index:
         index = Index(first_keys, array("Q", ends), array("Q", row_ends), last_key)
     except (ValueError, TypeError, OverflowError, msgpack.UnpackException) as error:
         raise Corrupt(f"{where}: invalid table file index: {error}") from error
+
     if not index.first_keys or not len(index.first_keys) == len(index.ends) == len(index.row_ends):
         raise Corrupt(f"{where}: the table file's index has no blocks, or not one end for each")
     return index
 
 
 def content_bytes(rows: Columns) -> bytes:
-    """What the **content digest** of these live rows covers: for each row, in the order of the addresses, a
-    MessagePack array [address, value as bin, revision].
+    """Return the bytes that these live rows contribute to the *content digest*.
 
-    The digest, BLAKE2b-256, identifies the state and not its files: tables, times and tombstones do not
-    matter.
+    They are a MessagePack array [address, value as bin, revision] for each row, in address order. Unlike a
+    file's digest, this BLAKE2b-256 identifies the state: it does not depend on table files, times or
+    tombstones.
     """
     packed: bytes = msgpack.packb(list(zip(rows.keys, rows.values, rows.revisions, strict=True)))
+    # Drop the outer array's header, so that it does not matter how the rows are grouped.
     return packed[_LENGTH_BYTES.get(packed[0], 1) :]

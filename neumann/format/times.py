@@ -9,8 +9,10 @@ NS_PER_S = 1_000_000_000
 
 
 def time_text(time_ns: int, digits: int = 9) -> str:
-    """`2024-01-15T10:29:59.981000000Z`. Exact: typed back as a recovery target, the time of an entry names
-    that entry. For other times fewer digits (0, 3 or 6) are easier to read; the rest is cut off, not rounded.
+    """Format a time like `2024-01-15T10:29:59.981000000Z`, with `digits` digits after the point.
+
+    Nine digits are exact: as a recovery target, the time of an entry then selects that entry. For other
+    times, fewer digits (0, 3 or 6) are easier to read. The rest is truncated, not rounded.
     """
     assert time_ns >= 0 and digits in (0, 3, 6, 9)
     seconds, rest = divmod(time_ns, NS_PER_S)

@@ -1,4 +1,8 @@
-"""Keys that sort as the tuples they are made of (docs/internals/format.md#tuple-keys)."""
+"""Builds row keys that sort as the tuples they are made of (docs/internals/format.md#tuple-keys).
+
+Each part becomes a letter for its type, a colon, a text that keeps the order, and "!". For example,
+`key("ann", 42)` is "s:ann!i:b42!".
+"""
 
 from __future__ import annotations
 
@@ -14,23 +18,28 @@ from neumann.errors import BadInput
 
 _END = "!"
 _ESCAPES = {code: f",{code:02x}" for code in range(ord(",") + 1)}
-"""Keeps the order of characters, and leaves none that sorts before `_END`."""
+"""Escapes the characters up to "," in hex. They keep their order, and then all sort after `_END`."""
 _ESCAPED = re.compile(",(..)")
-_DIGITS_MAX = 26
+_DIGITS_MAX = 26  # One letter encodes the number of digits.
 _COMPLEMENT = str.maketrans("0123456789", "9876543210")
 
 
 def key(*parts: str | int | datetime | UUID) -> str:
-    """A key that sorts as the tuple of its parts does: strings, integers, aware datetimes and UUIDs.
+    """Build a key that sorts as the tuple of its parts: strings, integers, aware datetimes and UUIDs.
 
-    `scan(prefix=key(a))` yields exactly the keys whose first part is `a`."""
+    `scan(prefix=key(a))` yields exactly the keys whose first part is `a`.
+    """
     return "".join(_encode(part) + _END for part in parts)
 
 
 def split_key(key: str) -> tuple[Any, ...]:
-    """The parts of a key that `neumann.key` made, with datetimes in UTC. BadInput for any other key."""
+    """Return the parts of a key that `neumann.key` made, with datetimes in UTC.
+
+    Raises BadInput for any other key.
+    """
     with suppress(ValueError, TypeError, AttributeError, BadInput):
         parts = tuple(map(_decode, key.split(_END)[:-1]))
+        # Decoding is lenient, so accept the parts only if they encode to the same key.
         if "".join(_encode(part) + _END for part in parts) == key:
             return parts
     raise BadInput(f"{reprlib.repr(key)} was not made by neumann.key")
@@ -39,20 +48,26 @@ def split_key(key: str) -> tuple[Any, ...]:
 def _encode(part: object) -> str:
     if isinstance(part, str):
         return "s:" + part.translate(_ESCAPES)
+
     if isinstance(part, int) and not isinstance(part, bool):
         if abs(part) >= 10**_DIGITS_MAX:
             raise BadInput(f"an integer in a key has at most {_DIGITS_MAX} digits")
+        # A letter for the length comes first, so that 9 ("a9") sorts before 10 ("b10"). Negative numbers
+        # count down from "Z" and complement their digits, so that -10 ("Y89") sorts before -9 ("Z0").
         digits = str(abs(part))
         if part < 0:
             return f"i:{chr(ord('Z') + 1 - len(digits))}{digits.translate(_COMPLEMENT)}"
         return f"i:{chr(ord('a') - 1 + len(digits))}{digits}"
+
     if isinstance(part, UUID):
         return f"u:{part}"
+
     if isinstance(part, datetime) and part.utcoffset() is not None:
         try:
             return f"t:{part.astimezone(UTC).replace(tzinfo=None).isoformat(timespec='microseconds')}Z"
         except OverflowError:
             raise BadInput(f"{part} is outside the years 1 to 9999 in UTC") from None
+
     raise BadInput(
         f"{reprlib.repr(part)} can't be a part of a key",
         remedy="give a string, an integer, a UUID, or a datetime with a time zone",

@@ -1,12 +1,15 @@
-"""Row values between JSON (HTTP, SQL, the command line) and MessagePack (as stored), without loss.
+"""Converts row values between JSON (HTTP, SQL, the command line) and MessagePack (as stored), without loss.
 
-JSON's own values stay as they are. What JSON lacks becomes an object with one key:
+JSON's own values stay as they are. What JSON lacks becomes an object with one key, its *tag*:
 
     {"$bytes": "<base64>"}          a bin
     {"$ext": [5, "<base64>"]}       an extension type with its code
     {"$map": [[key, value], ...]}   a map with a key that is not text, or that looks like one of these
     {"$float": "nan"}               nan, inf or -inf
     {"$msgpack": "<base64>"}        a list or map that is nested too deeply for readers of JSON
+
+`to_json` and `from_json` convert from and to packed bytes. `plain` and `stored` do the same for unpacked
+values, and `parse` reads JSON text strictly.
 """
 
 from __future__ import annotations
@@ -34,11 +37,12 @@ _FLOATS = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 
 
 def to_json(packed: bytes) -> Any:
+    """Convert a packed value to the form that `json.dumps` takes."""
     return plain(unpack_value(packed))
 
 
 def from_json(value: Any) -> bytes:
-    """The MessagePack bytes of a value from json.loads; BadInput if MessagePack can't hold it."""
+    """Pack a value from `json.loads`. Raise BadInput if MessagePack can't hold it."""
     try:
         return pack_value(stored(value))
     except RecursionError as error:
@@ -46,9 +50,12 @@ def from_json(value: Any) -> bytes:
 
 
 def are_equal(one: bytes, other: bytes) -> bool:
-    """Whether two stored values are the same, whatever the order of their keys. 5 and 5.0 are the same; true
-    and 1 are not."""
-    if max(len(one), len(other)) > 9 * min(len(one), len(other)):  # 5 takes one byte, and 5.0 nine
+    """Return whether two packed values are equal, whatever the order of their keys.
+
+    5 equals 5.0, but true does not equal 1.
+    """
+    # Equal values differ in size by a factor of at most nine: 5 takes one byte, and 5.0 takes nine.
+    if max(len(one), len(other)) > 9 * min(len(one), len(other)):
         return False
     try:
         return one == other or _are_equal(unpack_value(one), unpack_value(other))
@@ -65,11 +72,12 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 
 def parse(data: bytes, items_max: int | None = None, remedy: str = "") -> Any:
-    """JSON text as Python values. BadInput for anything else, and for text that would lose a part of itself:
-    a number beyond a float's range, or an object with the same name twice.
+    """Parse JSON text, and refuse any that would lose information.
 
-    TooLarge, with `remedy`, if it has more than `items_max` commas and opening brackets. They are counted
-    first, because two bytes of text can become an object of sixty.
+    Raises:
+        BadInput: The text is not JSON, has a number beyond a float's range, or repeats a name in an object.
+        TooLarge: It has more than `items_max` commas and opening brackets. The error carries `remedy`. They
+            are counted before parsing, because two bytes of text can become an object of sixty.
     """
     try:
         text = data.decode(json.detect_encoding(data), "surrogatepass")
@@ -83,7 +91,9 @@ def parse(data: bytes, items_max: int | None = None, remedy: str = "") -> Any:
 
 
 def _has_more_items(text: str, items_max: int) -> bool:
+    """Return whether JSON text has more than `items_max` items, without parsing it."""
     quotes_max = 4 * items_max + 2  # an item is at most two strings: a name and a value
+    # Once escaped backslashes and quotes are gone, the parts are alternately outside and inside strings.
     parts = text.replace("\\\\", "").replace('\\"', "").split('"', quotes_max + 1)
     outside_strings = "".join(parts[::2])
     return len(parts) > quotes_max + 1 or sum(map(outside_strings.count, ",[{")) > items_max
@@ -94,8 +104,10 @@ def _no_constant(name: str) -> None:
 
 
 def _number(text: str) -> float:
-    """The float that a number with a point or an exponent stands for. An id such as 9085e20999 would become
-    infinity, and 1e-999 zero."""
+    """Parse a number with a point or an exponent, and raise ValueError if it is beyond a float's range.
+
+    An id such as 9085e20999 would otherwise become infinity, and 1e-999 zero.
+    """
     number = float(text)
     if math.isinf(number) or (not number and text.strip("-0.")[:1] not in ("", "e", "E")):
         raise ValueError(f"{text:.40} is beyond the range of a float; put an id in quotes")
@@ -114,11 +126,16 @@ _DECODER = json.JSONDecoder(parse_constant=_no_constant, parse_float=_number, ob
 
 
 def plain(value: Any, levels: int = _LEVELS_MAX) -> Any:
-    """An unpacked value in the form that json.dumps takes. Lists and maps below `levels` stay packed."""
+    """Convert an unpacked value to the form that `json.dumps` takes.
+
+    Lists and maps that are nested more than `levels` deep become `$msgpack`.
+    """
     if type(value) in _AS_IN_JSON:
         return value
     if not levels and isinstance(value, dict | list):
         return {_PACKED: base64.b64encode(pack_value(value)).decode()}
+
+    # The comprehensions repeat the first check, to save a call for each simple item.
     levels -= 1
     if isinstance(value, dict):
         if _TEXT.issuperset(map(type, value)) and not looks_tagged(value):
@@ -128,6 +145,7 @@ def plain(value: Any, levels: int = _LEVELS_MAX) -> Any:
         return {_MAP: [[plain(key), plain(item, levels)] for key, item in value.items()]}
     if isinstance(value, list):
         return [item if type(item) in _AS_IN_JSON else plain(item, levels) for item in value]
+
     if isinstance(value, bytes):
         return {_BYTES: base64.b64encode(value).decode()}
     if isinstance(value, float) and not math.isfinite(value):
@@ -140,13 +158,14 @@ def plain(value: Any, levels: int = _LEVELS_MAX) -> Any:
 
 
 def stored(value: Any) -> Any:
-    """The inverse of `plain`; BadInput for an object that only looks like one of those above."""
+    """Undo `plain`. Raise BadInput for a tagged object whose content does not fit its tag."""
     if isinstance(value, list):
         return [stored(item) for item in value]
     if not isinstance(value, dict):
         return value
     if not looks_tagged(value):
         return {key: stored(item) for key, item in value.items()}
+
     tag, content = next(iter(value.items()))
     try:
         return _untagged(tag, content)
@@ -155,7 +174,7 @@ def stored(value: Any) -> Any:
 
 
 def looks_tagged(value: dict[Any, Any]) -> bool:
-    """Whether this object stands for a value that JSON lacks."""
+    """Return whether this object stands for a value that JSON lacks."""
     return len(value) == 1 and next(iter(value)) in _TAGS
 
 
@@ -168,6 +187,8 @@ def _untagged(tag: str, content: Any) -> Any:
         return unpack_untrusted(base64.b64decode(content, validate=True))
     if tag == _MAP:
         return {stored(key): stored(item) for key, item in content}
+
+    # Only `$ext` remains.
     code, data = content
     decoded = base64.b64decode(data, validate=True)
     return msgpack.Timestamp.from_bytes(decoded) if code == -1 else msgpack.ExtType(code, decoded)
