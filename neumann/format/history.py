@@ -24,7 +24,7 @@ from neumann.format.ids import LogPoint, Timeline
 
 _MAGIC = b"NEUHST01"
 # The field types of a stored HistoryRecord that has a parent.
-_ROW = (tuple, tuple, int, int, int, int, int, str)
+_RECORD_TYPES = (tuple, tuple, int, int, int, int, int, str)
 
 # These values of `HistoryRecord.reason` *mark* a fork: its restore was meant to keep all the parent's writes.
 # They must never change. They are not separate fields, because released readers reject new fields. Up to
@@ -143,7 +143,7 @@ class History(NamedTuple):
     def shared_index(self, other: History) -> int:
         """Return the last log index that both histories share, or 2**64 if they are the same."""
         shared = len({*self.records} & {*other.records})
-        forks = [one.records[shared].fork_index for one in (self, other) if len(one.records) > shared]
+        forks = [side.records[shared].fork_index for side in (self, other) if len(side.records) > shared]
         return min(forks, default=1 << 64)
 
     def undone_ns(self, written_ns: int) -> int:
@@ -206,17 +206,17 @@ def relation(ours: History, theirs: History) -> str:
 
 def chain_of(entry: HistoryRecord) -> int:
     """Return the CRC of a record, which is the chain value at the base of its timeline's log."""
-    return crc32c(msgpack.packb(_plain(entry), use_bin_type=True))
+    return crc32c(msgpack.packb(_record_to_plain(entry), use_bin_type=True))
 
 
-def _plain(entry: HistoryRecord) -> list[object]:
+def _record_to_plain(entry: HistoryRecord) -> list[object]:
     parent = list(entry.parent) if entry.parent else None
     return [list(entry.timeline), parent, *entry[2:]]
 
 
 def to_plain(history: History) -> list[object]:
     """Convert a history to plain arrays, for packing inside another record such as a manifest."""
-    return [history.cluster_id, [_plain(r) for r in history.records]]
+    return [history.cluster_id, [_record_to_plain(r) for r in history.records]]
 
 
 def from_plain(plain: object) -> History:
@@ -227,7 +227,7 @@ def from_plain(plain: object) -> History:
 
     # Only the first record may lack a parent. The others all have the same types, and are checked in bulk.
     first = _first_record(rows[0])
-    check_rows(rows[1:], _ROW)
+    check_rows(rows[1:], _RECORD_TYPES)
     timelines = tuple(row[0] for row in rows)
     parents = tuple(row[1] for row in rows[1:])
     check_rows(timelines + parents, (int, int))
@@ -241,7 +241,7 @@ def _first_record(row: object) -> HistoryRecord:
     if type(row) is not tuple or len(row) != len(HistoryRecord._fields):
         raise ValueError("not a timeline's record")
     timeline, parent = build(Timeline, row[0]), None if row[1] is None else build(Timeline, row[1])
-    return HistoryRecord(timeline, parent, *checked(row[2:], _ROW[2:]))
+    return HistoryRecord(timeline, parent, *checked(row[2:], _RECORD_TYPES[2:]))
 
 
 @lru_cache(maxsize=1 << 16)

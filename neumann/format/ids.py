@@ -142,8 +142,8 @@ class Configuration(NamedTuple):
         """Return a copy in which this voter has a new storage, and is a learner until it has caught up."""
         member = self.member(node_id)
         assert member is not None and member.role == VOTER, node_id
-        members = self.with_member(member._replace(storage_id=storage_id, role=LEARNER))
-        return members._replace(replaced=tuple(sorted({*self.replaced, node_id})))
+        demoted = self.with_member(member._replace(storage_id=storage_id, role=LEARNER))
+        return demoted._replace(replaced=tuple(sorted({*self.replaced, node_id})))
 
 
 def _without(node_ids: tuple[str, ...], node_id: str) -> tuple[str, ...]:

@@ -23,7 +23,7 @@ from neumann.format.special import Ended, Pause, check_level
 
 MAGIC = b"NEUMAN01"
 # The values of `term_gaps` and `ended` in a manifest that omits them.
-_NOTHING_LATER: list[Any] = [(), None]
+_LEVEL_2_DEFAULTS: list[Any] = [(), None]
 
 
 class TableRef(NamedTuple):
@@ -149,11 +149,11 @@ def decode(data: bytes, where: str) -> Manifest:
 
 def _build(payload: tuple[Any, ...]) -> Manifest:
     plain_history, point, time_ns, configuration, pause, archiving, tables, compaction, *rest = payload
-    feature_level, block_bytes, sessions, *later = rest
-    term_gaps, ended = [*later, *_NOTHING_LATER[len(later) :]]
+    feature_level, block_bytes, sessions, *level_2_fields = rest
+    term_gaps, ended = [*level_2_fields, *_LEVEL_2_DEFAULTS[len(level_2_fields) :]]
 
     checked((time_ns, tables, feature_level, block_bytes, sessions), (int, tuple, int, int, tuple))
-    check_rows(checked(term_gaps, (tuple,) * len(term_gaps)), _GAP)
+    check_rows(checked(term_gaps, (tuple,) * len(term_gaps)), _GAP_TYPES)
 
     return Manifest(
         history_format.from_plain(plain_history),
@@ -163,31 +163,31 @@ def _build(payload: tuple[Any, ...]) -> Manifest:
         None if pause is None else build(Pause, pause),
         build(Archiving, archiving),
         tuple(build(TableRef, t) for t in tables),
-        None if compaction is None else _compaction(compaction),
+        None if compaction is None else _build_compaction(compaction),
         feature_level,
         block_bytes,
-        _sessions(sessions),
+        _build_sessions(sessions),
         tuple(starmap(TermGap, term_gaps)),
-        None if ended is None else _ended(ended),
+        None if ended is None else _build_ended(ended),
     )
 
 
-_GAP = (int, int)
-_SESSION = (int, int, tuple)
-_ANSWER = (int, int, int)
+_GAP_TYPES = (int, int)
+_SESSION_TYPES = (int, int, tuple)
+_ANSWER_TYPES = (int, int, int)
 
 
-def _sessions(plain: tuple[Any, ...]) -> tuple[SessionRecord, ...]:
-    check_rows(plain, _SESSION)
-    check_rows(tuple(chain.from_iterable(answers for _, _, answers in plain)), _ANSWER)
+def _build_sessions(plain: tuple[Any, ...]) -> tuple[SessionRecord, ...]:
+    check_rows(plain, _SESSION_TYPES)
+    check_rows(tuple(chain.from_iterable(answers for _, _, answers in plain)), _ANSWER_TYPES)
     return tuple(starmap(SessionRecord, plain))
 
 
-def _ended(plain: object) -> Ended:
+def _build_ended(plain: object) -> Ended:
     successor, why = checked(plain, (tuple, str))
     return Ended(build(Timeline, successor), why)
 
 
-def _compaction(plain: object) -> Compaction:
+def _build_compaction(plain: object) -> Compaction:
     chosen_index, inputs, level = checked(plain, (int, tuple, int))
     return Compaction(chosen_index, checked(inputs, (bytes,) * len(inputs)), level)

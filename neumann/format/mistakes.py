@@ -57,8 +57,8 @@ class _Intent(NamedTuple):
 def suspicions_of(fields: Sequence[Field], bound: bytes) -> tuple[Suspicion, ...]:
     """Return what the node must check. `bound` is the sort key of a bound on the last field, or empty."""
     suspicions = [Suspicion(n, HAS_NAME) for n, field in enumerate(fields) if _intent_of(field.names[0])]
-    if sort := _TRAIT_OF_TYPE.get(bound[:1]):
-        suspicions.append(Suspicion(len(fields) - 1, sort))
+    if trait := _TRAIT_OF_TYPE.get(bound[:1]):
+        suspicions.append(Suspicion(len(fields) - 1, trait))
     return tuple(suspicions)
 
 
@@ -68,8 +68,8 @@ def parse_suspicions(fields: Sequence[Field], plain: Sequence[Any]) -> tuple[Sus
         raise BadInput(f"a query of {len(fields)} fields can't have {len(plain)} suspicions")
 
     suspicions = []
-    for one in plain:
-        match one:
+    for item in plain:
+        match item:
             case (int() as field, int() as needed) if (
                 field in range(len(fields)) and needed in _SUGGESTS_MISTAKE
             ):
@@ -154,8 +154,8 @@ def _unknown_name(table: str, name: str) -> BadInput:
     )
 
 
-def _wrong_bound(table: str, name: str, sort: int) -> BadInput:
-    if sort == IS_NAIVE:
+def _wrong_bound(table: str, name: str, trait: int) -> BadInput:
+    if trait == IS_NAIVE:
         problem = "is a naive datetime, but all stored ones have a time zone"
         remedy = "pass one with a zone, such as datetime.now(UTC)"
     else:

@@ -81,13 +81,13 @@ def is_foreign(name: str) -> bool:
     return not name.startswith(".") and name.removesuffix(TEMPORARY) not in OURS | OF_FILE_SYSTEM
 
 
-def _timeline(timeline: Timeline) -> str:
+def _sortable_timeline(timeline: Timeline) -> str:
     return f"{timeline.counter:08d}-{timeline.random:016x}"
 
 
 def segment_name(timeline: Timeline, first_index: int) -> str:
     """Return the name of a segment, such as `00000001-51d0c3a29f5b7e11-00000000000000000001.wal`."""
-    return f"{_timeline(timeline)}-{first_index:020d}.wal"
+    return f"{_sortable_timeline(timeline)}-{first_index:020d}.wal"
 
 
 class LogName(NamedTuple):
@@ -114,7 +114,7 @@ def tail_name(timeline: Timeline, first_index: int, last_index: int) -> str:
 
     It includes the last index, so the same name always denotes the same bytes.
     """
-    return f"{_timeline(timeline)}-{first_index:020d}.{last_index:020d}{SEGMENT}{PART}"
+    return f"{_sortable_timeline(timeline)}-{first_index:020d}.{last_index:020d}{SEGMENT}{PART}"
 
 
 def is_tail_name(name: str) -> bool:
@@ -124,7 +124,7 @@ def is_tail_name(name: str) -> bool:
 
 def history_name(timeline: Timeline) -> str:
     """Return the name of a history file, such as `00000001-51d0c3a29f5b7e11.history`."""
-    return f"{_timeline(timeline)}.history"
+    return f"{_sortable_timeline(timeline)}.history"
 
 
 def parse_history(name: str) -> Timeline | None:
@@ -135,7 +135,7 @@ def parse_history(name: str) -> Timeline | None:
 
 def retired_name(timeline: Timeline) -> str:
     """Return the name of the file that marks a timeline as retired, next to its history file."""
-    return f"{_timeline(timeline)}.retired"
+    return f"{_sortable_timeline(timeline)}.retired"
 
 
 def parse_retired(name: str) -> Timeline | None:

@@ -79,7 +79,7 @@ def checked_name(name: object) -> str:
 
 def name_like(text: str) -> str:
     """Return a valid name that resembles any text, such as the name of a file."""
-    name = "".join(one if _is_name(one) else "_" for one in text[:NAME_CHARACTERS_MAX])
+    name = "".join(char if _is_name(char) else "_" for char in text[:NAME_CHARACTERS_MAX])
     return name if _is_name(name) else f"{name}_"
 
 

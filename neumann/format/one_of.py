@@ -78,7 +78,9 @@ class Prefixes(tuple[bytes, ...]):
             return [query]
         low = query.low.removeprefix(self[0])
         high = query.high.removeprefix(self[0])
-        return [Query(query.table, query.fields, one + low, one + high, query.reverse) for one in self]
+        return [
+            Query(query.table, query.fields, prefix + low, prefix + high, query.reverse) for prefix in self
+        ]
 
     def covering(self, query: Query) -> Query:
         """Return one ordinary query that selects the rows, and those of the values between them."""

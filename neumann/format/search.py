@@ -58,7 +58,9 @@ class Search(NamedTuple):
     @property
     def query(self) -> Query:
         """The request for the first page."""
-        return self.whole if self.after is None else self.whole.after(self.prefix + self._rest(self.after))
+        return (
+            self.whole if self.after is None else self.whole.after(self.prefix + self._suffix_of(self.after))
+        )
 
     @property
     def last_params(self) -> tuple[object, ...]:
@@ -83,8 +85,8 @@ class Search(NamedTuple):
 
     def cursor_at(self, place: Place) -> str:
         """Return the cursor that follows a row. It needs no quoting in a URL."""
-        rest = self._rest(place)
-        return CURSOR_MARK + base64.urlsafe_b64encode(self._digest(rest) + rest).decode().rstrip("=")
+        suffix = self._suffix_of(place)
+        return CURSOR_MARK + base64.urlsafe_b64encode(self._digest(suffix) + suffix).decode().rstrip("=")
 
     def http_cursor_at(self, position: bytes) -> str:
         """Return the cursor that follows a row, in a form that a node of release 0.5.0 also accepts.
@@ -113,26 +115,26 @@ class Search(NamedTuple):
 
         with suppress(ValueError):
             bare = cursor if cursor.startswith(CURSOR_MARK) else _enclosed_in(cursor)
-            rest = base64.urlsafe_b64decode(bare.removeprefix(CURSOR_MARK) + "==")[_DIGEST_BYTES:]
+            suffix = base64.urlsafe_b64decode(bare.removeprefix(CURSOR_MARK) + "==")[_DIGEST_BYTES:]
             # Encoding it again verifies the digest.
-            if self.cursor_at(rest) == bare:
-                return self._replace(after=rest)
+            if self.cursor_at(suffix) == bare:
+                return self._replace(after=suffix)
         raise BadInput(
             f"the cursor {cursor!r:.40} is invalid, or belongs to another table, where or order_by",
             remedy="pass the cursor of the previous page of the same query",
         )
 
-    def _rest(self, place: Place) -> bytes:
+    def _suffix_of(self, place: Place) -> bytes:
         return place if isinstance(place, bytes) else position_of(self.order, *place)
 
-    def _digest(self, rest: bytes) -> bytes:
+    def _digest(self, suffix: bytes) -> bytes:
         """Return the digest that ties a suffix to this query.
 
         It omits aliases, defaults and coercion, so a cursor outlives such changes of a model.
         """
         fields = [(field.names[0], field.without_coercion().kind) for field in self.whole.fields]
         identity = pack_value(
-            [self.whole.table, fields, len(self.order), self.prefix, rest, *self.one_of[1:]]
+            [self.whole.table, fields, len(self.order), self.prefix, suffix, *self.one_of[1:]]
         )
         return hashlib.blake2b(identity, digest_size=_DIGEST_BYTES).digest()
 
@@ -154,29 +156,29 @@ def make_search(
 ) -> Search:
     """Build a search from the arguments of `find`, whose values must be in their stored form."""
     # First build an ordinary query, with None as a placeholder for a `one_of`.
-    chosen = field_with_one_of(where)
-    equalities = where if chosen is None else {**where, chosen: None}
+    one_of_field = field_with_one_of(where)
+    equalities = where if one_of_field is None else {**where, one_of_field: None}
     query = make_query(
         table, equalities, order_by=order_by, start=start, stop=stop, reverse=reverse, field_of=field_of
     )
     prefix = query.low if order_by is None else prefix_of(equalities, field_of)
     suspicions = suspicions_of(query.fields, bound=query.low[len(prefix) :])
     order = query.fields[len(where) :]
-    if chosen is None:
+    if one_of_field is None:
         return Search(query, prefix, order, suspicions)
 
     # Then move its bounds from the placeholder's prefix to the lowest real one.
-    one_of = _prefixes_of(where, chosen, field_of)
+    one_of = _prefixes_of(where, one_of_field, field_of)
     low, high = (one_of[0] + bound.removeprefix(prefix) for bound in (query.low, query.high))
     return Search(query._replace(low=low, high=high), one_of[0], order, suspicions, one_of=one_of)
 
 
-def _prefixes_of(where: Mapping[str, Any], chosen: str, field_of: Callable[[str], Field]) -> Prefixes:
+def _prefixes_of(where: Mapping[str, Any], one_of_field: str, field_of: Callable[[str], Field]) -> Prefixes:
     """Return a prefix for each distinct value of the field that has `one_of`."""
     # A prefix has the fields in the order of their names.
-    before = prefix_of({name: value for name, value in where.items() if name < chosen}, field_of)
-    after = prefix_of({name: value for name, value in where.items() if name > chosen}, field_of)
-    field = field_of(chosen)
+    before = prefix_of({name: value for name, value in where.items() if name < one_of_field}, field_of)
+    after = prefix_of({name: value for name, value in where.items() if name > one_of_field}, field_of)
+    field = field_of(one_of_field)
     # An empty `one_of` still needs a prefix, so it gets one that no row has.
-    keys = {operand_key(field, value) for value in where[chosen].values} or {NO_VALUE}
+    keys = {operand_key(field, value) for value in where[one_of_field].values} or {NO_VALUE}
     return Prefixes(before + key + after for key in sorted(keys))

@@ -83,16 +83,16 @@ def sort_keys(kind: str, values: Iterable[Any]) -> list[bytes]:
 
 def split_first(kind: str, data: bytes) -> tuple[bytes, bytes] | None:
     """Split `data` into its first sort key and the rest. Return None if that is truncated, or a decimal."""
-    mark = data[:1]
-    if not mark or kind == DECIMAL:
+    type_byte = data[:1]
+    if not type_byte or kind == DECIMAL:
         return None
 
-    if kind == UUID_KIND and mark == _BYTES:
+    if kind == UUID_KIND and type_byte == _BYTES:
         size = 17
-    elif mark in (_TEXT, _BYTES):
+    elif type_byte in (_TEXT, _BYTES):
         size = data.find(b"\0\0") + 2 if b"\0\0" in data else len(data) + 1
     else:
-        size = {_BOOL: 2, _NUMBER: 12, NAIVE: 9, INSTANT: 9}.get(mark, 1)
+        size = {_BOOL: 2, _NUMBER: 12, NAIVE: 9, INSTANT: 9}.get(type_byte, 1)
     return (data[:size], data[size:]) if size <= len(data) else None
 
 
@@ -158,10 +158,10 @@ def _decimal(value: Any) -> bytes:
 def _datetime(value: Any) -> bytes:
     if type(value) is not str:
         return INCOMPARABLE
-    moment = datetime.fromisoformat(value.upper())
-    if moment.tzinfo is None:
-        return NAIVE + _signed((moment.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND, 8)
-    return INSTANT + _signed((moment - _EPOCH) // _MICROSECOND, 8)
+    parsed = datetime.fromisoformat(value.upper())
+    if parsed.tzinfo is None:
+        return NAIVE + _signed((parsed.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND, 8)
+    return INSTANT + _signed((parsed - _EPOCH) // _MICROSECOND, 8)
 
 
 def _uuid(value: Any) -> bytes:

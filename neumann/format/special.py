@@ -175,8 +175,8 @@ def _build(kind: Kind, fields: tuple[object, ...]) -> Special | None:
             int() as level,
             *clock,
         ):
-            truth = checked(tuple(clock), (int, int, int)) if clock else ()
-            return Marker(seal, snapshot, name, index, digest, Publish(publish), compaction, level, *truth)
+            readings = checked(tuple(clock), (int, int, int)) if clock else ()
+            return Marker(seal, snapshot, name, index, digest, Publish(publish), compaction, level, *readings)
         case Kind.CONFIGURATION, (tuple(), tuple(), tuple(), tuple()):
             return configuration_from_plain(fields)
         case Kind.PAUSE, (str() as owner, int() as until_ns, str() as reason):

@@ -62,7 +62,7 @@ PIECE_BYTES_MAX = 16 * 1024 * 1024
 """An upper bound on the size of a block or filter, since a block ends with the row that fills it."""
 
 _CRC_BYTES = 4
-_LENGTH_BYTES: Final = {0xDC: 3, 0xDD: 5}
+_ARRAY_HEADER_BYTES: Final = {0xDC: 3, 0xDD: 5}
 """The size of a MessagePack array's header, by its first byte. Any other array has a header of one byte."""
 _NO_SURROGATES = bytes.maketrans(bytes(range(0xD8, 0xE0)), bytes(range(0xE0, 0xE8)))
 """Replaces the bytes of UTF-16 surrogates, with which `searchable` would join two fingerprints into one
@@ -144,7 +144,7 @@ class Index(NamedTuple):
         offset = self.ends[-1] + number * _CRC_BYTES + before * PRINT_BYTES
         return offset, _CRC_BYTES + (self.row_ends[last] - before) * PRINT_BYTES
 
-    def matches_filter(self, number: int, prints: bytes) -> bool:
+    def matches_filter(self, number: int, fingerprints: bytes) -> bool:
         """Return whether these fingerprints match the first key of each block that filter `number` covers.
 
         Neither a filter's checksum nor the file's digest covers its position, and a misplaced filter would
@@ -155,7 +155,7 @@ class Index(NamedTuple):
         before = self.rows_before(first)
         starts = before, *self.row_ends[first : first + len(keys) - 1]
         offsets = [(rows - before) * PRINT_BYTES for rows in starts]
-        return b"".join([prints[at : at + PRINT_BYTES] for at in offsets]) == fingerprints_of(keys)
+        return b"".join([fingerprints[at : at + PRINT_BYTES] for at in offsets]) == fingerprints_of(keys)
 
     def rows_before(self, block: int) -> int:
         return self.row_ends[block - 1] if block else 0
@@ -238,38 +238,38 @@ def find_version(content: bytes, position: int, address: str) -> Version | None:
         # Skip over the columns to find their offsets. The first begins at 1, after the outer array's header.
         unpacker.read_array_header()
         unpacker.skip()
-        values = unpacker.tell()
+        values_at = unpacker.tell()
         unpacker.skip()
-        revisions = unpacker.tell()
+        revisions_at = unpacker.tell()
         unpacker.skip()
-        times = unpacker.tell()
+        times_at = unpacker.tell()
 
         # All columns have the same length, and therefore the same header.
-        length = content[1 : 1 + _LENGTH_BYTES.get(content[1], 1)]
-        if _element(content, 1, values, length, position) != address:
+        header = content[1 : 1 + _ARRAY_HEADER_BYTES.get(content[1], 1)]
+        if _element(content, 1, values_at, header, position) != address:
             return None
         return (
-            _element(content, values, revisions, length, position),
-            _element(content, revisions, times, length, position),
-            _element(content, times, len(content), length, position),
+            _element(content, values_at, revisions_at, header, position),
+            _element(content, revisions_at, times_at, header, position),
+            _element(content, times_at, len(content), header, position),
         )
     except (ValueError, msgpack.UnpackException):
         return None
 
 
-def _element(content: bytes, start: int, end: int, length: bytes, position: int) -> Any:
+def _element(content: bytes, start: int, end: int, header: bytes, position: int) -> Any:
     """Decode only the element at `position` of the packed array in content[start:end].
 
     Raises ValueError unless the array begins with the given header.
     """
-    if not content.startswith(length, start):
+    if not content.startswith(header, start):
         raise ValueError("a column of another length")
 
     # MessagePack skips a whole array in one call. So replace the header by one (0xDD and a count, 5 bytes)
     # that makes the preceding elements an array of their own.
     unpacker = msgpack.Unpacker(read_size=end - start + 5, use_list=False, raw=False)
     unpacker.feed(b"\xdd" + position.to_bytes(4, "big"))
-    unpacker.feed(memoryview(content)[start + len(length) : end])
+    unpacker.feed(memoryview(content)[start + len(header) : end])
     unpacker.skip()
     return unpacker.unpack()
 
@@ -280,12 +280,12 @@ def fingerprint_of(address: str) -> str:
     return chr(_NO_SURROGATES[crc & 0xFF] | _NO_SURROGATES[crc >> 8 & 0xFF] << 8)
 
 
-def searchable(prints: bytes) -> str:
+def searchable(fingerprints: bytes) -> str:
     """Convert stored fingerprints to a string with one character for each.
 
     Python finds a character several times as fast as two bytes, and never matches across two fingerprints.
     """
-    return prints.translate(_NO_SURROGATES).decode("utf-16-le")
+    return fingerprints.translate(_NO_SURROGATES).decode("utf-16-le")
 
 
 def fingerprints_of(addresses: Iterable[str]) -> bytes:
@@ -295,16 +295,16 @@ def fingerprints_of(addresses: Iterable[str]) -> bytes:
     return halves[::2].tobytes()  # The low half of each little-endian CRC.
 
 
-def encode_filter(prints: bytes) -> bytes:
-    return crc32c(prints).to_bytes(_CRC_BYTES, "little") + prints
+def encode_filter(fingerprints: bytes) -> bytes:
+    return crc32c(fingerprints).to_bytes(_CRC_BYTES, "little") + fingerprints
 
 
 def decode_filter(data: bytes, where: str) -> bytes:
     """Verify a filter, and return its fingerprints."""
-    prints = data[_CRC_BYTES:]
-    if int.from_bytes(data[:_CRC_BYTES], "little") != crc32c(prints):
+    fingerprints = data[_CRC_BYTES:]
+    if int.from_bytes(data[:_CRC_BYTES], "little") != crc32c(fingerprints):
         raise Corrupt(f"{where}: the filter fails its checksum")
-    return prints
+    return fingerprints
 
 
 def encode_end(index: Index, rows: int, tombstones: int, raw_bytes: int, digest: bytes) -> bytes:
@@ -366,4 +366,4 @@ def content_bytes(rows: Columns) -> bytes:
     """
     packed: bytes = msgpack.packb(list(zip(rows.keys, rows.values, rows.revisions, strict=True)))
     # Drop the outer array's header, so that it does not matter how the rows are grouped.
-    return packed[_LENGTH_BYTES.get(packed[0], 1) :]
+    return packed[_ARRAY_HEADER_BYTES.get(packed[0], 1) :]

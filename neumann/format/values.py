@@ -31,7 +31,7 @@ _TAGS = frozenset({_BYTES, _EXT, _MAP, _FLOAT, _PACKED})
 _LEVELS_MAX = 150
 """Deeper lists and maps are shown as `$msgpack`. Many readers of JSON take fewer levels than MessagePack."""
 
-_AS_IN_JSON = frozenset({str, int, bool, type(None)})
+_JSON_SCALARS = frozenset({str, int, bool, type(None)})
 _TEXT = frozenset({str})
 _FLOATS = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 
@@ -99,11 +99,11 @@ def _has_more_items(text: str, items_max: int) -> bool:
     return len(parts) > quotes_max + 1 or sum(map(outside_strings.count, ",[{")) > items_max
 
 
-def _no_constant(name: str) -> None:
+def _reject_constant(name: str) -> None:
     raise ValueError(f'{name} is not valid JSON; write {{"{_FLOAT}": "nan"}}, "inf" or "-inf"')
 
 
-def _number(text: str) -> float:
+def _parse_float(text: str) -> float:
     """Parse a number with a point or an exponent, and raise ValueError if it is beyond a float's range.
 
     An id such as 9085e20999 would otherwise become infinity, and 1e-999 zero.
@@ -114,7 +114,7 @@ def _number(text: str) -> float:
     return number
 
 
-def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _object_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     mapping = dict(pairs)
     if len(mapping) != len(pairs):
         [(twice, _)] = Counter(name for name, _ in pairs).most_common(1)
@@ -122,7 +122,9 @@ def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return mapping
 
 
-_DECODER = json.JSONDecoder(parse_constant=_no_constant, parse_float=_number, object_pairs_hook=_object_of)
+_DECODER = json.JSONDecoder(
+    parse_constant=_reject_constant, parse_float=_parse_float, object_pairs_hook=_object_without_duplicates
+)
 
 
 def plain(value: Any, levels: int = _LEVELS_MAX) -> Any:
@@ -130,7 +132,7 @@ def plain(value: Any, levels: int = _LEVELS_MAX) -> Any:
 
     Lists and maps that are nested more than `levels` deep become `$msgpack`.
     """
-    if type(value) in _AS_IN_JSON:
+    if type(value) in _JSON_SCALARS:
         return value
     if not levels and isinstance(value, dict | list):
         return {_PACKED: base64.b64encode(pack_value(value)).decode()}
@@ -140,11 +142,12 @@ def plain(value: Any, levels: int = _LEVELS_MAX) -> Any:
     if isinstance(value, dict):
         if _TEXT.issuperset(map(type, value)) and not looks_tagged(value):
             return {
-                key: item if type(item) in _AS_IN_JSON else plain(item, levels) for key, item in value.items()
+                key: item if type(item) in _JSON_SCALARS else plain(item, levels)
+                for key, item in value.items()
             }
         return {_MAP: [[plain(key), plain(item, levels)] for key, item in value.items()]}
     if isinstance(value, list):
-        return [item if type(item) in _AS_IN_JSON else plain(item, levels) for item in value]
+        return [item if type(item) in _JSON_SCALARS else plain(item, levels) for item in value]
 
     if isinstance(value, bytes):
         return {_BYTES: base64.b64encode(value).decode()}
