@@ -146,7 +146,7 @@ class Query(NamedTuple):
         """Return queries for release 0.5.0 that together select at least the rows of this one."""
         # That release does not coerce, so add all rows whose stored type could be coerced into a match.
         coerced = [
-            Query(self.table, (field.without_coercion(),), low, high, False)
+            Query(self.table, (field.without_coercion(),), low, high, reverse=False)
             for field in self.fields
             for low, high in COERCED_TYPES.get(field.kind, ())
         ]

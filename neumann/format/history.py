@@ -240,7 +240,8 @@ def from_plain(plain: object) -> History:
 def _first_record(row: object) -> HistoryRecord:
     if type(row) is not tuple or len(row) != len(HistoryRecord._fields):
         raise ValueError("not a timeline's record")
-    timeline, parent = build(Timeline, row[0]), None if row[1] is None else build(Timeline, row[1])
+    timeline = build(Timeline, row[0])
+    parent = None if row[1] is None else build(Timeline, row[1])
     return HistoryRecord(timeline, parent, *checked(row[2:], _RECORD_TYPES[2:]))
 
 

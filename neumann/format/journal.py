@@ -43,7 +43,11 @@ def decode(data: bytes, where: str) -> Journal:
     try:
         fields = checked(record.decode(_MAGIC, data, where), (str, tuple, tuple, tuple))
         purpose, aside, place, remove = fields
-        moves = [tuple(checked(move, (str, str)) for move in part) for part in (aside, place)]
-        return Journal(purpose, moves[0], moves[1], checked(remove, (str,) * len(remove)))
+        return Journal(
+            purpose,
+            aside=tuple(checked(move, (str, str)) for move in aside),
+            place=tuple(checked(move, (str, str)) for move in place),
+            remove=checked(remove, (str,) * len(remove)),
+        )
     except ValueError as error:
         raise Corrupt(f"{where}: not a swap's journal: {error}") from error

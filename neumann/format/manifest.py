@@ -24,6 +24,9 @@ from neumann.format.special import Ended, Pause, check_level
 MAGIC = b"NEUMAN01"
 # The values of `term_gaps` and `ended` in a manifest that omits them.
 _LEVEL_2_DEFAULTS: list[Any] = [(), None]
+_GAP_TYPES = (int, int)
+_SESSION_TYPES = (int, int, tuple)
+_ANSWER_TYPES = (int, int, int)
 
 
 class TableRef(NamedTuple):
@@ -123,8 +126,12 @@ def _body(manifest: Manifest) -> list[object]:
 
     Trailing fields of feature level 2 are omitted if empty, so such a manifest has the bytes of level 1.
     """
-    empty = 0 if manifest.ended is not None else 1 if manifest.term_gaps else 2
-    return [history_format.to_plain(manifest.history), *manifest[1 : len(manifest) - empty]]
+    fields: list[object] = [history_format.to_plain(manifest.history), *manifest[1:]]
+    if manifest.ended is None:
+        fields.pop()
+        if not manifest.term_gaps:
+            fields.pop()
+    return fields
 
 
 def layout_digest(manifest: Manifest) -> bytes:
@@ -156,25 +163,20 @@ def _build(payload: tuple[Any, ...]) -> Manifest:
     check_rows(checked(term_gaps, (tuple,) * len(term_gaps)), _GAP_TYPES)
 
     return Manifest(
-        history_format.from_plain(plain_history),
-        build(LogPoint, point),
-        time_ns,
-        configuration_from_plain(configuration),
-        None if pause is None else build(Pause, pause),
-        build(Archiving, archiving),
-        tuple(build(TableRef, t) for t in tables),
-        None if compaction is None else _build_compaction(compaction),
-        feature_level,
-        block_bytes,
-        _build_sessions(sessions),
-        tuple(starmap(TermGap, term_gaps)),
-        None if ended is None else _build_ended(ended),
+        history=history_format.from_plain(plain_history),
+        point=build(LogPoint, point),
+        time_ns=time_ns,
+        configuration=configuration_from_plain(configuration),
+        pause=None if pause is None else build(Pause, pause),
+        archiving=build(Archiving, archiving),
+        tables=tuple(build(TableRef, table) for table in tables),
+        compaction=None if compaction is None else _build_compaction(compaction),
+        feature_level=feature_level,
+        block_bytes=block_bytes,
+        sessions=_build_sessions(sessions),
+        term_gaps=tuple(starmap(TermGap, term_gaps)),
+        ended=None if ended is None else _build_ended(ended),
     )
-
-
-_GAP_TYPES = (int, int)
-_SESSION_TYPES = (int, int, tuple)
-_ANSWER_TYPES = (int, int, int)
 
 
 def _build_sessions(plain: tuple[Any, ...]) -> tuple[SessionRecord, ...]:

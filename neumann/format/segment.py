@@ -32,6 +32,7 @@ SEGMENT_VERSION = 1
 _HEADER = struct.Struct("<8sII16sIQQQI")
 SEGMENT_HEADER_BYTES = _HEADER.size
 assert SEGMENT_HEADER_BYTES == 64
+_CRC_END = 12  # The CRC covers the header from this offset on.
 
 
 class SegmentHeader(NamedTuple):
@@ -51,10 +52,11 @@ class SegmentHeader(NamedTuple):
 
 def encode_header(header: SegmentHeader) -> bytes:
     cluster_id, timeline, first_index, term, chain = header
-    rest = _HEADER.pack(SEGMENT_MAGIC, 0, SEGMENT_VERSION, cluster_id, *timeline, first_index, term, chain)[
-        12:
-    ]
-    return SEGMENT_MAGIC + struct.pack("<I", crc32c(rest)) + rest
+    without_crc = _HEADER.pack(
+        SEGMENT_MAGIC, 0, SEGMENT_VERSION, cluster_id, *timeline, first_index, term, chain
+    )
+    covered = without_crc[_CRC_END:]
+    return SEGMENT_MAGIC + struct.pack("<I", crc32c(covered)) + covered
 
 
 def decode_header(data: bytes, where: str) -> SegmentHeader:
@@ -65,7 +67,7 @@ def decode_header(data: bytes, where: str) -> SegmentHeader:
     magic, crc, version, cluster_id, counter, random, first_index, term, chain = _HEADER.unpack_from(data)
     if magic != SEGMENT_MAGIC:
         raise Corrupt(f"{where}: is not a log segment, or its header is corrupt")
-    if crc != crc32c(data[12:SEGMENT_HEADER_BYTES]):
+    if crc != crc32c(data[_CRC_END:SEGMENT_HEADER_BYTES]):
         raise Corrupt(f"{where}: the segment's header fails its checksum")
     if version != SEGMENT_VERSION:
         raise FormatTooNew(

@@ -49,6 +49,10 @@ FIRST_VALUE = _BOOL
 COERCED_TYPES = {BOOLEAN: [(_NUMBER, NAIVE)], NUMBER: [(_BOOL, _NUMBER), (_TEXT, NAIVE)]}
 """For each coercing kind, the ranges of plain sort keys whose values it may read as its own type."""
 
+# The sizes of sort keys, including the type byte.
+_FIXED_KEY_BYTES = {_BOOL: 2, _NUMBER: 12, NAIVE: 9, INSTANT: 9}
+_UUID_KEY_BYTES = 17
+
 _BOOLEANS: dict[object, bool] = {
     **dict.fromkeys((0, "0", "off", "f", "false", "n", "no"), False),
     **dict.fromkeys((1, "1", "on", "t", "true", "y", "yes"), True),
@@ -88,11 +92,14 @@ def split_first(kind: str, data: bytes) -> tuple[bytes, bytes] | None:
         return None
 
     if kind == UUID_KIND and type_byte == _BYTES:
-        size = 17
+        size = _UUID_KEY_BYTES
     elif type_byte in (_TEXT, _BYTES):
-        size = data.find(b"\0\0") + 2 if b"\0\0" in data else len(data) + 1
+        terminator = data.find(b"\0\0")
+        if terminator < 0:
+            return None
+        size = terminator + 2
     else:
-        size = {_BOOL: 2, _NUMBER: 12, NAIVE: 9, INSTANT: 9}.get(type_byte, 1)
+        size = _FIXED_KEY_BYTES.get(type_byte, 1)
     return (data[:size], data[size:]) if size <= len(data) else None
 
 

@@ -18,7 +18,8 @@ def time_text(time_ns: int, digits: int = 9) -> str:
     seconds, rest = divmod(time_ns, NS_PER_S)
     days, second = divmod(seconds, 86_400)
     text = f"{_day_text(days)}T{second // 3600:02}:{second // 60 % 60:02}:{second % 60:02}"
-    return f"{text}.{rest:09d}"[: len(text) + (digits and digits + 1)] + "Z"
+    fraction = f".{rest:09d}"[: 1 + digits] if digits else ""
+    return f"{text}{fraction}Z"
 
 
 @lru_cache(1024)  # each row over HTTP has a time, and strftime is slow

@@ -109,7 +109,9 @@ def _parse_float(text: str) -> float:
     An id such as 9085e20999 would otherwise become infinity, and 1e-999 zero.
     """
     number = float(text)
-    if math.isinf(number) or (not number and text.strip("-0.")[:1] not in ("", "e", "E")):
+    # A true zero has no other digit than 0 before its exponent.
+    has_underflowed = not number and text.strip("-0.")[:1] not in ("", "e", "E")
+    if math.isinf(number) or has_underflowed:
         raise ValueError(f"{text:.40} is beyond the range of a float; put an id in quotes")
     return number
 
