@@ -20,7 +20,7 @@ from neumann.backup.archive import search
 from neumann.backup.restore.entries import EntrySummary, describe_command
 from neumann.backup.restore.later_writes import LaterWrites
 from neumann.client.row_cache import RowCache
-from neumann.format import command
+from neumann.format import command, validation
 from neumann.format.change_page import PAGE_BYTES, ChangePage, slot_of
 from neumann.format.command import CHECK, DELETE, EXPIRY_TABLE, PUT, Code, Command, row_key, split_row_key
 from neumann.format.find import Field, position_of
@@ -118,9 +118,9 @@ def reader(file):
 # --- the write path ------------------------------------------------------------------------------
 
 
-@reader("format/command.py")
+@reader("format/validation.py")
 def the_leader_accepts_it(applied):
-    assert command.check(command.encode(applied.command), command.Limits()) == applied.command
+    assert validation.check(command.encode(applied.command), command.Limits()) == applied.command
 
 
 @reader("format/command.py")

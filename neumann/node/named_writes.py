@@ -12,7 +12,7 @@ import logging
 from dataclasses import dataclass
 
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, TooLarge, Unavailable
-from neumann.format import command
+from neumann.format import command, validation
 from neumann.format.command import Command
 from neumann.format.ids import Timeline
 from neumann.format.naming import Writer, encode_naming
@@ -132,7 +132,7 @@ class NamedWrites:
         own = self._host.config.limits
         limits = command.Limits(own.key_bytes_max, own.value_bytes_max, own.batch_rows_max)
         try:
-            command.check(command.encode(plain), limits)
+            validation.check(command.encode(plain), limits)
         except BadInput:
             return False
         return True

@@ -28,6 +28,7 @@ from neumann.format import (
     segment,
     special,
     table,
+    validation,
 )
 from neumann.format.checksum import digest
 from neumann.format.frame import Frame, Kind
@@ -270,7 +271,7 @@ def _examples() -> dict[str, Example]:
         name: Example(
             msgpack.unpackb(data, use_list=False),
             data,
-            lambda raw: command.check(raw, command.Limits()),
+            lambda raw: validation.check(raw, command.Limits()),
             rpc.pack,
             ((len(data), ""),),
         )

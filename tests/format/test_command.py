@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from neumann.errors import BadInput, NeumannError, TooLarge
-from neumann.format import command, limits, values
+from neumann.format import command, limits, validation, values
 from neumann.format.command import Limits
 from tests.format import strategies
 from tests.format.strategies import nested, packed
@@ -35,7 +35,7 @@ row_ops = st.one_of(
 def is_taken(data: bytes) -> bool:
     """Whether it is a command. Otherwise only an error of ours may come up."""
     try:
-        command.check(data, OWN)
+        validation.check(data, OWN)
     except NeumannError as error:
         assert isinstance(error, BadInput)
         assert len(str(error)) < 400
@@ -50,9 +50,9 @@ def is_taken(data: bytes) -> bool:
 @settings(deadline=None, max_examples=30)
 @given(table=names, key=names, value=stored, condition=conditions)
 def test_single_rows(table: str, key: str, value: bytes, condition: tuple[object, ...] | None) -> None:
-    put = command.check(command.encode_put(table, key, value, condition), OWN)
+    put = validation.check(command.encode_put(table, key, value, condition), OWN)
     assert put == (command.PUT, table, key, condition, 0, 0, value)
-    delete = command.check(command.encode_delete(table, key, condition), OWN)
+    delete = validation.check(command.encode_delete(table, key, condition), OWN)
     assert delete == (command.DELETE, table, key, condition, 0, 0, None)
     row = command.row_key(table, key)
     assert command.split_row_key(row) == (table, key)
@@ -62,7 +62,7 @@ def test_single_rows(table: str, key: str, value: bytes, condition: tuple[object
 @settings(deadline=None, max_examples=30)
 @given(ops=st.lists(row_ops, min_size=1, max_size=3))
 def test_batches(ops: list[Any]) -> None:
-    checked = command.check(command.encode_batch(ops), OWN)
+    checked = validation.check(command.encode_batch(ops), OWN)
     assert checked == (command.BATCH, "", "", None, 0, 0, tuple(ops))
 
 
@@ -137,7 +137,7 @@ def test_a_value_that_is_nested_deeply(depth: int) -> None:
     """If such a value is accepted, it can be shown."""
     put = command.encode_put("t", "k", nested(depth))
     try:
-        command.check(put, Limits(value_bytes_max=10_000))
+        validation.check(put, Limits(value_bytes_max=10_000))
     except BadInput:
         assert depth > 1023
     else:
@@ -180,7 +180,7 @@ def test_a_value_that_is_nested_deeply(depth: int) -> None:
 )
 def test_each_rule(data: bytes, error: type[BadInput]) -> None:
     with pytest.raises(error):
-        command.check(data, OWN)
+        validation.check(data, OWN)
 
 
 @pytest.mark.parametrize("name", ["\ud800", "a\udfff"])
@@ -207,8 +207,8 @@ def test_the_body_of_a_frame_is_decoded_or_none(body: bytes) -> None:
 def test_a_command_is_put_into_a_session() -> None:
     raw = command.encode_put("t", "k", b"\xc0", (command.REVISION, 7))
     inside = command.with_session(raw, 9, 2)
-    assert command.check(inside, OWN) == (command.PUT, "t", "k", (command.REVISION, 7), 9, 2, b"\xc0")
-    assert command.check(command.encode_open(), OWN)[0] == command.OPEN
+    assert validation.check(inside, OWN) == (command.PUT, "t", "k", (command.REVISION, 7), 9, 2, b"\xc0")
+    assert validation.check(command.encode_open(), OWN)[0] == command.OPEN
     for bad in (inside, b"\xc1", packed([1, 2])):
         with pytest.raises(BadInput):
             command.with_session(bad, 9, 3)
@@ -236,18 +236,18 @@ def test_the_short_check_of_a_usual_row_accepts_only_what_the_rules_accept(
 
     def judge() -> object:
         try:
-            return command.check(msgpack.packb(fields), own)
+            return validation.check(msgpack.packb(fields), own)
         except BadInput as error:
             return str(error)
 
     with pytest.MonkeyPatch.context() as patch:
         quick = judge()
-        patch.setattr(command, "_is_usual_row", lambda *_: False)
+        patch.setattr(validation, "_is_usual_row", lambda *_: False)
         assert quick == judge()
 
 
 def test_the_short_check_takes_a_usual_row() -> None:
-    assert command._is_usual_row("t", "k", b"\x01", Limits())
+    assert validation._is_usual_row("t", "k", b"\x01", Limits())
 
 
 @pytest.mark.parametrize(
@@ -263,6 +263,6 @@ def test_the_short_check_takes_a_usual_row() -> None:
 def test_a_large_key_or_value_names_its_setting(key_bytes, value_bytes, setting, can_be_raised):
     with pytest.raises(TooLarge) as refusal:
         value = command.pack_value("v" * value_bytes)
-        command.check(command.encode((command.PUT, "t", "k" * key_bytes, None, 0, 0, value)), OWN)
+        validation.check(command.encode((command.PUT, "t", "k" * key_bytes, None, 0, 0, value)), OWN)
     assert f"limits.{setting}" in refusal.value.remedy
     assert ("raise" in refusal.value.remedy) == can_be_raised

@@ -25,7 +25,7 @@ import pytest
 from neumann.cli.http_client import Endpoint
 from neumann.config import LimitsConfig
 from neumann.errors import BadInput, NeumannError, TooLarge
-from neumann.format import command, message, rpc, values
+from neumann.format import command, message, rpc, validation, values
 from neumann.format.limits import HTTP_BODY_BYTES_MAX, KEY_BYTES_MAX
 from neumann.server import rpc as rpc_server
 from neumann.server.http_fast_path import _read_head
@@ -150,9 +150,9 @@ def parsers(tmp_path_factory):
     run_query(view, SQL.decode())
     return {
         "json": (lambda data: values.to_json(values.from_json(values.parse(data))), [VALUE], JSON_PARTS),
-        "command": (lambda data: command.check(data, limits), [PUT, BATCH], PACKED_PARTS),
+        "command": (lambda data: validation.check(data, limits), [PUT, BATCH], PACKED_PARTS),
         "value": (
-            lambda data: command.check(command.encode_put("t", "k", data), limits),
+            lambda data: validation.check(command.encode_put("t", "k", data), limits),
             [msgpack.packb({"a": [1, b"x"]})],
             PACKED_PARTS,
         ),
@@ -216,7 +216,7 @@ def test_items_are_counted_before_they_are_built():
 
 def test_long_arrays_are_still_accepted():
     value = msgpack.packb([list(range(1000))] * 2)
-    assert command.check(command.encode_put("t", "k", value), command.Limits())[6] == value
+    assert validation.check(command.encode_put("t", "k", value), command.Limits())[6] == value
     data, decoder = rpc.pack([0, 1, "query", ["?", list(range(5000))]]) * 2, rpc.RequestDecoder()
     messages = [one for at in range(0, len(data), 999) for one in decoder.feed(data[at : at + 999])]
     assert [one[3][1] for one in messages] == [tuple(range(5000))] * 2

@@ -11,7 +11,7 @@ from neumann.client.arguments import count, text
 from neumann.client.rows import Row, row_of
 from neumann.client.undo.row_change import ExpiredChange, PendingChange, RestoredChange, RowChange
 from neumann.errors import BadInput
-from neumann.format import command, limits
+from neumann.format import command, limits, validation
 
 _FORMAT_LIMITS = command.Limits(key_bytes_max=limits.KEY_BYTES_MAX)
 _CLASSES: dict[str, type[RowChange]] = {"expired": ExpiredChange, "restored": RestoredChange}
@@ -117,7 +117,7 @@ def change_of(change: object) -> Change:
         raise BadInput(f"revert takes the changes of Repository.diff, not {reprlib.repr(change)}")
     table = text("the table of a change", change.table)
     key = text("the key of a change", change.key)
-    command.check_names(table, key, _FORMAT_LIMITS)
+    validation.check_names(table, key, _FORMAT_LIMITS)
     if command.is_internal_table(table):
         raise BadInput(f"{table} is an internal table, which cannot be reverted; nothing was written")
     postponed_ns = _integer("before_postponed_ns", change.before_postponed_ns)

@@ -11,7 +11,7 @@ import neumann
 import neumann.sync
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.errors import BadInput
-from neumann.format import command
+from neumann.format import command, validation
 from neumann.format.naming import Writer, encode_naming, name_like, read_naming
 from tests.cli.breakpoints import admin_held_at
 from tests.client.rpc.eviction import evict_sessions
@@ -51,7 +51,7 @@ def test_the_name_is_that_of_the_file_or_module(tmp_path, words, name):
 @pytest.mark.parametrize("file", ["a:b.py", "unnamed", "two words\n", "\udcff.py", "\U0001f600" * 300])
 def test_any_file_has_a_name_that_a_node_accepts(file):
     writer = Writer(name_like(file), 5)
-    assert read_naming(command.check(encode_naming(7, writer), command.Limits())) == (7, writer)
+    assert read_naming(validation.check(encode_naming(7, writer), command.Limits())) == (7, writer)
 
 
 @pytest.mark.parametrize("name", ["", "a:1", "unnamed", "a\n", "x" * 101, 7])
