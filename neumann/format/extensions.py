@@ -1,7 +1,9 @@
-"""Additions to the requests of earlier releases, which a node announces in `hello`. PURE.
+"""Optional additions to the RPC requests of earlier releases. No I/O.
 
-They travel as a map after the other params. The connection decides which of them to send, because a request
-that is repeated after a failover may reach a node of another release.
+A node announces the extensions that it supports in its response to `hello`. A client appends extensions to
+the other params as a map (`as_params`), and the node separates them again (`split`). The connection decides
+which of them to send (`for_node`), because a request that is repeated after a failover may reach a node of
+another release.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ class Extensions(TypedDict, total=False):
 
 
 class _Extensions(dict[str, object]):
-    """Its type tells it from a map that is an ordinary param."""
+    """Marks the map of extensions, so that `for_node` can tell it from an ordinary param."""
 
 
 def as_params(extensions: Extensions) -> tuple[object, ...]:
@@ -44,6 +46,7 @@ def for_node(params: Sequence[Any], announced: Collection[str]) -> Sequence[Any]
     """Leave out the extensions that a node has not announced. Refuse if that would select other rows."""
     if not params or type(params[-1]) is not _Extensions:
         return params
+
     *ordinary, extensions = params
     if ONE_OF in extensions and ONE_OF not in announced:
         raise RefusedByState(
@@ -51,6 +54,7 @@ def for_node(params: Sequence[Any], announced: Collection[str]) -> Sequence[Any]
             remedy="upgrade every node to a release after 0.6.0, or make one call for each value",
             detail={"reason": "node_too_old"},
         )
+
     supported = {name: value for name, value in extensions.items() if name in announced}
     return (*ordinary, *as_params(cast(Extensions, supported)))
 
