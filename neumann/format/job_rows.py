@@ -6,11 +6,12 @@ from typing import NamedTuple, TypedDict
 
 from neumann.format.tuple_keys import key, split_key
 
-DUE = "neumann_jobs_due"
-TAKEN = "neumann_jobs_taken"
-LEASES = "neumann_jobs_leases"
-FAILED = "neumann_jobs_failed"
-UNIQUE = "neumann_jobs_unique"
+DUE = "neumann_jobs_due"  # Waiting jobs, and the timers of running ones.
+TAKEN = "neumann_jobs_taken"  # Jobs that were delivered to a worker.
+LEASES = "neumann_jobs_leases"  # The workers' leases on them, as expiring rows.
+FAILED = "neumann_jobs_failed"  # Jobs that have used up their attempts.
+UNIQUE = "neumann_jobs_unique"  # The job id for each unique key.
+
 ERROR_BYTES_MAX = 500
 _TIMER_SUFFIX = key("timer")
 
