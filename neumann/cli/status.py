@@ -20,14 +20,13 @@ from neumann.format.status import (
     COPY_STEP,
     CopyStatus,
     DamageStatus,
-    MemberPart,
     Problem,
     ProtectionStatus,
-    StatusView,
     StepResult,
     as_reply,
     assess,
 )
+from neumann.format.status_view import MemberPart, StatusView
 from neumann.format.times import time_text
 
 if TYPE_CHECKING:

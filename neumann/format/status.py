@@ -1,7 +1,10 @@
-"""The status of a cluster and of its protection, as types and as the JSON of `/admin/status`.
+"""The status of a cluster and of its protection, as public types and as the JSON of `/admin/status`.
 
-The public classes come first. Their times are nanoseconds since 1970, with 0 for "never", and RFC 3339 text
-or null in JSON. `StatusView` and its parts are private: commands read a reply through them.
+A node starts its reply with `assess` or `down`, and an application reads it as a `Status`. *Protection* is
+the automatic archiving and backing up that `[backup] protect` turns on. status_replies.py declares the keys
+of the JSON, and commands read it through status_view.py.
+
+Times are nanoseconds since 1970, with 0 for "never". In JSON they are RFC 3339 text, or null.
 """
 
 from __future__ import annotations
@@ -17,13 +20,10 @@ from neumann.pickling import accepts_older_pickles
 
 if TYPE_CHECKING:
     from neumann.format.status_replies import (
-        BackupSettingsJson,
         CopyJson,
         DamageJson,
-        MemberJson,
         ProblemJson,
         ProtectionJson,
-        RepositoryJson,
         StatusReply,
         StepResultJson,
         WindowJson,
@@ -45,8 +45,10 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class RestorableWindow:
-    """From the base backup that a restore of `latest` starts with to the newest uploaded entry. Older
-    backups usually extend it into the past: `backup-list` shows those."""
+    """The range from the base backup that a restore of `latest` starts with to the newest uploaded entry.
+
+    Older backups usually extend it into the past: `backup-list` shows those.
+    """
 
     timeline: str
     first_index: int
@@ -123,27 +125,27 @@ class ProtectionStatus:
         return not self.problems
 
     def to_json(self) -> dict[str, Any]:
-        """The value of `protection` in /admin/status."""
+        """Return the value of `protection` in /admin/status."""
         return dict(protection_to_json(self))
 
     @classmethod
     def from_json(cls, body: Mapping[str, Any]) -> ProtectionStatus:
-        """The inverse of `to_json`."""
+        """Parse the result of `to_json`."""
         fields = cast("ProtectionJson", body)
         return cls(
-            fields["repository"],
-            _problems_from_json(fields["problems"]),
-            _window_from_json(fields["window"]),
-            fields["lag_seconds"],
-            fields["lag_limit_seconds"],
-            fields["broken"],
-            _ns(fields["last_upload"]),
-            _ns(fields["last_probe"]),
-            _result_from_json(fields["last_backup"]),
-            _result_from_json(fields["last_verification"]),
-            _result_from_json(fields["last_drill"]),
-            _copy_from_json(fields.get("copy")),
-            _damage_from_json(fields.get("damage")),
+            repository=fields["repository"],
+            problems=_problems_from_json(fields["problems"]),
+            window=_window_from_json(fields["window"]),
+            lag_s=fields["lag_seconds"],
+            lag_limit_s=fields["lag_limit_seconds"],
+            broken=fields["broken"],
+            last_upload_ns=time_from_json(fields["last_upload"]),
+            last_probe_ns=time_from_json(fields["last_probe"]),
+            last_backup=_result_from_json(fields["last_backup"]),
+            last_verification=_result_from_json(fields["last_verification"]),
+            last_drill=_result_from_json(fields["last_drill"]),
+            copy=_copy_from_json(fields.get("copy")),
+            damage=_damage_from_json(fields.get("damage")),
         )
 
 
@@ -199,161 +201,21 @@ class Status(dict[str, Any]):
         """All members."""
         return tuple(
             MemberStatus(
-                one["node_id"],
-                one["role"],
-                one["address"],
-                one["lag_entries"],
-                one["contact_age_s"],
-                one["free_bytes"],
+                member["node_id"],
+                member["role"],
+                member["address"],
+                member["lag_entries"],
+                member["contact_age_s"],
+                member["free_bytes"],
             )
-            for one in as_reply(self).get("members", ())
+            for member in as_reply(self).get("members", ())
         )
 
     @property
     def protection(self) -> ProtectionStatus | None:
-        """None without `protect`, and while there is no leader."""
+        """The state of `[backup] protect`. None without `protect`, and while there is no leader."""
         body = as_reply(self).get("protection")
         return ProtectionStatus.from_json(body) if body else None
-
-
-@dataclass(frozen=True, slots=True)
-class MemberPart:
-    """A member, as the reporting node knows it. A number that it does not know is None."""
-
-    node_id: str
-    role: str
-    address: str
-    has_joined: bool
-    has_successor: bool
-    """Whether it has lost its disk, and a new one is catching up."""
-    match_index: int | None
-    lag_entries: int | None
-    contact_age_s: float | None
-    free_bytes: int | None
-
-    @classmethod
-    def from_json(cls, member: MemberJson) -> MemberPart:
-        """Also reads a member of `/admin/members`."""
-        return cls(
-            node_id=member["node_id"],
-            role=member["role"],
-            address=member["address"],
-            has_joined=member["joined"],
-            has_successor=bool(member["successor"]),
-            match_index=member["match"],
-            lag_entries=member["lag_entries"],
-            contact_age_s=member["contact_age_s"],
-            free_bytes=member["free_bytes"],
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class PausePart:
-    """A pause of writes."""
-
-    owner: str
-    until: str
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class SnapshotPart:
-    """The newest published snapshot."""
-
-    id: str
-    age_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterPart:
-    """What every member reports. Without a leader, it may be out of date."""
-
-    cluster_id: str
-    timeline: str
-    commit_index: int
-    members: tuple[MemberPart, ...]
-    is_archiving: bool
-    archived_index: int
-    pause: PausePart | None
-    snapshot: SnapshotPart | None
-    reports_snapshot: bool
-    """False up to release 0.9.0. `snapshot` is then None even if there is one."""
-
-    @classmethod
-    def from_json(cls, reply: StatusReply) -> ClusterPart:
-        pause, snapshot = reply["paused"], reply.get("snapshot")
-        return cls(
-            cluster_id=reply["cluster_id"],
-            timeline=reply["timeline"],
-            commit_index=reply["commit_index"],
-            members=tuple(map(MemberPart.from_json, reply["members"])),
-            is_archiving=reply["archive"]["on"],
-            archived_index=reply["archive"]["through"],
-            pause=PausePart(pause["owner"], pause["until"], pause["reason"]) if pause else None,
-            snapshot=SnapshotPart(snapshot["id"], snapshot["age_s"]) if snapshot else None,
-            reports_snapshot="snapshot" in reply,
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class RepositoryPart:
-    """What the leader, or the command itself, has found in the repository."""
-
-    location: str
-    restorable_until: str | None
-    error: str
-
-    @classmethod
-    def from_json(cls, repo: RepositoryJson) -> RepositoryPart:
-        windows = repo["windows"]
-        return cls(repo["place"], windows[-1]["last_time"] if windows else None, repo["error"])
-
-
-@dataclass(frozen=True, slots=True)
-class LeaderPart:
-    """What only a leader knows, which is mostly the progress of the archive."""
-
-    archive_command: str
-    archive_trouble: str
-    backlog_segments: int
-    lag_entries: int
-    lag_s: float
-    recoverable_age_s: float | None
-    """None while nothing is archived."""
-    last_file: str
-    last_success: str | None
-    last_error: str
-    last_failure: str | None
-    # Older releases lack these.
-    archived_chain: int | None
-    protect: str | None
-    protection: ProtectionStatus | None
-    repository: RepositoryPart | None
-    time_ns: int | None
-    batch_rows_max: int | None
-
-    @classmethod
-    def from_json(cls, reply: StatusReply) -> LeaderPart:
-        archive = reply["archive"]
-        protect, repo = archive.get("protect"), archive.get("repo")
-        return cls(
-            archive_command=archive["command"],
-            archive_trouble=archive["trouble"],
-            backlog_segments=archive["backlog_segments"],
-            lag_entries=archive["lag_entries"],
-            lag_s=archive["lag_seconds"],
-            recoverable_age_s=archive["recoverable_age_s"],
-            last_file=archive["last_file"],
-            last_success=archive["last_success"],
-            last_error=archive["last_error"],
-            last_failure=archive["last_failure"],
-            archived_chain=archive.get("chain"),
-            protect=protect["place"] if protect else None,
-            protection=Status(reply).protection,
-            repository=RepositoryPart.from_json(repo) if repo else None,
-            time_ns=_ns(reply.get("leader_time")) or None,
-            batch_rows_max=reply.get("batch_rows_max"),
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -364,67 +226,8 @@ class RemedyStep:
     condition: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class StatusView:
-    """A reply of `/admin/status` from any release. Whatever a node may not know is optional, so the type
-    checker rejects code that works only beside a healthy cluster. Unknown keys are ignored."""
-
-    verdict: Verdict
-    reason: str
-    remedy: str
-    problems: tuple[Problem, ...]
-    notes: tuple[Problem, ...]
-    cluster: ClusterPart | None
-    """None if the node is not a member."""
-    leader: LeaderPart | None
-    """None if the verdict is DOWN."""
-    # Older releases lack these.
-    remedy_steps: tuple[RemedyStep, ...]
-    """The steps of `remedy`. Empty if the node has it only as a sentence."""
-    redundancy: str | None
-    served_by: str | None
-    is_embedded: bool | None
-    encryption_key_file: str | None
-    """Empty if the node has no key."""
-    certificate_expires: str | None
-    backup_settings: BackupSettingsJson | None
-    """Keys of `[backup]`. Only an embedded store reports them, because it has no configuration file."""
-
-    @property
-    def is_serving(self) -> bool:
-        return self.verdict != "DOWN"
-
-    @property
-    def members(self) -> tuple[MemberPart, ...]:
-        """The members that the node knows of."""
-        return self.cluster.members if self.cluster is not None else ()
-
-    @classmethod
-    def from_json(cls, body: Mapping[str, object]) -> StatusView:
-        reply = as_reply(body)
-        status, is_member = Status(reply), "cluster_id" in reply
-        return cls(
-            verdict=status.verdict,
-            reason=status.reason,
-            remedy=status.remedy,
-            problems=status.problems,
-            notes=status.notes,
-            cluster=ClusterPart.from_json(reply) if is_member else None,
-            leader=LeaderPart.from_json(reply) if is_member and status.verdict != "DOWN" else None,
-            remedy_steps=tuple(
-                RemedyStep(step["text"], step["condition"]) for step in reply.get("remedy_steps", ())
-            ),
-            redundancy=reply.get("redundancy"),
-            served_by=reply.get("served_by"),
-            is_embedded=reply.get("is_embedded"),
-            encryption_key_file=reply.get("encryption_key_file"),
-            certificate_expires=reply.get("certificate_expires"),
-            backup_settings=reply.get("backup_settings"),
-        )
-
-
 def assess(problems: Sequence[Problem], redundancy: str) -> Status:
-    """The verdict of a cluster that has a leader. The remedy is that of the first problem."""
+    """Build the SAFE or DEGRADED status of a cluster that has a leader, with the first problem's remedy."""
     status: StatusReply = {
         "verdict": "DEGRADED" if problems else "SAFE",
         "reason": "; ".join(filter(None, [*(problem.cause for problem in problems), redundancy])),
@@ -436,7 +239,7 @@ def assess(problems: Sequence[Problem], redundancy: str) -> Status:
 
 
 def down(reason: str, remedy: str, steps: Sequence[RemedyStep] = ()) -> Status:
-    """The verdict of a node that cannot reach a leader."""
+    """Build the DOWN status of a node that cannot reach a leader."""
     status: StatusReply = {
         "verdict": "DOWN",
         "reason": reason,
@@ -458,8 +261,8 @@ def protection_to_json(protection: ProtectionStatus) -> ProtectionJson:
         "lag_seconds": protection.lag_s,
         "lag_limit_seconds": protection.lag_limit_s,
         "broken": protection.broken,
-        "last_upload": _text(protection.last_upload_ns),
-        "last_probe": _text(protection.last_probe_ns),
+        "last_upload": _time_to_json(protection.last_upload_ns),
+        "last_probe": _time_to_json(protection.last_probe_ns),
         "last_backup": _result_to_json(protection.last_backup),
         "last_verification": _result_to_json(protection.last_verification),
         "last_drill": _result_to_json(protection.last_drill),
@@ -479,7 +282,7 @@ def as_reply(status: Mapping[str, object]) -> StatusReply:
 
 
 def _problems_from_json(problems: Sequence[ProblemJson]) -> tuple[Problem, ...]:
-    return tuple(Problem(one["step"], one["cause"], one["remedy"]) for one in problems)
+    return tuple(Problem(problem["step"], problem["cause"], problem["remedy"]) for problem in problems)
 
 
 def _window_to_json(window: RestorableWindow | None) -> WindowJson | None:
@@ -489,8 +292,8 @@ def _window_to_json(window: RestorableWindow | None) -> WindowJson | None:
         "timeline": window.timeline,
         "first_index": window.first_index,
         "last_index": window.last_index,
-        "first_time": _text(window.first_time_ns),
-        "last_time": _text(window.last_time_ns),
+        "first_time": _time_to_json(window.first_time_ns),
+        "last_time": _time_to_json(window.last_time_ns),
     }
 
 
@@ -501,19 +304,19 @@ def _window_from_json(body: WindowJson | None) -> RestorableWindow | None:
         body["timeline"],
         body["first_index"],
         body["last_index"],
-        _ns(body["first_time"]),
-        _ns(body["last_time"]),
+        time_from_json(body["first_time"]),
+        time_from_json(body["last_time"]),
     )
 
 
 def _result_to_json(result: StepResult | None) -> StepResultJson | None:
     if result is None:
         return None
-    return {"backup": result.backup, "time": _text(result.time_ns), "error": result.error}
+    return {"backup": result.backup, "time": _time_to_json(result.time_ns), "error": result.error}
 
 
 def _result_from_json(body: StepResultJson | None) -> StepResult | None:
-    return StepResult(body["backup"], _ns(body["time"]), body["error"]) if body else None
+    return StepResult(body["backup"], time_from_json(body["time"]), body["error"]) if body else None
 
 
 def _damage_to_json(damage: DamageStatus | None) -> DamageJson | None:
@@ -522,8 +325,8 @@ def _damage_to_json(damage: DamageStatus | None) -> DamageJson | None:
     return {
         "backups": damage.backups,
         "lost_seconds": damage.lost_s,
-        "first_time": _text(damage.first_time_ns),
-        "last_time": _text(damage.last_time_ns),
+        "first_time": _time_to_json(damage.first_time_ns),
+        "last_time": _time_to_json(damage.last_time_ns),
     }
 
 
@@ -531,7 +334,10 @@ def _damage_from_json(body: DamageJson | None) -> DamageStatus | None:
     if body is None:
         return None
     return DamageStatus(
-        body["backups"], body["lost_seconds"], _ns(body["first_time"]), _ns(body["last_time"])
+        body["backups"],
+        body["lost_seconds"],
+        time_from_json(body["first_time"]),
+        time_from_json(body["last_time"]),
     )
 
 
@@ -541,9 +347,9 @@ def _copy_to_json(copy: CopyStatus | None) -> CopyJson | None:
     return {
         "every_seconds": copy.every_s,
         "target": copy.target,
-        "time": _text(copy.time_ns),
+        "time": _time_to_json(copy.time_ns),
         "backup": copy.backup,
-        "data_time": _text(copy.data_time_ns),
+        "data_time": _time_to_json(copy.data_time_ns),
         "problem": problem_to_json(copy.problem) if copy.problem else None,
     }
 
@@ -554,20 +360,22 @@ def _copy_from_json(body: CopyJson | None) -> CopyStatus | None:
     return CopyStatus(
         body["every_seconds"],
         body["target"],
-        _ns(body["time"]),
+        time_from_json(body["time"]),
         body["backup"],
-        _ns(body["data_time"]),
+        time_from_json(body["data_time"]),
         _problems_from_json([body["problem"]])[0] if body["problem"] else None,
     )
 
 
-def _text(time_ns: int) -> str | None:
+def _time_to_json(time_ns: int) -> str | None:
     return time_text(time_ns) if time_ns else None
 
 
-def _ns(text: str | None) -> int:
-    """The inverse of `_text`. A datetime holds only microseconds."""
+def time_from_json(text: str | None) -> int:
+    """Parse the result of `_time_to_json` into nanoseconds, with 0 for "never"."""
     if text is None:
         return 0
+
+    # Parse the fraction separately, because a datetime holds only microseconds.
     seconds, _, fraction = text.removesuffix("Z").partition(".")
     return int(datetime.fromisoformat(f"{seconds}Z").timestamp()) * NS_PER_S + int(fraction)
