@@ -1,7 +1,7 @@
 """The reply of `GET /admin/status`, and its parts. The rules of admin_replies.py apply.
 
-Commands read this reply through `StatusView` (status.py), because most keys can be absent, and mypy does not
-report code that indexes an optional key.
+Commands read this reply through `StatusView` (status_view.py), because most keys can be absent, and mypy does
+not report code that indexes an optional key.
 """
 
 from collections.abc import Mapping, Sequence
