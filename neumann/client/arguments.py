@@ -1,6 +1,6 @@
 """Argument checks that every store shares, so that a mistake fails alike in-process and over RPC.
 
-The leader checks writes in full (format/command.py). These checks cover reads, and types that MessagePack
+The leader checks writes in full (format/validation.py). These checks cover reads, and types that MessagePack
 would reject or change on the way.
 """
 

@@ -1,4 +1,4 @@
-"""The replies of the admin operations, as types that the node and the commands share.
+"""Declares the replies of the admin operations, as types that the node and the commands share.
 
 A `...Reply` is a whole reply, and a `...Json` is a part of one. At run time they are plain dictionaries.
 Times are RFC 3339 text, and digests are hexadecimal. The status is in status_replies.py.
@@ -13,10 +13,12 @@ from typing import NotRequired, TypedDict
 from neumann.format.status_replies import MemberJson, ProblemJson
 
 # --- snapshots -------------------------------------------------------------------------------------
+# A snapshot is a manifest and the table files that it lists. A *published* one has its own directory in
+# raft/snapshots/, from which it can be backed up.
 
 
 class SnapshotJson(TypedDict):
-    """A snapshot and its layout digest."""
+    """A snapshot. `digest` is its layout digest, the hash of its manifest."""
 
     id: str
     index: int
@@ -32,14 +34,20 @@ class SnapshotTakenReply(SnapshotJson):
 
 
 class SnapshotStartedReply(TypedDict):
-    """A snapshot that is still being taken, and the route that will list it."""
+    """A snapshot that is still being taken. `see` is the route that will list it."""
 
     id: str
     see: str
 
 
 class ListedSnapshotJson(TypedDict):
-    """A published snapshot. Only a corrupt one has `damage`."""
+    """A published snapshot.
+
+    Attributes:
+        complete: Whether its manifest is readable and all its table files are present.
+        asked: Whether it was published on request.
+        damage: Describes the corruption. Only a corrupt snapshot has this key.
+    """
 
     id: str
     index: int
@@ -96,7 +104,7 @@ class SnapshotReadReply(TypedDict):
 
 
 class CompactReply(TypedDict):
-    """The fields of `CompactResult`."""
+    """The result of `compact`. `CompactResult` (compact_result.py) explains the fields."""
 
     bytes_before: int
     bytes_after: int
@@ -108,7 +116,7 @@ class CompactReply(TypedDict):
 
 
 class TimelineJson(TypedDict):
-    """One timeline of the cluster's history."""
+    """One timeline of the cluster's history. `HistoryRecord` (history.py) explains the fields."""
 
     timeline: str
     parent: str | None
@@ -191,7 +199,13 @@ class CorruptionJson(TypedDict):
 
 
 class ScrubReply(TypedDict):
-    """The progress and the findings of a node's scrub."""
+    """The progress and the findings of a *scrub*, in which a node reads its files to find corruption.
+
+    Attributes:
+        scope: How much it has read, by kind of file.
+        not_read: The files that it has skipped, each with the reason.
+        damaged: The number of findings, including those that were repaired.
+    """
 
     running: bool
     begun: str | None
@@ -220,7 +234,7 @@ class PauseReply(TypedDict):
 
 
 class ResumeReply(TypedDict):
-    """The indexes at which a pause ended and began."""
+    """The end of a pause, which began at the entry `unchanged_since` and ended at `index`."""
 
     index: int
     unchanged_since: int
@@ -251,7 +265,7 @@ class RestorePointListReply(TypedDict):
 
 
 class LogPointReply(TypedDict):
-    """Whether a node's log has a point, or None if the node cannot tell."""
+    """Says whether a node's log contains the requested entry. `found` is None if the node cannot tell."""
 
     found: bool | None
 
@@ -286,7 +300,12 @@ class ArchiveStopReply(TypedDict):
 
 
 class WaitProtectedReply(TypedDict):
-    """Why a restore would not reach `index`, if anything. A `remedy` means that waiting will not help."""
+    """Says whether a restore would reach the entry at `index`.
+
+    Attributes:
+        problem: Why it would not, or "".
+        remedy: What to do if waiting will not help.
+    """
 
     index: int
     problem: str

@@ -97,7 +97,7 @@ def _comparable(setup: BackupSetup) -> Mapping[str, str]:
 
 
 def _describe(name: str, values: Mapping[str, str]) -> str:
-    """Name the voters whose value of a setting differs from the majority's, or all if there is none."""
+    """Name the voters that differ from the majority in a setting. Without a majority, name them all."""
     [(usual, count)] = Counter(values.values()).most_common(1)
     has_majority = 2 * count > len(values)
     named = [node_id for node_id, value in values.items() if value != usual or not has_majority]

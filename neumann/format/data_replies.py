@@ -1,4 +1,9 @@
-"""The replies of the routes for rows, and of the RPC greeting. The rules of admin_replies.py apply."""
+"""Declares the replies of the HTTP routes for rows, and of the RPC greeting `hello`.
+
+The types are plain dictionaries at run time, and times are RFC 3339 text. The reader may run another release
+than the node, so never rename or remove a key, and make a new one optional. admin_replies.py has the other
+conventions.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict
@@ -62,7 +67,15 @@ class LimitsJson(TypedDict):
 
 
 class HelloReply(TypedDict):
-    """A node's reply to a client's greeting. `members` maps node ids to addresses."""
+    """A node's reply to a client's greeting.
+
+    Attributes:
+        has_ended: Whether the node's timeline has ended.
+        capabilities: The request extensions that the node supports (extensions.py).
+        members: The members' addresses, by node id.
+        has_spare_connections: Whether the node has room for a sync client's optional second connection.
+        stamps: Whether the node offers stamps for the client's row cache (see `rpc.STAMPS`).
+    """
 
     cluster_id: bytes
     timeline: str

@@ -2,7 +2,7 @@
 
 Each expiring row has an *expiry record* in an internal table (see `Expiring` in command.py). The note lists
 every record that is due before a log time, its *horizon*, and stays small by moving that horizon closer.
-node/replica/expiry_note.py maintains the file.
+node/replica/expiry_note.py maintains the file, so that a start need not read the whole table.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Declares the request and the result of each job that a helper process runs (env/worker.py).
 
-After an upgrade in place, a node and its helper are of different releases. So no key is renamed or removed,
-and a new key is `NotRequired`. tests/format/test_helper_messages.py pins the keys.
+If the package is upgraded under a running node, that node starts helpers of the new release. So never rename
+or remove a key, and make a new one `NotRequired`. tests/format/test_helper_messages.py pins the keys.
 
 The messages travel as MessagePack, so a list or a NamedTuple arrives as a plain tuple.
 """
@@ -18,7 +18,7 @@ RequestT = TypeVar("RequestT", bound=Mapping[str, object])
 ResultT = TypeVar("ResultT", bound=Mapping[str, object])
 
 TableFields = tuple[bytes, int, int, int, str, str]
-"""The fields of a `TableRef`."""
+"""The fields of a `TableRef` (manifest.py), which describes a table file."""
 ConfigurationFields = tuple[object, ...]
 """The fields of a `Configuration`, which `configuration_from_plain` validates."""
 MembershipFields = tuple[tuple[int, int], int, int, ConfigurationFields]
@@ -33,15 +33,18 @@ class EmptyResult(TypedDict):
     """The result of a check, which raises an error if it fails."""
 
 
+# --- table files ----------------------------------------------------------------------------------
+
+
 class TableRequest(TypedDict):
-    """Says where and how a job writes its table."""
+    """Says where a job writes its table file, and with which block size."""
 
     directory: str
     block_bytes: int
 
 
 class FlushRequest(TableRequest):
-    """Asks for the table of the log's entries `first` to `last`."""
+    """Asks to write the changes of the log entries `first` to `last` to a table file."""
 
     pieces: Sequence[tuple[str, int, int]]
     """The segment path, offset and length of the frames, in order."""
@@ -52,7 +55,7 @@ class FlushRequest(TableRequest):
 
 
 class FlushFramesRequest(TableRequest):
-    """Asks for the table of the frames that it contains."""
+    """Asks for a flush of log frames that are passed in the request, instead of read from segments."""
 
     label: str
     """Names the temporary file."""
@@ -62,6 +65,8 @@ class FlushFramesRequest(TableRequest):
 
 
 class MergeRequest(TableRequest):
+    """Asks to merge several table files into one."""
+
     inputs: Sequence[str]
     """The hexadecimal digests of the tables, newest first."""
     drop_tombstones: bool
@@ -73,11 +78,18 @@ class TableResult(TypedDict):
 
 
 class VerifyTablesRequest(TypedDict):
+    """Asks to check table files for corruption."""
+
     tables: Sequence[tuple[str, TableFields]]
     """The path and the reference of each table."""
 
 
+# --- checking and restoring a node's state --------------------------------------------------------
+
+
 class CountContentRequest(TypedDict):
+    """Asks for the row count and the content digest of the published snapshot in `directory`."""
+
     directory: str
 
 
@@ -88,10 +100,14 @@ class CountContentResult(TypedDict):
 
 
 class CheckStateRequest(TypedDict):
+    """Asks to check that `--new-timeline` can continue with the state in `data_dir`."""
+
     data_dir: str
 
 
 class SearchMembersRequest(TypedDict):
+    """Asks for the newest membership of a cluster that the repository or the data directory records."""
+
     repo: str
     key_file: str
     data_dir: str
@@ -105,8 +121,10 @@ class SearchMembersResult(TypedDict):
 
 
 class RestoreLatestRequest(TypedDict):
+    """Asks to restore the latest state from the configured repository."""
+
     config: str
-    """The result of `encode_config`."""
+    """The node's configuration, as `encode_config` serializes it."""
     to: str
     """The directory to restore into."""
 
@@ -115,16 +133,19 @@ class RestoreLatestResult(TypedDict):
     notes: Sequence[str]
 
 
+# --- the backup repository ------------------------------------------------------------------------
+
+
 class RepositoryRequest(TypedDict):
     """Says which repository a job opens, and with which settings."""
 
     config: str
-    """The result of `encode_config`."""
+    """The node's configuration, as `encode_config` serializes it."""
     location: str
 
 
 class CountedSnapshot(TypedDict):
-    """The rows of the snapshot `id`, as the member `node_id` counted them."""
+    """The row count of the snapshot `id`, as the member `node_id` reported it."""
 
     id: str
     rows: int
@@ -159,11 +180,19 @@ class VerifyBackupResult(TypedDict):
 
 
 class ExpireBackupsRequest(RepositoryRequest):
+    """Asks to apply the retention policy, if that is due."""
+
     timeline: str
 
 
 class ExpireBackupsResult(TypedDict):
-    """Has `confirmed` and `held` of an `Expiry`, and the number of files that were deleted."""
+    """The outcome of applying the retention policy.
+
+    Attributes:
+        confirmed: False if the run was skipped, or only worked out what it would do.
+        held: The reason why nothing may be deleted, or "".
+        deleted: The number of deleted files.
+    """
 
     confirmed: bool
     held: str

@@ -15,7 +15,7 @@ COMMAND_BYTES_MAX = 8 * 1024 * 1024
 """The largest log entry. The configured limits on keys, values and rows apply first."""
 
 FRAME_BODY_BYTES_MAX = 16 * 1024 * 1024
-"""The largest body of a frame. More than one command of the largest size always fits."""
+"""The largest body of a frame. A command of the largest size fits, with room to spare."""
 
 FRAME_ENTRIES_MAX = 65_536
 

@@ -1,7 +1,7 @@
 """Encodes and decodes the manifest, which lists a snapshot's table files and holds the rest of its state.
 
 A manifest holds nothing that belongs to one node, so a snapshot at the same marker has the same bytes on
-every replica. Replicas compare their hash, the *layout digest*, to detect divergence (rule R5 in
+every replica. Replicas compare the manifest's hash, the *layout digest*, to detect divergence (rule R5 in
 docs/internals/architecture.md). The file is one record (record.py).
 """
 

@@ -8,9 +8,9 @@ A peer message is a MessagePack array
 values. `frames` is a bin of complete frames; only Append has any. `status` (MemberReport) is what a follower
 reports about itself in its replies; it is nil in requests.
 
-Requests (VoteRequest, Append, SnapshotOffer,
-TimeoutNow) travel on a connection that the sender opened. The replies (VoteReply, AppendReply) come back on
-that same connection, and a reply from anywhere else is not trusted.
+Requests (VoteRequest, Append, SnapshotOffer, TimeoutNow) travel on a connection that the sender opened. The
+replies (VoteReply, AppendReply) come back on that same connection, and a reply from anywhere else is not
+trusted.
 
 Citations refer to the Raft paper, and to Diego Ongaro's thesis on Raft.
 """

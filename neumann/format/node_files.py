@@ -45,7 +45,8 @@ class Vote(NamedTuple):
     """Raft's persistent term and vote, with the node's floor and its number of starts.
 
     The *floor* is the last frame that the node may have acknowledged before a corrupt part of its log was set
-    aside. Until its log reaches the floor again, it votes only for candidates at or above the floor.
+    aside. Until its log reaches the floor again, the node does not campaign, and votes only for candidates at
+    or above the floor.
 
     Attributes:
         voted_for: A node id, or "" for no vote.

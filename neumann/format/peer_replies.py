@@ -8,26 +8,32 @@ tests/released/test_peer_replies.py pins the keys. The types describe what a nod
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict
 
+# Each alias describes a value that is sent as an array of its fields.
 LogEnd = tuple[int, int]
 """The term and the index of the last entry."""
 DataFields = tuple[str, int, bytes, int]
 """The timeline, index, digest and time in nanoseconds of the data in a directory."""
 GivenUpFields = tuple[str, bytes, LogEnd]
-"""The id in aside/, the encoded history and the end of a state that was set aside."""
+"""A state that the node has set aside: its id in aside/, its encoded history, and the end of its log."""
 IncarnationFields = tuple[bytes, int]
-"""A storage id and a start number."""
+"""The id of a data directory, and how often a node was started on it."""
 MembersFields = tuple[int, Sequence[str]]
 """The index of the committed configuration, and the ids of its members."""
 ActivityFields = tuple[Sequence[tuple[int, int]], int]
 """The gaps between the terms of a log, and the time that the log has reached, all in nanoseconds."""
 BackupSetupFields = tuple[Mapping[str, str], Mapping[str, float], Sequence[str] | None]
-"""The settings, retention and obstacles of a `BackupSetup`."""
+"""The settings, retention and obstacles of a `BackupSetup` (backup_setup.py)."""
 FileFields = tuple[str, int]
 """The name of a file, and its size in bytes."""
 
 
 class WhoReply(TypedDict):
-    """A node's report of its state. A probe parses it into a `PeerReport`, which explains the values."""
+    """The reply to `who`, in which a node reports its state to a peer.
+
+    The peer parses it into a `PeerReport`, whose docstring explains the values. Some have clearer names
+    there: `start` is `start_number`, `vote` is `has_member_state`, `votes` is `can_vote`, and `whole` is
+    `intact`.
+    """
 
     node_id: str
     start: int

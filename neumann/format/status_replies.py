@@ -1,4 +1,8 @@
-"""The reply of `GET /admin/status`, and its parts. The rules of admin_replies.py apply.
+"""Declares the reply of `GET /admin/status`, which is `StatusReply` below, and its parts.
+
+The types are plain dictionaries at run time, and times are RFC 3339 text. The reader may run another release
+than the node, so never rename or remove a key, and make a new one optional. admin_replies.py has the other
+conventions.
 
 Commands read this reply through `StatusView` (status_view.py), because most keys can be absent, and mypy does
 not report code that indexes an optional key.
@@ -26,7 +30,14 @@ class RemedyStepJson(TypedDict):
 
 
 class MemberJson(TypedDict):
-    """A member. Every list of members has the first three keys."""
+    """A member of the cluster. Every list of members has the first three keys.
+
+    Attributes:
+        storage_id: The id of its data directory, which is empty until it has `joined`.
+        successor: The id of a new data directory that is catching up to replace a lost one.
+        match: The index up to which its log is known to match the reporting node's.
+        contact_age_s: The time since the reporting node last heard from it.
+    """
 
     node_id: str
     role: str
@@ -99,7 +110,7 @@ class DamageJson(TypedDict):
 
 
 class ProtectionJson(TypedDict):
-    """The state of `[backup] protect`. `ProtectionStatus` explains the fields."""
+    """The state of automatic backups (`[backup] protect`). See `ProtectionStatus` in status.py."""
 
     repository: str
     problems: Sequence[ProblemJson]
@@ -128,7 +139,7 @@ class LegacyProtectionJson(TypedDict):
 
 
 class RepositoryJson(TypedDict):
-    """What the leader, or the command itself, has found in the repository."""
+    """What the leader, or the command itself, has found in the repository at the location `place`."""
 
     place: str
     windows: Sequence[WindowJson]
@@ -137,7 +148,14 @@ class RepositoryJson(TypedDict):
 
 
 class ArchiveReply(TypedDict):
-    """The state of the archive. Without a leader, a member reports only the first two keys."""
+    """The state of the log archive. Without a leader, a member reports only the first two keys.
+
+    Attributes:
+        on: Whether archiving is enabled.
+        through: The last archived index.
+        trouble: The cause of a current problem, or "".
+        chain: The checksum of the frame that ends at `through` (frame.py), if the leader knows it.
+    """
 
     on: bool
     through: int
