@@ -3,7 +3,8 @@
 An operator may run a restore as root, while the server runs as the owner of the data directory. Files that
 root leaves there would lock that owner out, and a symbolic link could lead root to files elsewhere.
 
-A swap replaces the state in a data directory, for example at the end of a restore (backup/restore/swap.py).
+A swap replaces the state in a data directory, for example at the end of a restore
+(backup/data_directory/swap.py).
 """
 
 from __future__ import annotations

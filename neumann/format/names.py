@@ -10,7 +10,7 @@
         snapshots/latest            relative link to the newest
       store/                        the live state
         <index>-<term>.manifest  <digest>.table
-      restore.journal               an unfinished replacement of the state (backup/restore/swap.py)
+      restore.journal               an unfinished replacement of the state (backup/data_directory/swap.py)
       aside/<utc>/                  old state, deleted only by an operator
 
 A timeline in a file name is `<counter:8>-<random:16 hex>`, so that names sort; a first index has 20 digits.

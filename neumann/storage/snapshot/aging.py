@@ -1,8 +1,8 @@
 """Finds the files of published snapshots that an operator's clean-up job would soon delete.
 
 The job in question is `find raft/snapshots -mtime +7 -delete`. Hard links share their modification time, so
-it also matches old table files in today's snapshots. The scrub (node/replica/scrub.py) verifies the files
-found here, and then refreshes their time.
+it also matches old table files in today's snapshots. The scrub (node/replica/files/scrub.py) verifies the
+files found here, and then refreshes their time.
 """
 
 from __future__ import annotations

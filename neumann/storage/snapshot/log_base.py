@@ -1,7 +1,7 @@
 """Creates the empty log that begins after a snapshot: its first segment and its sync mark.
 
 This is needed wherever a snapshot replaces a log: in an install (install.py), and when a new member is
-created (backup/restore/adopt.py).
+created (backup/data_directory/adopt.py).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Swaps the state of a data directory for a new one, with renames that a journal makes crash-safe.
 
 The install of a snapshot uses this (install.py), and so does everything else that replaces a data directory's
-state (backup/restore/swap.py). Once the caller has completed and synced the new state, `run` takes these
-steps:
+state (backup/data_directory/swap.py). Once the caller has completed and synced the new state, `run` takes
+these steps:
 
 1. Write the journal durably. It lists all moves, relative to the data directory.
 2. Move the old state out of the way (`journal.aside`).

@@ -15,7 +15,7 @@ Table files are listed newest first. There are three reasons to merge them:
 - A purge, from feature level 3. Deleting rows fills no tier, and only a merge that includes the oldest file
   drops tombstones. So all files are also merged once a fifth of their rows are tombstones.
 - A full merge of all files, from feature level 4. The rules above cannot tell how many rows were overwritten,
-  so the leader can order one in a marker (node/replica/full_merge.py).
+  so the leader can order one in a marker (node/replica/reclaiming/full_merge.py).
 
 A short-lived process may exit before its compaction is installed. The next one finishes it at its first
 snapshot (`Checkpointer.installable_compaction`), or in its automatic restore (backup/restore/merging.py). If

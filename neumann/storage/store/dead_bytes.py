@@ -1,6 +1,6 @@
 """Estimates how much disk space a merge of all table files would free, from a sample of fixed size.
 
-The leader uses the estimate to decide when to order such a merge (node/replica/full_merge.py).
+The leader uses the estimate to decide when to order such a merge (node/replica/reclaiming/full_merge.py).
 
 A row is *dead* if it is a tombstone, or if a newer table file has the same key. The sample picks random bytes
 of the files, not random rows, so each row counts in proportion to the disk space that it takes.

@@ -11,7 +11,7 @@ recover.py acts on the result. The terms are:
 `Finder.find` follows the chain of segments from the oldest file. If the chain breaks at or before the newest
 manifest's point, nothing is lost that counts for a vote. The search then resumes after the corruption: at a
 later segment that leads to that point, or else in the middle of a file, exactly at that point. The skipped
-files stay as they are, for node/replica/repair.py.
+files stay as they are, for node/replica/files/repair.py.
 
 The sync mark may name a position after corruption. `Finder.find_end_after_mark` then finds out how far the
 log once reached.

@@ -1,7 +1,7 @@
 """Reads the *front* of a log: the old segment files that startup skipped because of corruption.
 
-Once they are repaired (node/replica/repair.py), the log can hold them again. An I/O thread reads them, and
-the event loop passes them to `Log.take_front`.
+Once they are repaired (node/replica/files/repair.py), the log can hold them again. An I/O thread reads them,
+and the event loop passes them to `Log.take_front`.
 
 In both functions, `oldest` is the oldest segment that the log holds. If it is not `is_intact`, the log holds
 only the part of that file after the corruption.
