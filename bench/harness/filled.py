@@ -10,11 +10,11 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from neumann.env.clock import RealEntropy
 from neumann.env.disk import RealDisk
 from neumann.format import command
-from neumann.format.helper_messages import MergeRequest
 from neumann.format.ids import ID_BYTES, LogPoint
 from neumann.format.manifest import Manifest, TableRef
 from neumann.format.names import Paths
@@ -24,6 +24,9 @@ from neumann.storage.store.compaction import choose, drops_tombstones, install
 from neumann.storage.store.manifests import write_manifest
 from neumann.storage.store.memtable import sorted_runs
 from neumann.storage.store.table_writer import write_runs
+
+if TYPE_CHECKING:  # Earlier releases lack this module.
+    from neumann.format.helper_messages import MergeRequest
 
 TABLE = "rows"
 FLUSH_ROWS = 10_000
