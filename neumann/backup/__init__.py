@@ -8,7 +8,7 @@ drill.py      restore tests; textfile.py writes their metrics
 listing.py    what a repository contains, and what can be restored from it
 manage.py     pins, unpins and deletes one backup
 expire.py     deletes what the retention policy does not keep
-copy.py       copies a repository to a second site; copy_selection.py chooses the files, and
+copy.py       copies a repository to a second location; copy_selection.py chooses the files, and
               copy_check.py checks that `latest` can be restored there
 copy_lag.py   finds the oldest write that no copy has
 standing.py   what a restore of `latest` would do with a running cluster's timeline, or with a directory
@@ -20,4 +20,11 @@ replay/          builds a past state from a snapshot and the log
 restorable/      finds out what a repository can restore
 files/           the layout of a repository, and its records
 archive/         writes and reads the archived log
+
+Terms, in addition to those of docs/concepts.md and of the sub-packages:
+
+copy      A second repository, the target, that `backup-copy` fills from the source repository.
+problem   An error that a check collects instead of raising. Its blame (findings.py) decides what the check
+          may record.
+standing  What a restore of `latest` would do with a given timeline.
 """

@@ -1,4 +1,7 @@
-"""Checks that a cluster may store a backup in a repository, before anything is written there."""
+"""Checks that a cluster may store a backup in a repository, before anything is written there.
+
+`take.py` calls `admit` for each backup. Callers that have no encryption key also use `refuse_clear_text`.
+"""
 
 from __future__ import annotations
 
@@ -33,23 +36,26 @@ class Writer(Protocol):
     """The cluster that wants to store a backup."""
 
     def has_log_point(self, point: LogPoint) -> bool | None:
-        """Whether the cluster's log has a frame that ends at this point. None if it cannot tell."""
+        """Return whether the cluster's log has a frame that ends at this point, or None if it can't tell."""
 
     def flush_archive(self) -> bool:
-        """Wait until the log is archived up to now. False if the cluster does not archive its log."""
+        """Wait until the log is archived up to now. Return False if the cluster does not archive its log."""
 
 
 def admit(
     repository: RepositoryFiles, manifest: Manifest, writer: Writer, *, protect: str, init: bool = False
 ) -> None:
-    """Run all checks for the backup with this manifest. `protect` is the cluster's `[backup] protect`.
+    """Raise an error if the backup with this manifest must not be stored in the repository.
 
-    `init` writes the history file instead of requiring it, so that archiving can resume.
+    The repository must not belong to another cluster, contradict this cluster's log, or look unmounted.
+    `protect` is the cluster's `[backup] protect`. `init` writes the history file instead of requiring it, so
+    that archiving can resume.
     """
     catalog, history = open_log(repository), manifest.history
     owners = catalog.cluster_ids() or claim.owners(repository.backend)
     ownership.require_own(repository.location, owners, history.cluster_id, is_archiving=False)
     _check_prefix(catalog, manifest, writer)
+
     if init:
         check_owner(repository, manifest)
         write_history(repository.backend, history)
@@ -58,6 +64,7 @@ def admit(
         is_archive = protect == repository.location and manifest.archiving.on
         if is_archive and manifest.archiving.through <= history.base.index:
             writer.flush_archive()  # archiving has only just started, and its first upload may be pending
+
         is_expected = (
             is_archive or catalog.first_indexes(history.timeline) or had_log(repository, history.timeline)
         )
@@ -68,17 +75,23 @@ def admit(
 def refuse_clear_text(
     backends: Backends, target: Backend, folder: str, status: StatusView, *, is_local: bool = False
 ) -> None:
-    """For a writer that has no key and did not ask for clear text: WrongKey if the node with this `status`
-    has a key, and protects itself at `target`. For an embedded node also if `folder` there is still empty:
-    its key is in no configuration file. `is_local` says that the node was reached through its directory."""
+    """Raise WrongKey if writing to `target` without encryption is probably a mistake.
+
+    This is for a writer that has no key and did not ask for clear text. It is refused if the node with this
+    `status` may have a key, and `target` is its `[backup] protect` repository. An embedded node's key is in
+    no configuration file, so for such a node an empty `folder` in `target` is refused too. `is_local` says
+    that the node was reached through its directory.
+    """
     protect = status.leader.protect if status.leader is not None else None
     is_own = protect and target.location in (protect, f"{protect}/{names.WAL}")
     if (is_embedded := status.is_embedded) is None:
         is_embedded = is_local or status.served_by == _EMBEDDED_ID
+
     if (key_file := status.encryption_key_file) is None:  # a node of 0.3.0
         may_have_key = is_embedded and protect is not None and not _shows_clear_text(backends, protect)
     else:
         may_have_key = bool(key_file)
+
     if may_have_key and (is_own or (is_embedded and not has_content(target.list(folder)))):
         has = "has" if key_file else "may have"
         raise WrongKey(
@@ -88,7 +101,7 @@ def refuse_clear_text(
 
 
 def _shows_clear_text(backends: Backends, location: str) -> bool:
-    """Whether this repository is known to be unencrypted. This machine may have no access to it."""
+    """Return whether this repository is known to be unencrypted. This machine may have no access to it."""
     try:
         listed = backends.backend(location).list()
     except (NeumannError, OSError):

@@ -188,8 +188,9 @@ def copy(
 
 
 def _list_source(source: RepositoryFiles, *, with_parts: bool) -> tuple[list[Backup], PartBytes, list[str]]:
-    """Its backups, the content of its partial segments by name, and the names in wal/."""
+    """Return the source's backups, the content of its partial segments by name, and the names in wal/."""
     backups = source.backups()
+
     # Read the parts before listing the segments: the archiver removes a part once its segment is there.
     part_names = list(filter(names.parse_part, _log(source))) if with_parts else []
     parts = PartBytes()
@@ -197,6 +198,7 @@ def _list_source(source: RepositoryFiles, *, with_parts: bool) -> tuple[list[Bac
         if (data := _read_part(source, name)) is not None:
             parts[name] = data
     listed = _log(source)
+
     if not backups and not listed:
         raise NotFound(f"{source.location} has no backup and no log", remedy="check the location")
     _refuse_dangling(source, backups, set(part_names) - set(parts))
@@ -209,6 +211,7 @@ def _prepare(here: Site, there: Site, listed: list[str], *, backups_only: bool) 
     _check_owner(here.catalog, here.backups, there.catalog, there.backups, target)
     check_mode(here, there, is_backups_only=backups_only)
     selection = select_backups(here, there) if backups_only else None
+
     target.backend.probe(repair=True)  # both copies of the wrapped key, if it is encrypted
     if selection is None:
         if has_archive(listed) and not has_archive(there.catalog.names):
@@ -221,7 +224,7 @@ def _prepare(here: Site, there: Site, listed: list[str], *, backups_only: bool) 
 
 @contextlib.contextmanager
 def _suggesting_backups_only() -> Iterator[None]:
-    """The log needs hard links at the target, but backups do not."""
+    """Add advice to an error about hard links: the log needs them at the target, but backups do not."""
     advice = "to copy without the log, use --backups-only (in Python, backups_only=True) on an empty location"
     try:
         yield
@@ -238,7 +241,10 @@ def _suggesting_backups_only() -> Iterator[None]:
 def _transfer(
     source: RepositoryFiles, work: _Work, progress: Progress | None
 ) -> tuple[dict[str, int], list[NeumannError]]:
-    """Return the bytes that each transfer moved, and the problems. One corrupt file stops no other."""
+    """Run the transfers, and return the bytes that each moved, and the problems.
+
+    One corrupt file stops no other.
+    """
     moved: dict[str, int] = {}
     problems: list[NeumannError] = []
     for done, (name, transfer) in enumerate(work.items(), 1):
@@ -256,12 +262,16 @@ def _transfer(
 
 
 def _is_same(source: RepositoryFiles, target: RepositoryFiles) -> bool:
-    """Two providers can have buckets of the same name, and one bucket can have several endpoints. With a
-    profile, only a file that is written on one side and appears on the other can tell."""
+    """Return whether the source and the target are the same repository.
+
+    Two providers can have buckets of the same name, and one bucket can have several endpoints. With a
+    profile, only a file that is written on one side and appears on the other can tell.
+    """
     if _resolved(source.location) != _resolved(target.location):
         return False
     if source.files.profile == target.files.profile:
         return True
+
     name = f"probe-{target.token.hex()}"
     target.backend.probe(repair=True)
     target.write_record(LOG, name, {})
@@ -276,7 +286,10 @@ def _resolved(location: str) -> str:
 
 
 def _refuse_dangling(source: RepositoryFiles, backups: list[Backup], unread_parts: set[str]) -> None:
-    """A part or backup that is listed but could not be read was either just removed, or is a link."""
+    """Raise RefusedByState if a part or backup of the source is a dangling symbolic link.
+
+    A part or backup that is listed but could not be read was either just removed, or is a link.
+    """
     unread = {f"{names.WAL}/{name}" for name in unread_parts}
     listed = {name for name in source.files.list(source.snapshots) if names.parse_snapshot(name)}
     unread |= {f"{names.SNAPSHOTS}/{name}" for name in listed - {backup.id for backup in backups}}
@@ -285,9 +298,13 @@ def _refuse_dangling(source: RepositoryFiles, backups: list[Backup], unread_part
 
 
 def _refuse_unmounted(source: RepositoryFiles, empty: RepositoryFiles) -> None:
-    """A copy into an empty mount point would fill the local disk, and count as the off-site copy."""
+    """Raise RefusedByState if the target is an empty directory that has, or may have, held a copy before.
+
+    A copy into an empty mount point would fill the local disk, and count as the off-site copy.
+    """
     if not empty.backend.capabilities.directories:
         return
+
     try:
         if (success := last_success(source, empty.location, _resolved)) is None:
             return
@@ -305,7 +322,7 @@ def _refuse_unmounted(source: RepositoryFiles, empty: RepositoryFiles) -> None:
 def _check_owner(
     here: Catalog, backups: list[Backup], there: Catalog, held: list[Backup], target: RepositoryFiles
 ) -> None:
-    """WrongHistory if the target has files of another cluster, or another backup under one of these ids."""
+    """Raise WrongHistory if the target has another cluster's files, or another backup under the same id."""
     if own := here.cluster_ids():
         owners = there.cluster_ids() or claim.owners(target.backend)
         require_own(target.location, owners - own, min(own), is_archiving=False)
@@ -317,10 +334,12 @@ def _check_owner(
 
 
 def _marker_work(here: Site, there: Site, selection: Selection) -> _Work:
-    """The transfers of the markers of retired timelines.
+    """Plan the transfers of the `.retired` marker files.
 
-    There are none if an operator has changed sides only at the source. The target would have both sides
-    retired, and lose the writes that they share. `_reconcile_markers` reports that."""
+    There are none if an operator has reversed, only at the source, which of two conflicting timelines is
+    retired. The target would have both retired, and lose the writes that they share. `_reconcile_markers`
+    reports that.
+    """
     only_there = {one for one, is_fenced in _markers_only_there(here, there, selection) if not is_fenced}
     earlier = only_there | (there.catalog.retired & selection.retired)
     if shared_writes(here.catalog, earlier, selection.retired):
@@ -330,16 +349,17 @@ def _marker_work(here: Site, there: Site, selection: Selection) -> _Work:
 
 
 def _markers_only_there(here: Site, there: Site, selection: Selection) -> Iterator[tuple[Timeline, bool]]:
-    """The timelines that only the target has retired, each with whether a copy did that for a fence."""
+    """Yield each timeline that only the target has retired, and whether a copy retired it as fenced."""
     retired_there = there.catalog.retired & here.catalog.histories.keys()
     for timeline in sorted(retired_there - here.catalog.retired - selection.retired):
         yield timeline, there.repository.read(f"{names.WAL}/{names.retired_name(timeline)}") == _FENCED
 
 
 def _reconcile_markers(here: Site, there: Site, selection: Selection) -> list[WrongHistory]:
-    """Return an error for each timeline that an operator has retired only at the target.
+    """Remove outdated marker files, and return an error for each that an operator set only at the target.
 
-    The marker of a fenced timeline outlives the log that showed the fence, until a restore continues from it.
+    The marker file of a fenced timeline outlives the log that showed the fence, until a restore continues
+    from that timeline.
     """
     errors = []
     for timeline, is_fenced in _markers_only_there(here, there, selection):
@@ -351,8 +371,11 @@ def _reconcile_markers(here: Site, there: Site, selection: Selection) -> list[Wr
 
 
 def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeline: Timeline) -> WrongHistory:
-    """`latest` skips that timeline at the target, and its files expire. Only an operator knows which of the
-    two repositories is right."""
+    """Build the error for a timeline that is retired only at the target.
+
+    `latest` skips that timeline at the target, and its files expire. Only an operator knows which of the two
+    repositories is right.
+    """
     options = repository_options(target.location, target.key_file)
     undo = admin_command("timeline-retire", *options, "--undo", timeline)
     return WrongHistory(
@@ -362,7 +385,11 @@ def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeli
 
 
 def _lost_at_source(source: RepositoryFiles, listed: list[str], absent: set[str]) -> Iterator[NeumannError]:
-    """What the source's records name, and it lacks: wal/ or snapshots/ may be an empty mount point."""
+    """Yield errors for the log and the backups that the source lacks, although its records name them.
+
+    Its wal/ or snapshots/ may be an empty mount point. `absent` has the ids of the backups that had a record
+    but were not listed when the copy started.
+    """
     gaps = missing_log(source, listed)
     yield from (gap for gap in gaps if END_OF in gap.detail or isinstance(gap, Corrupt))
     for name in sorted(absent.intersection(source.record_names(BACKUP))):  # deletion removes the record first
@@ -371,7 +398,7 @@ def _lost_at_source(source: RepositoryFiles, listed: list[str], absent: set[str]
 
 
 def _has_expired(source: RepositoryFiles, name: str) -> bool:
-    """Whether a backup or log file that disappeared during the copy was marked for deletion."""
+    """Return whether a backup or log file that disappeared during the copy was marked for deletion."""
     return not source.marked().paths.isdisjoint([f"{names.SNAPSHOTS}/{name}", f"{names.WAL}/{name}"])
 
 
@@ -383,7 +410,10 @@ def _log(repository: RepositoryFiles) -> list[str]:
 
 
 def _read_part(repository: RepositoryFiles, name: str) -> bytes | None:
-    """By its listed size: a part that is cut short on the way would look complete. None if it is gone."""
+    """Read a partial segment, or return None if it is gone.
+
+    It is read by its listed size, because a part that is cut short in transit would look complete.
+    """
     try:
         return read_file(repository.files, f"{repository.location}/{names.WAL}/{name}")
     except FileNotFoundError:
@@ -391,7 +421,7 @@ def _read_part(repository: RepositoryFiles, name: str) -> bytes | None:
 
 
 def _corrupt_histories(catalog: Catalog) -> dict[str, NeumannError]:
-    """The error for each corrupt history file, by name."""
+    """Return the error for each corrupt history file, by name."""
     return {
         name: problem.error
         for problem in catalog.problems
@@ -408,7 +438,11 @@ def _log_work(
     lost: Iterable[str],
     on_segment: Callable[[SegmentScan], object],
 ) -> _Work:
-    """The transfers of history files and sealed segments. `corrupt` and `lost` name those at the target."""
+    """Plan the transfers of the `wanted` history files and sealed segments.
+
+    `corrupt` names the target's corrupt history files, and `lost` the segments that a check has reported
+    there.
+    """
     push_log = partial(_push_log, source, target, on_segment)
     work: _Work = {
         name: partial(_replace_history, source, target, name) for name in wanted if name in corrupt
@@ -421,17 +455,20 @@ def _log_work(
 def _part_work(
     source: RepositoryFiles, target: RepositoryFiles, parts: PartBytes, expired: Container[str]
 ) -> _Work:
-    """The transfers of partial segments, except those that have `expired` at the target."""
+    """Plan the transfers of partial segments, except those that have `expired` at the target."""
     return {name: partial(_copy_part, source, target, name, parts) for name in parts if name not in expired}
 
 
 def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[str]) -> list[str]:
-    """History files and then segments that the target lacks or has in another size. Also those of which a
-    killed copy left a temporary file, which the next push removes."""
+    """Return the history files, and then the segments, that the target lacks or has in another size.
+
+    This includes those of which a killed copy left a temporary file, which the next push removes.
+    """
     here, there = f"{source.location}/{names.WAL}", f"{target.location}/{names.WAL}"
     known = set(_log(target))
     left = [name.removesuffix(names.TEMPORARY) for name in known if name.endswith(names.TEMPORARY)]
     known -= {name.rpartition(".")[0] for name in left}
+
     may_be_partial = target.backend.capabilities.exact_sizes  # only there can `cp` have written
     histories = [name for name in listed if names.parse_history(name) is not None]
     segments = [name for name in listed if names.parse_segment(name) is not None]
@@ -453,7 +490,7 @@ def _copy_log(push_log: _PushLog, name: str) -> int | None:
 def _push_log(
     source: RepositoryFiles, target: RepositoryFiles, on_segment: Callable[[SegmentScan], object], name: str
 ) -> PushResult:
-    """In a repository, a segment without a seal is corrupt, so it must not stop the copy of other files."""
+    """Verify and transfer one history file or sealed segment."""
     path, is_history = f"{source.location}/{names.WAL}/{name}", names.parse_history(name) is not None
     try:
         with _suggesting_backups_only():
@@ -463,11 +500,16 @@ def _push_log(
     except RefusedByState as error:
         if error.detail.get("reason") != "open":
             raise
+
+        # In a repository, a segment without a seal is corrupt, so it must not stop the copy of other files.
         raise Corrupt(error.message, remedy="copy it back from a node or another repository") from error
 
 
 def _replace_history(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
-    """While a history file is corrupt, the target accepts no segment of its timeline."""
+    """Overwrite a corrupt history file at the target with that of the source.
+
+    While a history file is corrupt, the target accepts no segment of its timeline.
+    """
     path = f"{source.location}/{names.WAL}/{name}"
     data = read_file(source.files, path)
     if history_format.decode(data, path).timeline != names.parse_history(name):
@@ -477,8 +519,10 @@ def _replace_history(source: RepositoryFiles, target: RepositoryFiles, name: str
 
 
 def _copy_lost_log(push_log: _PushLog, target: RepositoryFiles, name: str) -> int | None:
-    """A segment that a check of the target has reported. If it is still corrupt, the other files are copied
-    nevertheless."""
+    """Transfer a segment that a check of the target has reported as lost.
+
+    If it is still corrupt there, this raises Corrupt, so that the other files are copied nevertheless.
+    """
     remedy = "move it away, and copy again"
     try:
         with contextlib.suppress(FileNotFoundError):  # `push` would take a bad sector for an outage
@@ -502,13 +546,16 @@ def _copy_marker(source: RepositoryFiles, target: RepositoryFiles, name: str) ->
 
 
 def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, parts: PartBytes) -> int | None:
-    """Copy the intact frames of a partial segment. None if the target has them already. Then raises Corrupt
-    if the rest is more than a torn write."""
+    """Copy the intact frames of a partial segment. Return their size, or None if the target has them.
+
+    Raises Corrupt after the transfer if the rest of the file is more than a torn write.
+    """
     path, data = f"{names.WAL}/{name}", parts[name]
     if len(data) <= SEGMENT_HEADER_BYTES:  # its first append is in progress, or was killed
         return None
     scanned = scan_part(data, f"{source.location}/{path}")
     data = data[: intact_frames(data, f"{source.location}/{path}").bytes]
+
     old = target.read(path) or b""
     is_there = old.startswith(data)
     if not is_there and not data.startswith(old):
@@ -518,16 +565,21 @@ def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, part
         )
     if not is_there:
         target.write(path, data)
+
     if scanned.end is End.BROKEN:
         raise Corrupt(scanned.corruption)
     return None if is_there else len(data)
 
 
 def _remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied: Iterable[str]) -> None:
-    """Remove the parts from earlier copies that a sealed segment has replaced. Those of a corrupt segment
-    stay, because they may be the last intact copy of its entries."""
+    """Remove the parts from earlier copies that a sealed segment has replaced.
+
+    `current` names the source's parts, and `copied` the files just transferred. The parts of a corrupt
+    segment are kept, because they may be the last intact copy of its entries.
+    """
     if not any(map(names.parse_segment, copied)):
         return
+
     listed = _log(target)
     stale = {name for name in listed if names.parse_part(name)} - set(current)
     segments = sorted(filter(None, map(names.parse_segment, listed)))
@@ -538,6 +590,7 @@ def _remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied
         before = [one for one in segments if one[0] == part[0] and one[1] <= part[1]]
         if not before:
             continue
+
         path = f"{names.WAL}/{names.segment_name(*before[-1])}"
         if path not in ends:
             stored = read_intact(target.backend, path)
@@ -558,16 +611,21 @@ def _copy_backup(
     *,
     has_failed: bool,
 ) -> int | None:
-    """Return the number of bytes moved. Every byte is checked, so the target records the backup as
-    verified. One that `has_failed` a check there must pass a check of its rows instead."""
+    """Transfer one backup, and return the number of bytes moved.
+
+    Every byte is checked, so the target records the backup as verified. One that `has_failed` a check there
+    must pass a check of its rows instead.
+    """
     path, now_ns = backup.published.path, clock()
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
     made = create(upload.Source(manifest, BackupTables(source, path)), now_ns)
     _remove_partial_tables(target, backup)
+
     if has_failed:
         for problem in verify(target, Scope(backup=backup.id, record=True)).problems:
             raise problem
         return made.moved_bytes
+
     timeline, index = str(made.manifest.history.timeline), made.manifest.point.index
     write_check(target, Check(backup.id, READ, now_ns, "", timeline, index, inventory.state_ns(backup)))
     return made.moved_bytes
@@ -584,8 +642,10 @@ def _remove_partial_tables(target: RepositoryFiles, backup: Backup) -> None:
 
 
 def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: set[str]) -> list[Corrupt]:
-    """Copy the names and row counts of these backups, and pin them for at least as long as the source
-    does. Returns the errors of the records that could not be read."""
+    """Copy the names and row counts of these backups, and pin them for at least as long as the source does.
+
+    Returns the errors of the records that could not be read.
+    """
     unreadable: list[Corrupt] = []
     for kind in (BACKUP, CLUSTER):
         here, there = source.records(kind), target.records(kind).good
@@ -600,6 +660,7 @@ def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: 
                 limits.record_without_lowering(target, record)
             elif kind == CLUSTER or name in backup_ids:
                 target.write_record(kind, name, record)
+
     pins, held = source.records(PIN), target.records(PIN)
     held_until = inventory.pin_ends(held)
     for name, until_ns in inventory.pin_ends(pins).items():

@@ -1,4 +1,8 @@
-"""Checks whether `latest` can be restored from a copy. A complete copy also has the gaps of its source."""
+"""Checks whether `latest` can be restored from a copy, as the last step of `copy.py`.
+
+A successful transfer does not show that, because a complete copy also has the gaps of its source. The check
+reads segment headers, and caches them at a remote target for the next copy.
+"""
 
 from __future__ import annotations
 
@@ -62,12 +66,15 @@ def check_latest(
 
 
 def _refusal(target: Site, losses: Losses) -> NeumannError | None:
+    """Return the error that a restore of `latest` from the target would raise, or None."""
     catalog = target.catalog
     rescan(catalog, losses)
     try:
         history = latest_history(catalog)
     except (ArchiveGap, BeyondArchive, WrongHistory) as refusal:
         return refusal
+
+    # Find the newest snapshot from which the restore could start.
     bases = on_lineage(intact_bases(catalog, target.backups, losses.backups), timelines.stretches(history))
     newest, _ = newest_uncontradicted(catalog, bases)
     if newest is not None and catalog.is_empty:
@@ -121,6 +128,7 @@ def _checked_segments(catalog: Catalog) -> dict[str, KnownSegment]:
 
 
 def _remedy(source: RepositoryFiles, refusal: NeumannError) -> str:
+    """Tell the operator how to make `latest` restorable from the copy."""
     options = repository_options(source.location, source.key_file)
     if isinstance(refusal, ArchiveGap | BeyondArchive):
         return f"take a backup with {admin_command('backup', *options)}; then copy again"

@@ -16,19 +16,24 @@ from neumann.format.history import History
 
 
 def copied_through_ns(copies: Iterable[CopyRun]) -> int:
-    """The time through which one of these copies has all writes, or 0 if there is no copy. Releases up to
-    0.4.0 recorded no time of the data, but always copied the log."""
+    """Return the time through which one of these copies has all writes, or 0 if there is no copy."""
+    # Releases up to 0.4.0 recorded no time of the data, but always copied the log.
     return max((run.data_time_ns or run.time_ns for run in copies), default=0)
 
 
 def first_write_ns(repository: RepositoryFiles, history: History, after_ns: int) -> int | None:
-    """The time of the first write after `after_ns` on this lineage, or None if the archive has none. Missing
-    or corrupt log is not reported here: the leader's probe does that."""
+    """Return the time of the first write after `after_ns`, or None if the archive has none.
+
+    This searches the timeline of `history` and its ancestors, each up to the entry at which its child forked.
+    Missing or corrupt log is not reported here: node/protection/probe.py does that.
+    """
     catalog = open_log(repository)
     forks_ns = {record.parent: record.fork_time_ns for record in history.records}
+
     for stretch in timelines.stretches(history):
         if stretch.timeline in forks_ns and forks_ns[stretch.timeline] <= after_ns:
             continue
+
         first_index = catalog.index_at(stretch.timeline, after_ns)
         for segment in catalog.walk(stretch.timeline, first_index, stretch.fork_index):
             scan = catalog.scan(segment, bodies=False)

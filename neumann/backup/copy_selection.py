@@ -1,4 +1,9 @@
-"""Decides which backups and log files of the source belong in a copy. `copy.py` transfers them."""
+"""Decides which backups and log files of the source belong in a copy. `copy.py` transfers them.
+
+A full copy (`select_all`) gets all backups and the log, except what retention has already deleted at the
+target. A backups-only copy (`select_backups`) gets the newest good backup and the pinned ones. It has no log,
+so `latest` resolves to its newest backup.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ from neumann.storage.wal.segment_file import SegmentScan
 
 
 class Site(NamedTuple):
-    """One of the two repositories, as it was when the copy started. `backups` are newest first."""
+    """A view of the source or the target repository at one time. `backups` are newest first."""
 
     repository: RepositoryFiles
     backups: list[Backup]
@@ -47,7 +52,7 @@ class Site(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """What the target should have: backups by id, files of wal/ by name, and markers of retired timelines.
+    """What the target should have: backups by id, files of wal/ by name, and the retired timelines.
 
     The other fields are for a backups-only copy.
     """
@@ -66,7 +71,7 @@ class Selection(NamedTuple):
 
 
 def check_mode(source: Site, target: Site, *, is_backups_only: bool) -> None:
-    """RefusedByState if the copy would mix the two modes. `latest` has another meaning in each."""
+    """Raise RefusedByState if this would mix a full and a backups-only copy, whose `latest` differs."""
     if not is_backups_only:
         for site in (source, target):
             if backups_only.is_on(site.catalog.names):
@@ -84,12 +89,16 @@ def check_mode(source: Site, target: Site, *, is_backups_only: bool) -> None:
 
 
 def select_backups(source: Site, target: Site) -> Selection:
-    """The newest complete backup of `latest` and the pinned ones. Those that the target has are included, so
-    that a corrupt one is replaced."""
+    """Select the newest complete backup of `latest` and the pinned ones, for a backups-only copy.
+
+    The backups that the target has are included, so that a corrupt one is replaced.
+    """
     repository = source.repository
     latest = latest_history(source.catalog)
     running = Running(str(latest.timeline))
     source_inventory = inventory.take(repository, running, source.catalog, source.backups)
+
+    # Find the newest backup that has neither failed a restore test nor contradicts the log.
     complete_backups = complete_on(latest, source.backups)
     errors_by_id = _failed_restore_tests(repository, source_inventory) | source_inventory.foreign
     candidates = tuple(backup for backup in complete_backups if backup.id not in errors_by_id)
@@ -102,6 +111,7 @@ def select_backups(source: Site, target: Site) -> Selection:
         raise errors_by_id[complete_backups[0].id]
     newest = candidates[0]
     skipped_ids = [backup.id for backup in complete_backups[: complete_backups.index(newest)]]
+
     # What a failed transfer left at the target must not make every later copy try that backup again.
     ids_at_target = _backup_ids(target) - inventory.unfinished(target.repository, target.backups)
     selected_ids = {newest.id} | ids_at_target | _pinned(source, inventory.state_ns(newest))
@@ -109,6 +119,7 @@ def select_backups(source: Site, target: Site) -> Selection:
         if not backup.is_complete and backup.published.index > newest.published.index:
             selected_ids.add(backup.id)  # the transfer reports it
     unverified = (backup for backup, verdict in source_inventory.verdicts.items() if not verdict.is_verified)
+
     # Only the log shows that a timeline was fenced. Without a marker, its backup could become `latest` there.
     ended = {timeline for timeline, item in source_inventory.contents.timelines.items() if item.ended}
     current = frozenset(record.timeline for record in latest.records)
@@ -126,8 +137,10 @@ def select_backups(source: Site, target: Site) -> Selection:
 def _failed_restore_tests(
     repository: RepositoryFiles, source_inventory: inventory.Inventory
 ) -> dict[str, NeumannError]:
-    """An error for each backup whose last check was a restore that failed, by id. The copy repeats any other
-    failed check, but reading a backup cannot show what a restore has found."""
+    """Return an error for each backup whose last check was a restore that failed, by id.
+
+    The copy repeats any other failed check, but reading a backup cannot show what a restore has found.
+    """
     test_again = _command("drill", repository)
     return {
         name: Corrupt(
@@ -140,22 +153,27 @@ def _failed_restore_tests(
 
 
 def select_all(source: Site, target: Site, listed: list[str], expired: Expired) -> Selection:
-    """Everything but what has expired at the target. Pinned backups and what `latest` needs are always
-    included: after a restore to an earlier time, that can be files that the target has deleted."""
+    """Select everything but what has expired at the target, for a full copy.
+
+    `listed` has the names in the source's wal/. Pinned backups and what `latest` needs are always included:
+    after a restore to an earlier time, that can be files that the target has deleted.
+    """
     backups = {backup.id for backup in source.backups}
     gone_backups = backups.intersection(expired.backups) - _backup_ids(target)
     gone_log = set(filter(expired.has_log_file, set(listed).difference(target.catalog.names)))
+
     if gone_backups or gone_log:
         needed = _needed_by_latest(source, listed)
         newest_ns = max(map(inventory.state_ns, source.backups), default=0)
         gone_backups -= needed | _pinned(source, newest_ns)
         gone_log -= needed
+
     log = [name for name in listed if name not in gone_log]
     return Selection(backups - gone_backups, log, source.catalog.retired)
 
 
 def newest_data_ns(site: Site) -> int:
-    """The time of the newest backup or log entry on the lineage of `latest`; 0 if there is none."""
+    """Return the time of the newest backup or log entry on the lineage of `latest`; 0 if there is none."""
     if (history := timelines.current(site.catalog)) is None:
         return 0
     times = [inventory.state_ns(backup) for backup in complete_on(history, site.backups)]
@@ -165,7 +183,7 @@ def newest_data_ns(site: Site) -> int:
 
 
 def abandoned_latest(source: Site, target: Site) -> list[RefusedByState]:
-    """An error if `latest` in a backups-only copy is a backup that a restore at the source has undone."""
+    """Return an error if a restore at the source has undone the `latest` backup of a backups-only copy."""
     source_latest = latest_history(source.catalog)
     target_latest = timelines.current(target.catalog)
     target_backups = complete_on(target_latest, target.backups) if target_latest is not None else []
@@ -189,19 +207,24 @@ def _backup_ids(site: Site) -> set[str]:
 
 
 def _pinned(source: Site, newest_ns: int) -> set[str]:
-    """As in retention, the time of the newest backup decides whether a pin has ended."""
+    """Return the ids of the pinned backups.
+
+    As in retention, the time of the newest backup decides whether a pin has ended.
+    """
     return {name for name, until_ns in inventory.read_pins(source.repository).items() if until_ns > newest_ns}
 
 
 def _needed_by_latest(source: Site, listed: list[str]) -> set[str]:
-    """The id of its base backup, and the names of the log after that and of all history files."""
+    """Return the id of the base backup of `latest`, and the names of later log and all history files."""
     needed = {name for name in listed if names.parse_history(name)}
     if (history := timelines.current(source.catalog)) is None:
         return needed
+
     base_index = 0
     if complete_backups := complete_on(history, source.backups):
         needed.add(complete_backups[0].id)
         base_index = complete_backups[0].published.index
+
     ends = timelines.last_indexes(history)
     for name in listed:
         if (parsed := names.parse_segment(name) or names.parse_part(name)) is not None:

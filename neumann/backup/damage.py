@@ -1,9 +1,14 @@
 """Keeps track of corrupt table files, and of the backups that share them.
 
-Backups share a table file through hard links or in `tables/`, so damage that is found in one of them counts
-for all. Two records hold it. A `condemned` record with `corrupt` has the path of each damaged copy: no backup
-reuses those, and `repair.py` replaces them. `log/losses` has the backups, for listings, retention and the
-status. A mark is written first and removed last, so the next check or repair completes an interrupted one.
+Backups share a table file through hard links or in `tables/`, so corruption that is found in one of them
+counts for all. A "copy" here is one of the paths under which a table file is stored.
+
+Two records in the repository describe the corruption:
+    The mark, a `condemned` record with `corrupt`, has the path of each corrupt copy. No backup reuses those,
+        and `repair.py` replaces them.
+    `log/losses` has the affected backups, for listings, retention and the status.
+
+A mark is written first and removed last, so the next check or repair completes an interrupted one.
 """
 
 from __future__ import annotations
@@ -31,7 +36,7 @@ class Copies(NamedTuple):
 
 
 def copies_of(repository: RepositoryFiles, tables: Sequence[str]) -> list[str]:
-    """The paths of all stored copies of the table files with these names."""
+    """Return the paths of all stored copies of the table files with these names."""
     backups = filter(names.parse_snapshot, repository.files.list(repository.snapshots))
     folders = [names.TABLES, *(f"{names.SNAPSHOTS}/{backup}" for backup in backups)]
     paths = (f"{folder}/{name}" for folder in folders for name in tables)
@@ -46,6 +51,8 @@ def examine(repository: RepositoryFiles, corrupt: Collection[str], suspects: Ite
     wanted = sorted({*map(posixpath.basename, corrupt), *suspects})
     if not wanted:
         return Copies()
+
+    # Hard links to one file have the same identity.
     root, paths = repository.location, copies_of(repository, wanted)
     identities = {path: losses.file_identity(repository, f"{root}/{path}") for path in paths}
     verdicts: dict[object, bool | None] = {
@@ -64,6 +71,7 @@ def record(repository: RepositoryFiles, paths: Collection[str], now_ns: int) -> 
     """Record that these copies are corrupt, and so is every backup that has one. Returns their ids."""
     if not paths:
         return set()
+
     if unmarked := sorted(set(paths) - repository.marked().corrupt):
         mark(repository, unmarked, now_ns, corrupt=True)
     affected = {one.id for one in _backups_with(repository, paths)}
@@ -72,10 +80,11 @@ def record(repository: RepositoryFiles, paths: Collection[str], now_ns: int) -> 
 
 
 def clear(repository: RepositoryFiles, paths: frozenset[str], now_ns: int) -> list[str]:
-    """Record that these copies are intact. Returns the ids of the backups that have no damage left."""
+    """Record that these copies are intact, and return the ids of the backups that are usable again."""
     marked = repository.marked().corrupt if paths else frozenset()
     if not marked & paths:
         return []
+
     lost, still_corrupt = losses.read_losses(repository).backups, marked - paths
     records, healed = BackupRecords(repository, read_checks(repository), lost, still_corrupt), []
     for backup in _backups_with(repository, marked & paths):
@@ -86,13 +95,14 @@ def clear(repository: RepositoryFiles, paths: frozenset[str], now_ns: int) -> li
                 ended_ns = time_of_next_check(repository, backup.id, now_ns)
                 state = verdict.check.timeline, backup.published.index, state_ns(backup)
                 write_check(repository, Check(backup.id, READ, ended_ns, "", *state))
+
     losses.record_losses(repository, [], [], intact={*healed, *paths})
     _unmark(repository, paths)
     return healed
 
 
 def _is_intact(repository: RepositoryFiles, path: str) -> bool | None:
-    """None if the file is in cold storage, or has just expired."""
+    """Check a table file against its checksums and name. Return None if it is cold or has just expired."""
     try:
         table = Table(repository.files, f"{repository.location}/{path}", None)
         table.check()
@@ -104,12 +114,15 @@ def _is_intact(repository: RepositoryFiles, path: str) -> bool | None:
 
 
 def _backups_with(repository: RepositoryFiles, paths: Collection[str]) -> list[Backup]:
-    """The backups whose restore reads one of these copies."""
+    """Return the backups whose restore reads one of these copies."""
     return [one for one in repository.backups(with_records=False) if files_among(repository, one, paths)]
 
 
 def _unmark(repository: RepositoryFiles, paths: frozenset[str]) -> None:
-    """The marks of `expire` stay, because a deletion in progress may rely on them."""
+    """Remove these paths from the records that mark files as corrupt.
+
+    The marks of `expire` stay, because a deletion in progress may rely on them.
+    """
     for name, body in repository.records(MARKED).good.items():
         if not body.get("corrupt") or paths.isdisjoint(body["files"]):
             continue

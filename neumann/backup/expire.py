@@ -90,15 +90,15 @@ def expire(
 ) -> Expiry:
     """Apply the retention policy, or without `confirm` report what that would do.
 
-    `progress` counts deleted files.
-    `use_cache`: see inventory_cache.py. Without `makes_space`, a full repository deletes no backup early.
-    Raises DiskFull if the records do not fit.
+    `progress` counts deleted files. `use_cache` enables retention/inventory_cache.py. Without `makes_space`,
+    a full repository deletes no backup early. Raises DiskFull if the records do not fit.
     """
     catalog = open_log(repository)
     inventories = InventoryCache(repository, keep, running, is_used=use_cache)
     prepared = prepare(repository, inventories.take(catalog), keep, clock())
     if not confirm:
         return prepared.expiry
+
     space = _Space(repository, _expendable(repository, inventories, keep) if makes_space else iter(()))
     deleted = _execute(repository, prepared, keep, clock, catalog, inventories, space, progress)
     return prepared.expiry._replace(
@@ -110,11 +110,13 @@ def expire(
 
 
 def prepare(repository: RepositoryFiles, current: Inventory, keep: Keep, now_ns: int) -> Prepared:
-    """Work out what a run would do now."""
+    """Work out what a run would do now, given the `current` inventory of the repository's files."""
     plan = policy.plan(current.contents, keep)
     since_ns = max(0, plan.since_ns)
     if current.contents.suspended:
         return Prepared(plan, Expiry(False, (), (), (), plan.held, since_ns))
+
+    # Read the marks of earlier runs. A path is due once it has been marked for an hour.
     due: set[str] = set()
     marked: set[str] = set()
     old = []
@@ -127,6 +129,8 @@ def prepare(repository: RepositoryFiles, current: Inventory, keep: Keep, now_ns:
         is_old = not 0 <= age_ns < DAY_NS
         if is_old and not (record.get("corrupt") and _awaits_repair(repository, record["files"])):
             old.append(name)
+
+    # Each expiring path is deleted now, gets its first mark, or continues to wait.
     deletes = _deletes(repository, current, plan, due, now_ns)
     going = [*plan.going, *_unneeded_tables(repository, current, set(plan.going), now_ns)]
     deleted = set(deletes)
@@ -136,8 +140,10 @@ def prepare(repository: RepositoryFiles, current: Inventory, keep: Keep, now_ns:
 
 
 def mark(repository: RepositoryFiles, paths: list[str], now_ns: int, *, corrupt: bool = False) -> None:
-    """Mark files for deletion, so that no new backup reuses them. Table files that are `corrupt` stay marked
-    until they are deleted or replaced."""
+    """Mark files for deletion, so that no new backup reuses them.
+
+    Table files that are `corrupt` stay marked until they are deleted or replaced.
+    """
     record = {"condemned": time_text(now_ns), "condemned_ns": now_ns, "files": paths, "corrupt": corrupt}
     # One backup can mark several sets of files with the same time, and no record may replace another.
     checksum = crc32c("\n".join(paths).encode())
@@ -145,7 +151,7 @@ def mark(repository: RepositoryFiles, paths: list[str], now_ns: int, *, corrupt:
 
 
 def fits(write: Callable[[], None]) -> bool:
-    """Carry out a write to a repository. False if it failed because the repository is full."""
+    """Carry out a write to a repository. Return False if it failed because the repository is full."""
     try:
         write()
     except (DiskFull, OSError) as error:
@@ -184,8 +190,10 @@ class _Space:
 
 
 def _expendable(repository: RepositoryFiles, inventories: InventoryCache, keep: Keep) -> Iterator[Backup]:
-    """The backups that the policy does not keep, oldest first, except those that a copy may be writing. The
-    inventory is taken when the first one is needed."""
+    """Yield the backups that the policy does not keep, oldest first, unless a copy may be writing them.
+
+    The inventory is taken when the first one is needed.
+    """
     current = inventories.take(open_log(repository))
     backups = {inventory.name_of(repository, backup): backup for backup in current.backups}
     unfinished = inventory.unfinished(repository, current.backups)
@@ -247,8 +255,10 @@ def _execute(
 
 
 def _remove_probe_caches(repository: RepositoryFiles, contents: Contents, going: set[str]) -> None:
-    """Each timeline leaves a cache (protection/probe.py), which is deleted with the end of its log. Otherwise
-    a restore would take the segments that it names for lost."""
+    """Remove the probe's cache (node/protection/probe.py) of each timeline whose last segment expires.
+
+    Otherwise a restore would take the segments that the cache names for lost.
+    """
     last_files = {segment.timeline: segment.name for segment in sorted(contents.segments)}
     for timeline, name in last_files.items():
         if name in going:
@@ -256,15 +266,21 @@ def _remove_probe_caches(repository: RepositoryFiles, contents: Contents, going:
 
 
 def _awaits_repair(repository: RepositoryFiles, paths: list[str]) -> bool:
-    """Whether the mark of these corrupt table files must stay. Even if they can be read again, the next check
-    or repair needs it to find the backups that are listed as corrupt because of them."""
+    """Return whether the mark of these corrupt table files must stay.
+
+    Even if they can be read again, the next check or repair needs it to find the backups that are listed as
+    corrupt because of them.
+    """
     if read_losses(repository).backups:
         return any(map(repository.backend.exists, paths))
     return any(_is_corrupt(repository, path) for path in paths)
 
 
 def _is_corrupt(repository: RepositoryFiles, path: str) -> bool:
-    """Whether a table file that was marked as corrupt still is. A later backup may have replaced it."""
+    """Return whether a table file that was marked as corrupt still is.
+
+    A later backup may have replaced it.
+    """
     try:
         Table(repository.files, f"{repository.location}/{path}", None).check()
     except FileNotFoundError:
@@ -277,7 +293,10 @@ def _is_corrupt(repository: RepositoryFiles, path: str) -> bool:
 def _deletes(
     repository: RepositoryFiles, current: Inventory, plan: RetentionPlan, due: set[str], now_ns: int
 ) -> list[str]:
-    """The `due` paths that can be deleted now. A table file is deleted after the last backup that uses it."""
+    """Return the `due` paths that can be deleted now.
+
+    A table file is deleted after the last backup that uses it.
+    """
     going = [path for path in plan.going if path in due]
     tables = _unneeded_tables(repository, current, set(going), now_ns)
     return [*going, *(path for path in tables if path in due)]
@@ -286,11 +305,14 @@ def _deletes(
 def _unneeded_tables(
     repository: RepositoryFiles, current: Inventory, going: set[str], now_ns: int
 ) -> list[str]:
-    """The shared table files that only the backups in `going` use. An unreadable manifest or record might
-    name any of them, so then the result is empty."""
+    """Return the files in `tables/` that are not needed once the `expiring` backups are deleted.
+
+    An unreadable manifest or record might name any of them, so then the result is empty.
+    """
     listed = repository.files.list(f"{repository.location}/{names.TABLES}")
     if not listed or current.contents.suspended:
         return []
+
     needed: set[str] = set()
     for backup in current.backups:
         if inventory.name_of(repository, backup) in going:
@@ -298,10 +320,13 @@ def _unneeded_tables(
         if backup.manifest is None and repository.files.exists(f"{backup.published.path}/{names.MANIFEST}"):
             return []
         needed |= backup.tables
+
+    # A backup in progress has no manifest yet, and names its table files in a `begun` record.
     begun = repository.records(BEGUN)
     if begun.corrupt:
         return []
     for record in begun.good.values():
         if now_ns - record["begun_ns"] < DAY_NS:
             needed |= set(record["tables"])
+
     return [f"{names.TABLES}/{name}" for name in listed if names.parse_table(name) and name not in needed]

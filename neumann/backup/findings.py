@@ -1,6 +1,7 @@
-"""The problems of one check, each with what it blames. Decides what the check may record. No I/O.
+"""Collects the problems of one check (`verify.py`), and decides what the check may record. No I/O.
 
-Every problem fails the run. Its `Blame` decides the rest, through the table `_EFFECTS`.
+Every problem fails the run. But not every problem means that the checked backup is bad, so each has a
+`Blame`. The table `_EFFECTS` says what follows from it.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from neumann.errors import NeumannError
 
 
 class Blame(Enum):
+    """What is at fault for a problem."""
+
     BACKUP = auto()
     """The checked backup, or a file that a restore of `latest` needs."""
     OTHER_FILE = auto()
@@ -26,6 +29,8 @@ class Blame(Enum):
 
 
 class _Effect(NamedTuple):
+    """What a problem with a given blame means for the rest of the check."""
+
     may_pass: bool
     """The restore test runs, known losses are excused, and the backup may be recorded as passed."""
     fails_backup: bool
@@ -43,8 +48,11 @@ _EFFECTS = {
 
 
 class Findings:
-    """Several steps read one file, and raise the same error. A problem is identified by its message, because
-    errors with the same code and `detail` may still describe different faults."""
+    """The distinct problems that a check has found so far, each with its blame.
+
+    Several steps read one file, and raise the same error. A problem is identified by its message, because
+    errors with the same code and `detail` may still describe different faults.
+    """
 
     def __init__(self) -> None:
         self.known_losses: list[NeumannError] = []
@@ -52,8 +60,11 @@ class Findings:
         self._blames: dict[str, Blame] = {}
 
     def add(self, errors: Iterable[NeumannError], blame: Blame) -> None:
-        """A later step may learn that the backup needs an `OTHER_FILE`. Every other blame is final.
-        A conflict of timelines is never the backup's fault, whichever step meets it."""
+        """Add problems with this blame, or update the blame of those that were added before.
+
+        A later step may learn that the backup needs an `OTHER_FILE`. Every other blame is final. A conflict
+        of timelines is never the backup's fault, whichever step meets it.
+        """
         for error in errors:
             self._problems.setdefault(error.message, error)
             if self._blames.get(error.message) in (None, Blame.OTHER_FILE):
@@ -78,16 +89,16 @@ class Findings:
                 self.known_losses.append(self._problems.pop(error.message))
 
     def records_nothing(self) -> bool:
-        """Whether the check has failed, but has learned nothing about the repository."""
+        """Return whether the check has failed, but has learned nothing about the repository."""
         return bool(self.problems) and not any(self._effect(error).is_recorded for error in self.problems)
 
     def losses_to_record(self) -> list[NeumannError]:
-        """The log and backup data that is missing or corrupt."""
+        """Return the errors about log and backup data that is missing or corrupt."""
         recorded = (error for error in self.problems if self._effect(error).is_recorded)
         return [*self.known_losses, *filter(is_loss, recorded)]
 
     def errors_to_record(self) -> list[NeumannError] | None:
-        """Why the backup has failed. Empty if it has passed, and None if it has done neither."""
+        """Return why the backup has failed: an empty list if it has passed, None if it has done neither."""
         errors = [error for error in self.failures if self._effect(error).fails_backup]
         return errors if errors or not self.failures else None
 

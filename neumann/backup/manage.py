@@ -1,4 +1,8 @@
-"""Operations on a single backup: pin it, unpin it, or delete it."""
+"""Pins, unpins or deletes a single backup.
+
+`wanted` is the backup's id, its name or "latest". `running` names the timeline of the running cluster, if
+that is known, which helps to resolve "latest".
+"""
 
 from __future__ import annotations
 
@@ -44,6 +48,8 @@ def pin(
     """Keep the backup with this id or name regardless of its age. This replaces an earlier pin."""
     backup = _find(repository, wanted, running)
     write_pin(repository, backup.id, FOREVER_NS if until_ns is None else until_ns)
+
+    # Check that the backup was not deleted before the pin was written.
     current = next((other for other in repository.published() if other.id == backup.id), None)
     # The files of other programs keep a deleted backup's directory, which the new pin makes visible.
     if current is None or (current.manifest is None and backup.manifest is not None):
@@ -83,6 +89,7 @@ def delete(
     backup = repository.find(wanted)
     backups = repository.backups()
     catalog = with_histories(open_log(repository), backups)
+
     reasons: dict[str, str] = {}
     # In a dispute, either the repository's `latest` or the node's timeline may be production.
     for assumed in (NOT_RUNNING, Running(running.timeline)) if running.is_disputed(catalog) else (running,):
@@ -90,6 +97,7 @@ def delete(
             _refuse_ambiguous(backup, _latest(repository, assumed))
         stored = inventory.take(repository, assumed, catalog, backups)
         reasons |= _refusals(repository, stored, catalog, backup, now_ns)
+
     if reasons and not force:
         options = repository_options(repository.location, repository.key_file)
         raise RefusedByState(
@@ -98,6 +106,7 @@ def delete(
             + admin_command("backup-delete", backup.id, *options, "--force"),
             detail={"reasons": list(reasons)},
         )
+
     # If this is killed, the mark tells checks that the remains are not corruption. In a full repository it
     # is left out, and checks report the remains until the command is repeated.
     fits(lambda: mark(repository, [inventory.name_of(repository, backup)], now_ns))
@@ -106,6 +115,7 @@ def delete(
 
 
 def _refuse_ambiguous(newest: Backup, latest: Latest) -> None:
+    """Raise BadInput unless "latest" clearly refers to `newest`, the backup with the highest index."""
     remedy = "name the backup to delete by its id"
     if latest.is_conflict:
         raise BadInput("`latest` is ambiguous, because timelines conflict", remedy=remedy)
@@ -136,6 +146,7 @@ def _latest(repository: RepositoryFiles, running: Running) -> Latest:
 def _refusals(
     repository: RepositoryFiles, stored: Inventory, catalog: Catalog, backup: Backup, now_ns: int
 ) -> dict[str, str]:
+    """Return the reasons against deleting this backup, as messages by their code."""
     name, contents = inventory.name_of(repository, backup), stored.contents
     reasons = {}
     if any(item.name == name and item.pinned_until_ns > now_ns for item in contents.backups):
@@ -151,7 +162,7 @@ def _refusals(
 def _lost_window(
     repository: RepositoryFiles, stored: Inventory, catalog: Catalog, name: str
 ) -> Window | None:
-    """A stretch of log that can be replayed from the backup `name`, and not all of it from the others."""
+    """Return a window of log that can be replayed from the backup `name`, but not fully from the others."""
     bases = {
         inventory.name_of(repository, backup): Snapshot(backup.manifest, backup.published.path, "snapshot")
         for backup in stored.backups
@@ -159,6 +170,7 @@ def _lost_window(
     }
     if (own := bases.pop(name, None)) is None:
         return None
+
     others = [*bases.values(), *empty_snapshots(catalog, [own], 1)]
     left = all_windows(catalog, others)
     for timeline, windows in all_windows(catalog, [own]).items():

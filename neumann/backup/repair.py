@@ -29,11 +29,15 @@ Original = tuple[Openable, TableRef]
 def repair(
     repository: RepositoryFiles, find_original: Callable[[str], Original | None], now_ns: int, moved: Moved
 ) -> list[str]:
-    """Replace each marked file of which there is an original or another copy. Returns the ids of the backups
-    that are intact again. A file that cannot be replaced stays marked, and does not stop the others."""
+    """Replace each marked file of which there is an original or another copy.
+
+    `find_original` looks for a file by name in the source of the new backup. Returns the ids of the backups
+    that are intact again. A file that cannot be replaced stays marked, and does not stop the others.
+    """
     marked: defaultdict[str, list[str]] = defaultdict(list)
     for path in sorted(repository.marked().corrupt):
         marked[posixpath.basename(path)].append(path)
+
     replaced: set[str] = set()
     for name, paths in marked.items():
         try:
@@ -42,12 +46,16 @@ def repair(
                 replaced.update(paths)
         except (NeumannError, OSError) as error:
             _log.warning("the corrupt file %s in %s was not repaired: %s", name, repository.location, error)
+
     return damage.clear(repository, frozenset(replaced), now_ns)
 
 
 def _other_copy(repository: RepositoryFiles, name: str, marked: list[str]) -> Original | None:
-    """A backup may have its own copy, as after an `rsync` without hard links. It may be the last intact one,
-    and expire before the backups that need it."""
+    """Find a copy of this table file in the repository that is not among the `marked` paths.
+
+    A backup may have its own copy, as after an `rsync` without hard links. It may be the last intact one, and
+    expire before the backups that need it.
+    """
     for path in damage.copies_of(repository, [name]):
         if path not in marked:
             full_path = f"{repository.location}/{path}"
@@ -60,6 +68,7 @@ def _other_copy(repository: RepositoryFiles, name: str, marked: list[str]) -> Or
 def _replace(
     repository: RepositoryFiles, original: Original, paths: list[str], now_ns: int, moved: Moved
 ) -> None:
+    """Copy the original to the first path, and link the other paths to that one where possible."""
     for path in paths:
         if path != paths[0] and repository.backend.capabilities.hard_links:
             with contextlib.suppress(OSError):  # The mount may have no hard links, and a copy is as good.

@@ -1,7 +1,13 @@
-"""What a restore of `latest` would do with a timeline: that of a running cluster, or of a stopped directory.
+"""Decides what a restore of `latest` would do with the timeline of a running cluster or a stopped node.
 
-A directory is outdated only if replacing it loses nothing but what an operator has discarded. Indexes and
-records decide that, not clocks.
+Several instances of an application may use one repository, each on its own timeline. A "rival" is the
+timeline of another instance that conflicts with this one. A "fork" is where a restore began a new timeline.
+
+`standing_of` tells a leader whether `latest` still resolves to its timeline (node/protection/rivals.py).
+
+`standing_of_directory` tells an embedded node at its start whether its data directory is outdated
+(embedded/leftover.py). It is outdated only if replacing it loses nothing but what an operator has discarded.
+Indexes and records decide that, not clocks.
 """
 
 from __future__ import annotations
@@ -39,11 +45,13 @@ _UNMARKED_LATEST = "restored to latest"
 
 
 class Standing(NamedTuple):
-    """How a timeline stands in its repository.
+    """What a restore of `latest` would do with a running cluster's timeline.
 
-    problem      why `latest` does not mean this timeline; None if it does
-    has_writes   `latest` has all its archived writes. A successor has them until this timeline writes again
-    rivals       the timelines of other instances that compete with it
+    Attributes:
+        problem: Why `latest` does not resolve to this timeline, or None if it does.
+        has_writes: Whether `latest` has all archived writes of this timeline. A successor has them until this
+            timeline writes again.
+        rivals: The timelines of other instances that conflict with it.
     """
 
     problem: Problem | None = None
@@ -52,12 +60,16 @@ class Standing(NamedTuple):
 
 
 def standing_of(repository: RepositoryFiles, timeline: Timeline) -> Standing:
-    """Decide as a restore would. The timeline's history file is in the repository."""
+    """Resolve `latest` as a restore would, and compare the result with `timeline`.
+
+    The timeline's history file must be in the repository.
+    """
     catalog = retire.open_timelines(repository)
     if not catalog.histories.keys() >= {timeline, *catalog.timelines}:
         with_histories(catalog, repository.backups(with_records=False))
     if timeline in catalog.retired:
         return Standing(_problem(retire.retired_error(repository, timeline)), has_writes=False)
+
     latest: History | None = None
     cause = f"the history of timeline {timeline} is missing"
     try:
@@ -66,6 +78,8 @@ def standing_of(repository: RepositoryFiles, timeline: Timeline) -> Standing:
         cause = error.message
     if latest is not None and latest.timeline == timeline:
         return Standing()
+
+    # `latest` is refused, or resolves to another timeline. Find out why.
     if others := timelines.competitors(catalog, timeline):
         own = catalog.histories[timeline]
         return Standing(
@@ -76,6 +90,7 @@ def standing_of(repository: RepositoryFiles, timeline: Timeline) -> Standing:
     if timelines.ended_ns(catalog, timeline) is not None:
         remedy = "to set this node's writes aside and join the other timeline: neumann-admin rejoin"
         return Standing(Problem("timeline", f"timeline {timeline} was fenced", remedy), has_writes=False)
+
     where = f"{repository.location}/{names.WAL}"
     remedy = (
         "put that timeline's history file back; or, to exclude its writes from every restore, move all its "
@@ -97,7 +112,7 @@ def _conflict_problem(
 
 
 def _is_harmless(catalog: Catalog, own: History, other: History) -> bool:
-    """Whether `other` is a sibling without writes, such as a run that was killed at its start."""
+    """Return whether `other` is a sibling without writes, such as a run that was killed at its start."""
     return not other.descends_from(own) and timelines.has_all_writes(catalog, own, other)
 
 
@@ -121,13 +136,14 @@ class Leftover(Enum):
 
 
 class Directory(NamedTuple):
-    """What the data directory of a sole member knows about itself.
+    """What the data directory of a cluster's only member knows about itself.
 
-    log              its own log
-    is_log_intact    checks that this log is not corrupt, and has not lost its end
-    is_empty         it never held a row, and was never restored
-    rivals           the timelines of other instances that it saw while it ran, and perhaps COPY
-    uploaded_index   how far its last `close` had uploaded its timeline
+    Attributes:
+        log: The directory's own log.
+        is_log_intact: Checks that this log is not corrupt, and has not lost its end.
+        is_empty: Whether it never held a row, and was never restored.
+        rivals: The timelines of other instances that it saw while it ran, and perhaps COPY.
+        uploaded_index: How far its last `close` had uploaded its timeline.
     """
 
     history: History
@@ -142,12 +158,15 @@ def standing_of_directory(directory: Directory, archive: Catalog) -> Leftover | 
     """Compare a directory with the archive of its own cluster."""
     history, own = directory.history, directory.log
     others = {*archive.histories, *archive.timelines} - {history.timeline}
+
+    # An empty directory has nothing to lose.
     if directory.is_empty and directory.rivals <= {COPY}:
         if others:
             return Leftover.EMPTY
         later = writes_in(archive, Span(history.timeline, _last_write(own).index), counts_expiry=True)
         if later is Writes.SOME:
             return Leftover.EMPTY
+
     if not others:
         return _standing_on_latest(directory, archive)
     meant = timelines.resolve(archive, LATEST)
@@ -158,6 +177,8 @@ def standing_of_directory(directory: Directory, archive: Catalog) -> Leftover | 
         return Leftover.OUTDATED
     if latest.timeline == history.timeline:
         return _standing_on_latest(directory, archive)
+
+    # `latest` is on another timeline. Check whether replacing the directory would lose writes.
     split = _Split.of(history, latest)
     if not _is_left_behind(split, archive):
         return Leftover.KEPT
@@ -167,6 +188,7 @@ def standing_of_directory(directory: Directory, archive: Catalog) -> Leftover | 
         return Leftover.OUTDATED
     else:
         cause = "latest does not continue its state"
+
     theirs = {latest.timeline, *(fork.timeline for fork in split.theirs)} - archive.retired
     theirs.update(timelines.competitors(archive, history.timeline))
     rivals = {history.timeline: sorted(theirs), latest.timeline: [history.timeline]}
@@ -174,8 +196,12 @@ def standing_of_directory(directory: Directory, archive: Catalog) -> Leftover | 
 
 
 def _standing_on_latest(directory: Directory, archive: Catalog) -> Leftover:
-    """The archive never runs ahead of a node's own log (R16), so further log comes from a later state of this
-    directory, or from a copy. But a corrupt log may have had other writes after its last readable entry."""
+    """Decide whether a directory on the timeline of `latest` is an old disk image.
+
+    The archive never runs ahead of a node's own log (R16 in docs/internals/architecture.md), so further log
+    comes from a later state of this directory, or from a copy. But a corrupt log may have had other writes
+    after its last readable entry.
+    """
     if COPY in directory.rivals and not directory.is_empty:
         return Leftover.KEPT
     if _is_continued(directory.log, archive, directory.history.timeline) and directory.is_log_intact():
@@ -184,9 +210,10 @@ def _standing_on_latest(directory: Directory, archive: Catalog) -> Leftover:
 
 
 def _is_continued(own: Catalog, archive: Catalog, timeline: Timeline) -> bool:
-    """Whether the archive has the last readable entry of the directory's log, and entries after it."""
+    """Return whether the archive has the last readable entry of the local log, and entries after it."""
     if (newest := own.last_to_begin(timeline)) is None:
         return False
+
     scan = own.scan(newest, bodies=False)
     end = scan.last
     unsealed_index = end.index + 1 if scan.end is End.SEALED else newest.first_index
@@ -196,8 +223,14 @@ def _is_continued(own: Catalog, archive: Catalog, timeline: Timeline) -> bool:
 
 
 class _Split(NamedTuple):
-    """Where the directory's `history` and that of `latest` part: their last `common` timeline, and the forks
-    of each after it."""
+    """Where the directory's history and that of `latest` diverge.
+
+    Attributes:
+        history: The directory's history.
+        common: The last timeline that both have.
+        ours: The directory's forks after `common`, oldest first.
+        theirs: The forks of `latest` after `common`, oldest first.
+    """
 
     history: History
     common: Timeline
@@ -214,7 +247,8 @@ class _Split(NamedTuple):
 
 
 def _is_left_behind(split: _Split, archive: Catalog) -> bool:
-    """An operator's restore to a chosen point is not, until the repository has learned of it."""
+    """Return whether `latest` has forks, or may have writes, that the directory lacks."""
+    # An operator's restore to a chosen point is not left behind until the repository has learned of it.
     if any(not fork.follows_latest and fork.timeline not in archive.histories for fork in split.ours):
         return False
     if split.theirs:
@@ -224,10 +258,14 @@ def _is_left_behind(split: _Split, archive: Catalog) -> bool:
 
 
 def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rivals: set[str]) -> bool:
-    """A rival that an operator has retired no longer counts, unless `latest` continues it."""
+    """Return whether the directory's node ran while another instance used the repository.
+
+    A rival that an operator has retired no longer counts, unless `latest` continues it.
+    """
     live = {*archive.histories} - {*archive.retired} | {fork.timeline for fork in split.theirs}
     if not rivals.isdisjoint(map(str, live)):
         return True
+
     if split.ours or split.theirs[0].reason != _UNMARKED_LATEST:
         return False
     # Release 0.4 recorded no rivals, so its forks keep its rule. Each start and clean stop logs an entry.
@@ -236,16 +274,19 @@ def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rival
 
 
 def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
-    """Whether `latest` has every client write of the directory."""
+    """Return whether `latest` has every client write of the directory."""
     written = _last_write(own)
     kept_index = split.theirs[0].fork_index if split.theirs else last_index(archive, split.common)
     if not all(fork.follows_latest for fork in split.ours):
         return False
     if _is_contradicted(archive, split.history.timeline, written):
         return False
+
     has_expired = archive.last_to_begin(split.common, written.index) is None
     if not split.ours and has_expired and not _leads_to(own, split.theirs[0]):
         return False
+
+    # `latest` omits the common timeline after `kept_index`, and the directory's later timelines.
     lineage = [split.common, *(fork.timeline for fork in split.ours)]
     starts = [kept_index, *(fork.base_index for fork in split.ours)]
     ends = [*(fork.fork_index for fork in split.ours), written.index]
@@ -253,10 +294,13 @@ def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
 
 
 def _was_undone(split: _Split, own: Catalog, archive: Catalog, uploaded_index: int) -> bool:
-    """Whether the directory has uploaded all its writes, and an operator then chose a state without them.
-    `uploaded_index` is from its last `close`, because the uploaded log may have expired."""
+    """Return whether the directory uploaded all its writes, and an operator chose a state without them.
+
+    `uploaded_index` is from its last `close`, because the uploaded log may have expired.
+    """
     if not split.theirs or split.theirs[0].follows_latest or split.theirs[0].reason == _UNMARKED_LATEST:
         return False
+
     timeline = split.history.timeline
     written = _last_write(own)
     is_uploaded = written.index <= max(
@@ -266,15 +310,21 @@ def _was_undone(split: _Split, own: Catalog, archive: Catalog, uploaded_index: i
 
 
 def _is_contradicted(archive: Catalog, timeline: Timeline, point: LogPoint) -> bool:
-    """A copy of the directory has the same timeline, and may have archived other entries at its indexes."""
+    """Return whether the archive reaches the index of `point`, but has no frame that ends at `point`.
+
+    A copy of the directory has the same timeline, and may have archived other entries at its indexes.
+    """
     segment = archive.last_to_begin(timeline, point.index)
     ends = [one.end for one in archive.reader.headers(segment)] if segment is not None else []
     return bool(ends) and ends[-1].index >= point.index and point not in ends
 
 
 def _leads_to(own: Catalog, fork: HistoryRecord) -> bool:
-    """Tells the directory from a diverged copy once the archived log has expired. The timestamp only
-    identifies the entry at the fork."""
+    """Return whether the local log has the entry at `fork`, or has already dropped that range.
+
+    This tells the directory from a diverged copy once the archived log has expired. The timestamp only
+    identifies the entry at the fork.
+    """
     assert fork.parent is not None
     if (segment := own.last_to_begin(fork.parent, fork.fork_index)) is None:
         return True  # a node drops only log that it has archived
@@ -285,12 +335,15 @@ def _leads_to(own: Catalog, fork: HistoryRecord) -> bool:
 
 
 def _may_have_writes(archive: Catalog, span: Span) -> bool:
-    """Log that the archive lacks may have writes, of which the directory holds the only copy."""
+    """Return whether this range of the log has writes, or the archive cannot rule that out.
+
+    Log that the archive lacks may have writes, of which the directory holds the only copy.
+    """
     return writes_in(archive, span) is not Writes.NONE
 
 
 def _last_write(own: Catalog) -> LogPoint:
-    """The end of the last client write in the directory's log, or the start of a log without one."""
+    """Return the end of the last client write in the local log, or the start of a log without one."""
     start = None
     for segment in own.newest_first(max(own.timelines)) if own.timelines else ():
         scan = own.scan(segment, bodies=False)
@@ -299,6 +352,7 @@ def _last_write(own: Catalog) -> LogPoint:
         if scan.entries and (write := next(client_writes(own, segment), None)) is not None:
             return write.end
         start = segment.previous
+
     if start is None:
         raise Corrupt(f"{own.tail} holds no log")
     return start

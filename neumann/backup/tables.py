@@ -31,8 +31,10 @@ Moved = Callable[[int], None]
 def copy_table(
     source: Openable, ref: TableRef, repository: RepositoryFiles, target: str, now_ns: int, moved: Moved
 ) -> None:
-    """Copy a table file, which `source` opens by its name, to `target` in the repository. Corrupt if the
-    source is corrupt, or if the repository returns other bytes than it was given."""
+    """Copy a table file, which `source` opens by its name, to the path `target` in the repository.
+
+    Raises Corrupt if the source is corrupt, or if the repository returns other bytes than it was given.
+    """
     name, backend = names.table_name(ref.digest), repository.backend
 
     def read_back(stored: ReadableFile, tries_left: int = _READ_BACK_TRIES) -> None:
@@ -74,7 +76,12 @@ class BackupTables:
 
 
 class _Copied:
-    """A file that is written elsewhere while it is read."""
+    """A readable file that also uploads the bytes that are read from it, in file order.
+
+    Attributes:
+        _end: The offset up to which bytes are uploaded or in `_buffer`.
+        _read_early: The results of reads beyond `_end`, by offset. `finish` uploads them.
+    """
 
     def __init__(self, file: ReadableFile, target: Upload, moved: Moved) -> None:
         self._file = ReadAhead(file)
@@ -102,8 +109,10 @@ class _Copied:
         self._file.close()
 
     def finish(self) -> None:
-        """Copy what no check has read in order: the index and the footer, which were read first. A second
-        read of them would be unverified, and could replace an intact object with wrong bytes."""
+        """Upload the rest, including the index and the footer, which the check read first.
+
+        A second read of them would be unverified, and could replace an intact object with wrong bytes.
+        """
         while data := self._read_early.get(self._end):
             self._end += len(data)
             self._held += data

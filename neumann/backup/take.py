@@ -48,13 +48,13 @@ class Cluster(admission.Writer, Protocol):
         """Take and publish a snapshot, and return its id."""
 
     def files(self, snapshot_id: str) -> Openable:
-        """The manifest and table files of that snapshot, by file name."""
+        """Return the manifest and table files of that snapshot, by file name."""
 
     def count(self, snapshot_id: str) -> RowCount:
         """Wait until a member has counted the rows of that snapshot."""
 
     def info(self) -> ClusterInfoReply:
-        """The response of `GET /admin/cluster`. Its `rows` may be None."""
+        """Return the response of `GET /admin/cluster`. Its `rows` may be None."""
 
 
 @accepts_older_pickles
@@ -94,18 +94,22 @@ def take_backup(
     """Back up the cluster's current state while writes continue. `progress` counts bytes.
 
     Raises WrongHistory if the repository belongs to another cluster, Unavailable without a quorum, and
-    ArchiveGap if the repository has a log that ends before the backup. See guard.py for the other refusals;
-    `init` overrides the one for a lost history file, and writes that file.
+    ArchiveGap if the repository has a log that ends before the backup. See admission.py for the other
+    refusals; `init` overrides the one for a lost history file, and writes that file.
     """
     started_ns = clock.monotonic_ns()
     _check_name(repository, name)
+
     snapshot_id = _snapshot(repository, cluster)
     files = cluster.files(snapshot_id)
     source = upload.Source(read_file(files, names.MANIFEST), files, cluster.files)
     info, manifest = cluster.info(), manifest_format.decode(source.manifest, "the manifest of the node")
+
     protect = str(info.get("protect", config.backup.protect if config is not None else ""))
     admission.admit(repository, manifest, cluster, protect=protect, init=init)
     copied = upload.create(repository, source, clock.wall_ns(), progress)
+
+    # The backup is visible now. Record the row count, with which verification compares it.
     count = cluster.count(snapshot_id)
     record = {
         "name": name,
@@ -118,9 +122,11 @@ def take_backup(
     }
     repository.write_record(BACKUP, snapshot_id, record)
     _describe_cluster(repository, {**info, "rows": count.rows}, config)
+
     archived = _flush_archive(cluster, manifest)
     has_log = archived and _check_log_reaches(repository, manifest)
     note_log(repository)
+
     seconds = round((clock.monotonic_ns() - started_ns) / NS_PER_S, 3)
     sizes = copied.moved_bytes, copied.bytes
     return BackupResult(
@@ -142,7 +148,10 @@ def _check_name(repository: RepositoryFiles, name: str) -> None:
 
 
 def _snapshot(repository: RepositoryFiles, cluster: Cluster) -> str:
-    """Without a quorum the operator may have to restore, so the error names the newest backup."""
+    """Take a snapshot, and return its id.
+
+    Without a quorum the operator may have to restore, so the error names the newest backup.
+    """
     try:
         return cluster.snapshot()
     except (Unavailable, OutcomeUnknown) as error:
@@ -163,6 +172,7 @@ def _describe_cluster(repository: RepositoryFiles, info: ClusterInfoReply, confi
 
 
 def _flush_archive(cluster: Cluster, manifest: Manifest) -> bool:
+    """Call `Cluster.flush_archive`, and add to its error that the backup itself is complete."""
     try:
         return cluster.flush_archive()
     except NeumannError as error:
@@ -172,10 +182,14 @@ def _flush_archive(cluster: Cluster, manifest: Manifest) -> bool:
 
 
 def _check_log_reaches(repository: RepositoryFiles, manifest: Manifest) -> bool:
-    """False if the repository has no log, or a compressed one. ArchiveGap if it ends before the backup."""
+    """Return True if the repository's log reaches the backup, and False if it is absent or compressed.
+
+    Raises ArchiveGap if the log ends before the backup.
+    """
     catalog = open_log(repository)
     if catalog.is_empty:
         return False
+
     newest = catalog.last_to_begin(manifest.history.timeline)
     end = catalog.scan(newest, bodies=False).last.index if newest is not None else 0
     if end < manifest.point.index:

@@ -1,4 +1,4 @@
-"""The result of a drill as metrics, in a file for the textfile collector of Prometheus' node_exporter."""
+"""Writes the result of a drill (a restore test) for the textfile collector of Prometheus' node_exporter."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ _LAST_LINE = re.compile(rf"^neumann_drill_{_LAST} ([0-9.]+)$".encode(), re.MULTI
 def write_textfile(env: Env, path: str, report: Verification | None, *, strict: bool) -> None:
     """Write the metrics of a drill. A `report` of None is a drill that could not start.
 
-    A failed drill keeps the time of the last successful one. With `strict`, a known loss is a failure."""
+    A failed drill keeps the time of the last successful one. With `strict`, a known loss is a failure.
+    """
     metrics: dict[str, float] = {_LAST: 0.0, "success": 0}
     if report is not None and report.ok and report.drill is not None and not (strict and report.known_losses):
         metrics = {
@@ -30,6 +31,7 @@ def write_textfile(env: Env, path: str, report: Verification | None, *, strict: 
         }
     elif env.disk.exists(path) and (before := _LAST_LINE.search(read_file(env.disk, path))) is not None:
         metrics[_LAST] = float(before[1])
+
     lines = [f"# TYPE neumann_drill_{name} gauge\nneumann_drill_{name} {n}\n" for name, n in metrics.items()]
     write_durable(env.disk, path, "".join(lines).encode())
     make_public(path)  # node_exporter runs as another user

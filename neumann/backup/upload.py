@@ -2,7 +2,7 @@
 
 Only table files that the repository lacks are transferred. The others are hard links into earlier backups, or
 are already in `tables/`. The manifest is written last and makes the backup visible, so the copy can be
-killed, repeated, or run by two writers at once. `repository.py` describes the layout, and how this avoids a
+killed, repeated, or run by two writers at once. `files/repository.py` has the layout, and how this avoids a
 race with `expire`. Table files that are known to be corrupt are repaired first: see `repair.py`.
 
 On a mount without hard links, such as exFAT, every table file is transferred.
@@ -40,8 +40,11 @@ _NEIGHBORS = 8
 
 
 class Copied(NamedTuple):
-    """A backup that is visible and complete. `moved_bytes` of its `bytes` were copied. `repaired` has the
-    ids of the backups whose corrupt files were replaced."""
+    """A backup that is visible and complete.
+
+    `moved_bytes` of its `bytes` were copied. `repaired` has the ids of the backups whose corrupt files were
+    replaced.
+    """
 
     manifest: Manifest
     moved_bytes: int
@@ -50,8 +53,10 @@ class Copied(NamedTuple):
 
 
 class Source(NamedTuple):
-    """A published snapshot of a node: its manifest, and its files by their names. `older` opens the files
-    of another snapshot by its id; the node may have deleted it."""
+    """A published snapshot of a node: its manifest, and its files by their names.
+
+    `older` opens the files of another snapshot by its id; the node may have deleted it.
+    """
 
     manifest: bytes
     files: Openable
@@ -67,8 +72,10 @@ def create(
     intact: set[str] | None = None,
     warn: Callable[[str], None] = _log.warning,
 ) -> Copied:
-    """Copy the snapshot. Raises WrongHistory if the repository belongs to another cluster, and Corrupt if a
-    table file is corrupt on the node or reads back differently from the repository.
+    """Copy the snapshot into the repository.
+
+    Raises WrongHistory if the repository belongs to another cluster, and Corrupt if a table file is corrupt
+    on the node or reads back differently from the repository.
 
     With `intact`, a table file is reused only after every byte of it was checked. The set collects the paths
     that are known to be intact, so that the next call does not read them again. `warn` is told if the
@@ -79,28 +86,35 @@ def create(
     repository.backend.probe(repair=True)
     unread = _unread(repository, stored)
     remove_leftovers(repository, now_ns)
+
+    # Until there is a manifest, this record tells `expire` which table files the backup needs.
     begun = f"{manifest.snapshot_id}.{repository.token.hex()}"
     tables = [names.table_name(ref.digest) for ref in manifest.tables]
     repository.write_record(BEGUN, begun, {"begun": time_text(now_ns), "begun_ns": now_ns, "tables": tables})
+
     work = _Work(repository, source, manifest, now_ns, progress, intact, unread)
     work.copy_tables()
     repository.write(f"{work.directory}/{names.MANIFEST}", source.manifest)
     work.copy_marked()
     repository.remove_record(BEGUN, begun)
+
     if work.lacks_links:
         warn(f"cannot create hard links in {repository.location}, so each backup takes its full size there")
     return Copied(manifest, work.moved, work.size, work.repaired)
 
 
 def check_owner(repository: RepositoryFiles, manifest: Manifest) -> list[Manifest]:
-    """WrongHistory if there are backups of another cluster, or another backup under this id. Every backup has
-    passed this check, so the oldest and the newest one stand for those between them. If one of those is in
-    cold storage, the log must show the owner. Returns the manifests that it has read."""
+    """Raise WrongHistory if there are backups of another cluster, or another backup under this id.
+
+    Every backup has passed this check, so the oldest and the newest one stand for those between them. If one
+    of those two is in cold storage, the log must show the owner. Returns the manifests that were read.
+    """
     own = manifest.history.cluster_id
     listed = repository.files.list(repository.snapshots)
     points = {name: point for name in listed if (point := names.parse_snapshot(name))}
     between = set(sorted(points, key=points.__getitem__)[1:-1]) - {manifest.snapshot_id}
     sample = [name for name in listed if name not in between]
+
     try:
         backups = list_published(repository.files, repository.snapshots, sample)
         if between and not any(backup.manifest for backup in backups):
@@ -109,6 +123,7 @@ def check_owner(repository: RepositoryFiles, manifest: Manifest) -> list[Manifes
         if open_log(repository).cluster_ids() != {own}:
             raise
         backups = list_published(repository.files, repository.snapshots, [manifest.snapshot_id])
+
     for backup in backups:
         other = backup.manifest
         if other is None:
@@ -120,7 +135,7 @@ def check_owner(repository: RepositoryFiles, manifest: Manifest) -> list[Manifes
 
 
 def _unread(repository: RepositoryFiles, stored: list[Manifest]) -> set[str]:
-    """The table files that a failed or running backup may have put into a bucket, and not read back."""
+    """Return the table files that a failed or running backup may have put into a bucket without read-back."""
     if repository.backend.capabilities.directories:
         return set()
     finished = {names.table_name(ref.digest) for manifest in stored for ref in manifest.tables}
@@ -129,8 +144,10 @@ def _unread(repository: RepositoryFiles, stored: list[Manifest]) -> set[str]:
 
 
 def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
-    """Remove what killed writers left more than a day ago; return the paths. Tables in `tables/` are left to
-    `expire`."""
+    """Remove what killed writers left more than a day ago, and return the paths.
+
+    Files in `tables/` are left to `expire`.
+    """
     removed = []
     for name, record in repository.records(BEGUN).good.items():
         if now_ns - record["begun_ns"] < _DAY_NS:
@@ -140,12 +157,22 @@ def remove_leftovers(repository: RepositoryFiles, now_ns: int) -> list[str]:
             repository.remove_remains(folder)
             removed.append(folder)
         repository.remove_record(BEGUN, name)
+
     repository.backend.abort_uploads(now_ns - _DAY_NS)
     return removed
 
 
 class _Work:
-    """One backup in progress."""
+    """Puts the table files of one backup into the repository.
+
+    Attributes:
+        moved: The bytes transferred so far, including repairs.
+        size: The total bytes of the backup's table files.
+        repaired: The ids of the backups whose corrupt files were replaced.
+        lacks_links: Whether the storage has refused to create hard links.
+        _intact: See `create`.
+        _unread: The names of stored table files that their writer may not have read back.
+    """
 
     def __init__(
         self,
@@ -162,6 +189,7 @@ class _Work:
         self.size = 0
         self.repaired: tuple[str, ...] = ()
         self.lacks_links = False
+
         self._repository = repository
         self._source = source
         self._manifest = manifest
@@ -173,7 +201,7 @@ class _Work:
         self._expected = 0
 
     def copy_tables(self) -> None:
-        """Link or copy every table to where this backup has it."""
+        """Reuse the table files that the repository has, and transfer the others."""
         repository, root = self._repository, self._repository.location
         marked = repository.marked()
         may_reuse = marked.is_certain and not repository.records(BEGUN).corrupt
@@ -182,28 +210,36 @@ class _Work:
         if corrupt or marked.corrupt:
             self._repair(corrupt)
             there, _ = self._find(own, repository.marked().paths) if may_reuse else ({}, [])
+
         missing = [ref for ref in self._manifest.tables if ref not in there]
         missing_bytes = sum(size_of(self._source.files, names.table_name(ref.digest)) for ref in missing)
         self._expected = self.moved + missing_bytes
         self.size = missing_bytes + sum(
             repository.files.stat(f"{root}/{path}").size_bytes for path in there.values()
         )
+
         if not there:
             self._check_links()
         for ref, path in there.items():
             self._link(ref, path)
+
+        # A backend without hard links shares files through `tables/`.
         uses_pool = may_reuse and not repository.backend.capabilities.hard_links
         for ref in missing:
             is_shared = uses_pool and names.table_name(ref.digest) not in own
             self._copy(ref, names.TABLES if is_shared else self.directory)
 
     def copy_marked(self) -> None:
-        """The manifest is visible, so `expire` no longer marks its table files. Those in `tables/` that were
-        marked before, or are gone, get a copy in the backup's own directory."""
+        """Copy the files that `expire` may take from `tables/` into the backup's own directory.
+
+        The manifest is visible by now, so `expire` no longer marks its table files for deletion. This
+        concerns those that were marked before, or are gone.
+        """
         repository = self._repository
         own = frozenset(repository.files.list(f"{repository.location}/{self.directory}"))
         if all(names.table_name(ref.digest) in own for ref in self._manifest.tables):
             return
+
         marked = repository.marked()
         pool = frozenset(repository.files.list(f"{repository.location}/{names.TABLES}"))
         for ref in self._manifest.tables:
@@ -213,8 +249,11 @@ class _Work:
                 self._copy(ref, self.directory)
 
     def _find(self, own: frozenset[str], marked: frozenset[str]) -> tuple[dict[TableRef, str], list[str]]:
-        """The paths of the table files that can be reused, and the full paths of those that proved corrupt.
-        `own` has the names in this backup's directory, where a file hides every other copy from a restore."""
+        """Return the paths of the reusable table files, and the full paths of those that proved corrupt.
+
+        `own_files` has the names in this backup's directory, where a file hides every other copy from a
+        restore.
+        """
         repository = self._repository
         paths: dict[TableRef, str] = {}
         corrupt = []
@@ -235,7 +274,10 @@ class _Work:
         return paths, corrupt
 
     def _is_reusable(self, ref: TableRef, path: str) -> bool:
-        """False if the file is unreadable or in cold storage. Opening it finds a truncated or foreign one."""
+        """Check a stored table file. Return False if it is unreadable or in cold storage.
+
+        Raises Corrupt if it is bad. Opening it is enough to detect a truncated file, or a different one.
+        """
         is_unread = names.table_name(ref.digest) in self._unread
         needs_check = is_unread if self._intact is None else path not in self._intact
         try:
@@ -248,7 +290,10 @@ class _Work:
         return True
 
     def _repair(self, corrupt: list[str]) -> None:
-        """The new backup matters more than the old ones, so it continues if they cannot be repaired."""
+        """Mark these files as corrupt, and try to replace all files that are marked so.
+
+        The new backup matters more than the old ones, so it continues if they cannot be repaired.
+        """
         repository = self._repository
         try:
             damage.record(repository, damage.examine(repository, corrupt).corrupt, self._now_ns)
@@ -257,9 +302,11 @@ class _Work:
             _log.warning("the corrupt backups in %s were not repaired: %s", repository.location, error)
 
     def _find_original(self, name: str) -> Original | None:
-        """After a compaction, the node may still have the file in the snapshot of an earlier backup."""
+        """Find the table file of this name at the source, to replace a corrupt one."""
         if name in self._tables:
             return self._source.files, self._tables[name]
+
+        # After a compaction, the node may still have the file in the snapshot of an earlier backup.
         if self._source.older is None:
             return None
         backups = self._repository.backups(with_records=False)
@@ -273,7 +320,10 @@ class _Work:
         return files, next(ref for ref in newest.tables if names.table_name(ref.digest) == name)
 
     def _check_links(self) -> None:
-        """A first backup links nothing, but it is the one that an operator watches."""
+        """Test whether the storage supports hard links, so that `create` can warn.
+
+        A first backup links nothing, but it is the one that an operator watches.
+        """
         try:
             self._repository.backend.check_links()
         except (RefusedByState, OSError) as error:
@@ -282,10 +332,11 @@ class _Work:
             self.lacks_links = True
 
     def _link(self, ref: TableRef, path: str) -> None:
-        """Give a table of an earlier backup a name in this one, or copy it if that fails."""
+        """Hard-link a table file of an earlier backup into this one, or copy it if that fails."""
         backend, name = self._repository.backend, names.table_name(ref.digest)
         if not backend.capabilities.hard_links or path == f"{self.directory}/{name}":
             return
+
         try:
             backend.link(path, f"{self.directory}/{name}")
             self._note_intact(f"{self.directory}/{name}")
@@ -316,10 +367,14 @@ class _Work:
 
 
 def _directories(repository: RepositoryFiles, manifest: Manifest) -> list[str]:
-    """Where table files may be: `tables/` without hard links, else backups, newest first. A table file is in
-    consecutive backups of a lineage, so only those near this one and near its timeline's fork count."""
+    """Return where to look for reusable files: backups, newest first, or `tables/` without hard links.
+
+    A table file is in consecutive backups of a timeline and its ancestors. So only the backups near this one,
+    and near the index at which its timeline forked, count.
+    """
     if not repository.backend.capabilities.hard_links:
         return [names.TABLES]
+
     backups = sorted(filter(None, map(names.parse_snapshot, repository.files.list(repository.snapshots))))
     near: set[tuple[int, int]] = set()
     for index in (manifest.point.index, manifest.history.records[-1].fork_index):
