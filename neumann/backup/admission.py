@@ -65,10 +65,10 @@ def admit(
         if is_archive and manifest.archiving.through <= history.base.index:
             writer.flush_archive()  # archiving has only just started, and its first upload may be pending
 
-        is_expected = (
+        expects_log = (
             is_archive or catalog.first_indexes(history.timeline) or had_log(repository, history.timeline)
         )
-        if is_expected and may_be_unmounted(repository.backend, history.timeline):
+        if expects_log and may_be_unmounted(repository.backend, history.timeline):
             raise ownership.not_mounted(repository.location, history.timeline)
 
 
@@ -83,7 +83,7 @@ def refuse_clear_text(
     that the node was reached through its directory.
     """
     protect = status.leader.protect if status.leader is not None else None
-    is_own = protect and target.location in (protect, f"{protect}/{names.WAL}")
+    is_protect_target = protect and target.location in (protect, f"{protect}/{names.WAL}")
     if (is_embedded := status.is_embedded) is None:
         is_embedded = is_local or status.served_by == _EMBEDDED_ID
 
@@ -92,7 +92,7 @@ def refuse_clear_text(
     else:
         may_have_key = bool(key_file)
 
-    if may_have_key and (is_own or (is_embedded and not has_content(target.list(folder)))):
+    if may_have_key and (is_protect_target or (is_embedded and not has_content(target.list(folder)))):
         has = "has" if key_file else "may have"
         raise WrongKey(
             f"refusing to write clear text to {target.location}: the node {has} an encryption key",
@@ -116,7 +116,7 @@ def _check_prefix(catalog: Catalog, manifest: Manifest, writer: Writer) -> None:
     has dropped that part of its log, only the backup itself can be compared.
     """
     timeline = manifest.history.timeline
-    ends = [catalog.scan(last, bodies=False).last for last in islice(catalog.newest_first(timeline), 1)]
+    ends = [catalog.scan(segment, bodies=False).last for segment in islice(catalog.newest_first(timeline), 1)]
     if contradiction(catalog, manifest) or any(writer.has_log_point(end) is False for end in ends):
         raise WrongHistory(
             f"no backup was stored: the log of timeline {timeline} in {catalog.directory} differs from this "

@@ -126,16 +126,16 @@ def copy(
         raise BadInput(f"cannot copy {source.location} to itself", remedy="name another location")
     recorded = source.record_names(BACKUP)
     backups, parts, listed = _list_source(source, with_parts=not backups_only)
-    here = Site.of(source, backups)
-    there = Site.of_target(target)
-    was_empty = there.is_empty
+    source_site = Site.of(source, backups)
+    target_site = Site.of_target(target)
+    was_empty = target_site.is_empty
     if was_empty and not start_over:
         _refuse_unmounted(source, target)
-    selection = _prepare(here, there, listed, backups_only=backups_only)
+    selection = _prepare(source_site, target_site, listed, backups_only=backups_only)
     lost = read_losses(target)
     records = BackupRecords(target, read_checks(target), lost.backups, target.marked().corrupt)
     # A killed copy has not written its check.
-    present = {backup.id for backup in there.backups if records.verdict(backup).is_verified}
+    present = {backup.id for backup in target_site.backups if records.verdict(backup).is_verified}
     wanted = selection.backups - present - inventory.unfinished(source, backups)
     missing = {backup.id: backup for backup in reversed(backups) if backup.id in wanted}
     create = partial(upload.create, target, intact=set(), warn=cache(_logger.warning))  # It warns only once.
@@ -145,9 +145,9 @@ def copy(
             read_backup(source, backup)  # first: once it is at the target, it is `latest` there
         return _copy_backup(source, target, backup, clock, create, has_failed=records.has_failed(backup.id))
 
-    work = _marker_work(here, there, selection)  # first: the markers decide what `latest` means
+    work = _marker_work(source_site, target_site, selection)  # first: the markers decide what `latest` means
     work |= {name: partial(copy_backup, backup) for name, backup in missing.items()}
-    corrupt = _corrupt_histories(there.catalog)
+    corrupt = _corrupt_histories(target_site.catalog)
     written: list[SegmentScan] = []
     work |= _log_work(source, target, selection.log, corrupt, lost.segments, written.append)
     work |= _part_work(source, target, parts, expired=set(listed).difference(selection.log))
@@ -171,17 +171,19 @@ def copy(
     problems += [corrupt[name] for name in sorted(corrupt.keys() - listed)]
     problems += _lost_at_source(source, listed, set(recorded) - {backup.id for backup in backups})
     if not backups_only:
-        problems = explain(here.catalog.directory, listed, problems)
-    problems += _reconcile_markers(here, there, selection)
+        problems = explain(source_site.catalog.directory, listed, problems)
+    problems += _reconcile_markers(source_site, target_site, selection)
     newest = next((backup.id for backup in backups if backup.id in present), "")
-    afterwards = cache(lambda: Site.of_target(target, written) if moved or there.catalog.retired else there)
+    afterwards = cache(
+        lambda: Site.of_target(target, written) if moved or target_site.catalog.retired else target_site
+    )
     if backups_only and not problems:
-        problems += abandoned_latest(here, afterwards())
+        problems += abandoned_latest(source_site, afterwards())
     data_ns = 0 if problems else newest_data_ns(afterwards())
     run = CopyRun(target.location, clock(), newest, data_ns)
     record_copy(source, run, len(problems), was_empty=was_empty)
     still_lost = lost._replace(backups=lost.backups.difference(moved))
-    if not backups_only and (text := check_latest(source, there, afterwards, still_lost)):
+    if not backups_only and (text := check_latest(source, target_site, afterwards, still_lost)):
         warn(text)
     copied = tuple(name for name in missing if name in moved)
     return CopyResult(target.location, copied, log_files, sum(moved.values()), newest, tuple(problems))
@@ -205,20 +207,20 @@ def _list_source(source: RepositoryFiles, *, with_parts: bool) -> tuple[list[Bac
     return backups, parts, listed
 
 
-def _prepare(here: Site, there: Site, listed: list[str], *, backups_only: bool) -> Selection:
+def _prepare(source_site: Site, target_site: Site, listed: list[str], *, backups_only: bool) -> Selection:
     """Select what to copy, and set the target up for it. A refusal comes before the first write."""
-    target = there.repository
-    _check_owner(here.catalog, here.backups, there.catalog, there.backups, target)
-    check_mode(here, there, is_backups_only=backups_only)
-    selection = select_backups(here, there) if backups_only else None
+    target = target_site.repository
+    _check_owner(source_site.catalog, source_site.backups, target_site.catalog, target_site.backups, target)
+    check_mode(source_site, target_site, is_backups_only=backups_only)
+    selection = select_backups(source_site, target_site) if backups_only else None
 
     target.backend.probe(repair=True)  # both copies of the wrapped key, if it is encrypted
     if selection is None:
-        if has_archive(listed) and not has_archive(there.catalog.names):
+        if has_archive(listed) and not has_archive(target_site.catalog.names):
             with _suggesting_backups_only():  # Once the target has a backup, it would refuse that mode.
                 target.backend.check_links()
-        return select_all(here, there, listed, track_expired(target))
-    start_backups_only(target.backend, next(iter(here.catalog.histories.values())))
+        return select_all(source_site, target_site, listed, track_expired(target))
+    start_backups_only(target.backend, next(iter(source_site.catalog.histories.values())))
     return selection
 
 
@@ -320,11 +322,15 @@ def _refuse_unmounted(source: RepositoryFiles, empty: RepositoryFiles) -> None:
 
 
 def _check_owner(
-    here: Catalog, backups: list[Backup], there: Catalog, held: list[Backup], target: RepositoryFiles
+    source_site: Catalog,
+    backups: list[Backup],
+    target_site: Catalog,
+    held: list[Backup],
+    target: RepositoryFiles,
 ) -> None:
     """Raise WrongHistory if the target has another cluster's files, or another backup under the same id."""
-    if own := here.cluster_ids():
-        owners = there.cluster_ids() or claim.owners(target.backend)
+    if own := source_site.cluster_ids():
+        owners = target_site.cluster_ids() or claim.owners(target.backend)
         require_own(target.location, owners - own, min(own), is_archiving=False)
     digests = {one.id: layout_digest(one.manifest) for one in backups if one.manifest is not None}
     for one in held:
@@ -333,44 +339,54 @@ def _check_owner(
             raise WrongHistory(f"{one.published.path} holds a different backup", remedy=remedy)
 
 
-def _marker_work(here: Site, there: Site, selection: Selection) -> _Work:
+def _marker_work(source_site: Site, target_site: Site, selection: Selection) -> _Work:
     """Plan the transfers of the `.retired` marker files.
 
     There are none if an operator has reversed, only at the source, which of two conflicting timelines is
     retired. The target would have both retired, and lose the writes that they share. `_reconcile_markers`
     reports that.
     """
-    only_there = {one for one, is_fenced in _markers_only_there(here, there, selection) if not is_fenced}
-    earlier = only_there | (there.catalog.retired & selection.retired)
-    if shared_writes(here.catalog, earlier, selection.retired):
+    by_operator = {
+        timeline
+        for timeline, is_fenced in _markers_only_at_target(source_site, target_site, selection)
+        if not is_fenced
+    }
+    earlier = by_operator | (target_site.catalog.retired & selection.retired)
+    if shared_writes(source_site.catalog, earlier, selection.retired):
         return {}
     markers = map(names.retired_name, sorted(selection.retired))
-    return {name: partial(_copy_marker, here.repository, there.repository, name) for name in markers}
+    return {
+        name: partial(_copy_marker, source_site.repository, target_site.repository, name) for name in markers
+    }
 
 
-def _markers_only_there(here: Site, there: Site, selection: Selection) -> Iterator[tuple[Timeline, bool]]:
+def _markers_only_at_target(
+    source_site: Site, target_site: Site, selection: Selection
+) -> Iterator[tuple[Timeline, bool]]:
     """Yield each timeline that only the target has retired, and whether a copy retired it as fenced."""
-    retired_there = there.catalog.retired & here.catalog.histories.keys()
-    for timeline in sorted(retired_there - here.catalog.retired - selection.retired):
-        yield timeline, there.repository.read(f"{names.WAL}/{names.retired_name(timeline)}") == _FENCED
+    retired = target_site.catalog.retired & source_site.catalog.histories.keys()
+    for timeline in sorted(retired - source_site.catalog.retired - selection.retired):
+        yield timeline, target_site.repository.read(f"{names.WAL}/{names.retired_name(timeline)}") == _FENCED
 
 
-def _reconcile_markers(here: Site, there: Site, selection: Selection) -> list[WrongHistory]:
+def _reconcile_markers(source_site: Site, target_site: Site, selection: Selection) -> list[WrongHistory]:
     """Remove outdated marker files, and return an error for each that an operator set only at the target.
 
     The marker file of a fenced timeline outlives the log that showed the fence, until a restore continues
     from that timeline.
     """
     errors = []
-    for timeline, is_fenced in _markers_only_there(here, there, selection):
+    for timeline, is_fenced in _markers_only_at_target(source_site, target_site, selection):
         if not is_fenced:
-            errors.append(_retired_only_there(here.repository, there.repository, timeline))
+            errors.append(_retired_at_target_error(source_site.repository, target_site.repository, timeline))
         elif timeline in selection.current:
-            there.repository.remove(f"{names.WAL}/{names.retired_name(timeline)}")
+            target_site.repository.remove(f"{names.WAL}/{names.retired_name(timeline)}")
     return errors
 
 
-def _retired_only_there(source: RepositoryFiles, target: RepositoryFiles, timeline: Timeline) -> WrongHistory:
+def _retired_at_target_error(
+    source: RepositoryFiles, target: RepositoryFiles, timeline: Timeline
+) -> WrongHistory:
     """Build the error for a timeline that is retired only at the target.
 
     `latest` skips that timeline at the target, and its files expire. Only an operator knows which of the two
@@ -464,10 +480,10 @@ def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[
 
     This includes those of which a killed copy left a temporary file, which the next push removes.
     """
-    here, there = f"{source.location}/{names.WAL}", f"{target.location}/{names.WAL}"
-    known = set(_log(target))
-    left = [name.removesuffix(names.TEMPORARY) for name in known if name.endswith(names.TEMPORARY)]
-    known -= {name.rpartition(".")[0] for name in left}
+    source_wal, target_wal = f"{source.location}/{names.WAL}", f"{target.location}/{names.WAL}"
+    present = set(_log(target))
+    leftovers = [name.removesuffix(names.TEMPORARY) for name in present if name.endswith(names.TEMPORARY)]
+    present -= {name.rpartition(".")[0] for name in leftovers}
 
     may_be_partial = target.backend.capabilities.exact_sizes  # only there can `cp` have written
     histories = [name for name in listed if names.parse_history(name) is not None]
@@ -475,10 +491,10 @@ def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[
     return [
         name
         for name in histories + segments
-        if name not in known
+        if name not in present
         or (
             may_be_partial
-            and size_of(source.files, f"{here}/{name}") != size_of(target.files, f"{there}/{name}")
+            and size_of(source.files, f"{source_wal}/{name}") != size_of(target.files, f"{target_wal}/{name}")
         )
     ]
 
@@ -556,19 +572,19 @@ def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, part
     scanned = scan_part(data, f"{source.location}/{path}")
     data = data[: intact_frames(data, f"{source.location}/{path}").bytes]
 
-    old = target.read(path) or b""
-    is_there = old.startswith(data)
-    if not is_there and not data.startswith(old):
+    stored = target.read(path) or b""
+    is_copied = stored.startswith(data)
+    if not is_copied and not data.startswith(stored):
         raise RefusedByState(
             f"{target.location}/{path} differs from the file in {source.location}",
             remedy="if no other cluster writes there, move that file away and copy again",
         )
-    if not is_there:
+    if not is_copied:
         target.write(path, data)
 
     if scanned.end is End.BROKEN:
         raise Corrupt(scanned.corruption)
-    return None if is_there else len(data)
+    return None if is_copied else len(data)
 
 
 def _remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied: Iterable[str]) -> None:
@@ -618,17 +634,17 @@ def _copy_backup(
     """
     path, now_ns = backup.published.path, clock()
     manifest = read_file(source.files, f"{path}/{names.MANIFEST}")
-    made = create(upload.Source(manifest, BackupTables(source, path)), now_ns)
+    copied = create(upload.Source(manifest, BackupTables(source, path)), now_ns)
     _remove_partial_tables(target, backup)
 
     if has_failed:
         for problem in verify(target, Scope(backup=backup.id, record=True)).problems:
             raise problem
-        return made.moved_bytes
+        return copied.moved_bytes
 
-    timeline, index = str(made.manifest.history.timeline), made.manifest.point.index
+    timeline, index = str(copied.manifest.history.timeline), copied.manifest.point.index
     write_check(target, Check(backup.id, READ, now_ns, "", timeline, index, inventory.state_ns(backup)))
-    return made.moved_bytes
+    return copied.moved_bytes
 
 
 def _remove_partial_tables(target: RepositoryFiles, backup: Backup) -> None:
@@ -648,24 +664,26 @@ def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: 
     """
     unreadable: list[Corrupt] = []
     for kind in (BACKUP, CLUSTER):
-        here, there = source.records(kind), target.records(kind).good
-        errors = here.unreadable
-        if kind == CLUSTER and limits.CONFIG in here.corrupt and limits.CONFIG not in there:
-            errors[limits.CONFIG] = here.corrupt[limits.CONFIG]  # `expire` would apply the defaults there
+        at_source, at_target = source.records(kind), target.records(kind).good
+        errors = at_source.unreadable
+        if kind == CLUSTER and limits.CONFIG in at_source.corrupt and limits.CONFIG not in at_target:
+            errors[limits.CONFIG] = at_source.corrupt[
+                limits.CONFIG
+            ]  # `expire` would apply the defaults there
         unreadable += errors.values()
-        for name, record in here.good.items():
-            if there.get(name) == record:
+        for name, record in at_source.good.items():
+            if at_target.get(name) == record:
                 continue
             if (kind, name) == (CLUSTER, limits.CONFIG):
                 limits.record_without_lowering(target, record)
             elif kind == CLUSTER or name in backup_ids:
                 target.write_record(kind, name, record)
 
-    pins, held = source.records(PIN), target.records(PIN)
-    held_until = inventory.pin_ends(held)
+    pins, target_pins = source.records(PIN), target.records(PIN)
+    target_ends = inventory.pin_ends(target_pins)
     for name, until_ns in inventory.pin_ends(pins).items():
-        if error := pins.unreadable.get(name) or held.unreadable.get(name):
+        if error := pins.unreadable.get(name) or target_pins.unreadable.get(name):
             unreadable.append(error)
-        elif name in backup_ids and until_ns > held_until.get(name, 0):
+        elif name in backup_ids and until_ns > target_ends.get(name, 0):
             write_pin(target, name, until_ns)
     return unreadable

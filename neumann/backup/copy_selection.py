@@ -159,17 +159,17 @@ def select_all(source: Site, target: Site, listed: list[str], expired: Expired) 
     after a restore to an earlier time, that can be files that the target has deleted.
     """
     backups = {backup.id for backup in source.backups}
-    gone_backups = backups.intersection(expired.backups) - _backup_ids(target)
-    gone_log = set(filter(expired.has_log_file, set(listed).difference(target.catalog.names)))
+    omitted_backups = backups.intersection(expired.backups) - _backup_ids(target)
+    omitted_log = set(filter(expired.has_log_file, set(listed).difference(target.catalog.names)))
 
-    if gone_backups or gone_log:
+    if omitted_backups or omitted_log:
         needed = _needed_by_latest(source, listed)
         newest_ns = max(map(inventory.state_ns, source.backups), default=0)
-        gone_backups -= needed | _pinned(source, newest_ns)
-        gone_log -= needed
+        omitted_backups -= needed | _pinned(source, newest_ns)
+        omitted_log -= needed
 
-    log = [name for name in listed if name not in gone_log]
-    return Selection(backups - gone_backups, log, source.catalog.retired)
+    log = [name for name in listed if name not in omitted_log]
+    return Selection(backups - omitted_backups, log, source.catalog.retired)
 
 
 def newest_data_ns(site: Site) -> int:

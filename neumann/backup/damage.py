@@ -55,15 +55,15 @@ def examine(repository: RepositoryFiles, corrupt: Collection[str], suspects: Ite
     # Hard links to one file have the same identity.
     root, paths = repository.location, copies_of(repository, wanted)
     identities = {path: losses.file_identity(repository, f"{root}/{path}") for path in paths}
-    verdicts: dict[object, bool | None] = {
+    is_intact: dict[object, bool | None] = {
         identity: False for path, identity in identities.items() if f"{root}/{path}" in corrupt
     }
     for path, identity in identities.items():
-        if identity not in verdicts:
-            verdicts[identity] = _is_intact(repository, path)
+        if identity not in is_intact:
+            is_intact[identity] = _is_intact(repository, path)
     return Copies(
-        frozenset(path for path, identity in identities.items() if verdicts[identity] is False),
-        frozenset(path for path, identity in identities.items() if verdicts[identity]),
+        frozenset(path for path, identity in identities.items() if is_intact[identity] is False),
+        frozenset(path for path, identity in identities.items() if is_intact[identity]),
     )
 
 
@@ -74,7 +74,7 @@ def record(repository: RepositoryFiles, paths: Collection[str], now_ns: int) -> 
 
     if unmarked := sorted(set(paths) - repository.marked().corrupt):
         mark(repository, unmarked, now_ns, corrupt=True)
-    affected = {one.id for one in _backups_with(repository, paths)}
+    affected = {backup.id for backup in _backups_with(repository, paths)}
     losses.record_losses(repository, [], affected)
     return affected
 
@@ -115,7 +115,9 @@ def _is_intact(repository: RepositoryFiles, path: str) -> bool | None:
 
 def _backups_with(repository: RepositoryFiles, paths: Collection[str]) -> list[Backup]:
     """Return the backups whose restore reads one of these copies."""
-    return [one for one in repository.backups(with_records=False) if files_among(repository, one, paths)]
+    return [
+        backup for backup in repository.backups(with_records=False) if files_among(repository, backup, paths)
+    ]
 
 
 def _unmark(repository: RepositoryFiles, paths: frozenset[str]) -> None:
@@ -126,7 +128,7 @@ def _unmark(repository: RepositoryFiles, paths: frozenset[str]) -> None:
     for name, body in repository.records(MARKED).good.items():
         if not body.get("corrupt") or paths.isdisjoint(body["files"]):
             continue
-        if left := [path for path in body["files"] if path not in paths]:
-            repository.write_record(MARKED, name, body | {"files": left})
+        if remaining := [path for path in body["files"] if path not in paths]:
+            repository.write_record(MARKED, name, body | {"files": remaining})
         else:
             repository.remove_record(MARKED, name)

@@ -44,7 +44,7 @@ from neumann.remedy import free_repository
 from neumann.storage.store.table_reader import Table
 
 WAIT_NS = 3600 * NS_PER_S
-_BATCH = 1000
+_DELETE_BATCH_FILES = 1000
 """An object store deletes this many files in one request."""
 _log = logging.getLogger("neumann.backup")
 
@@ -99,7 +99,7 @@ def expire(
     if not confirm:
         return prepared.expiry
 
-    space = _Space(repository, _expendable(repository, inventories, keep) if makes_space else iter(()))
+    space = _SpaceMaker(repository, _expendable(repository, inventories, keep) if makes_space else iter(()))
     deleted = _execute(repository, prepared, keep, clock, catalog, inventories, space, progress)
     return prepared.expiry._replace(
         confirmed=True,
@@ -119,7 +119,7 @@ def prepare(repository: RepositoryFiles, current: Inventory, keep: Keep, now_ns:
     # Read the marks of earlier runs. A path is due once it has been marked for an hour.
     due: set[str] = set()
     marked: set[str] = set()
-    old = []
+    old_records = []
     for name, record in repository.read_records(MARKED).items():
         age_ns = now_ns - record["condemned_ns"]
         if age_ns >= 0:  # if the clock was set back, the hour starts again
@@ -128,15 +128,17 @@ def prepare(repository: RepositoryFiles, current: Inventory, keep: Keep, now_ns:
             due |= set(record["files"])
         is_old = not 0 <= age_ns < DAY_NS
         if is_old and not (record.get("corrupt") and _awaits_repair(repository, record["files"])):
-            old.append(name)
+            old_records.append(name)
 
     # Each expiring path is deleted now, gets its first mark, or continues to wait.
-    deletes = _deletes(repository, current, plan, due, now_ns)
-    going = [*plan.going, *_unneeded_tables(repository, current, set(plan.going), now_ns)]
+    deletes = _deletable(repository, current, plan, due, now_ns)
+    expiring = [*plan.going, *_unneeded_tables(repository, current, set(plan.going), now_ns)]
     deleted = set(deletes)
-    new = tuple(path for path in going if path not in deleted and path not in marked)
-    waiting = tuple(path for path in going if path not in deleted and path in marked)
-    return Prepared(plan, Expiry(False, tuple(deletes), new, waiting, plan.held, since_ns), tuple(old))
+    unmarked = tuple(path for path in expiring if path not in deleted and path not in marked)
+    waiting = tuple(path for path in expiring if path not in deleted and path in marked)
+    return Prepared(
+        plan, Expiry(False, tuple(deletes), unmarked, waiting, plan.held, since_ns), tuple(old_records)
+    )
 
 
 def mark(repository: RepositoryFiles, paths: list[str], now_ns: int, *, corrupt: bool = False) -> None:
@@ -168,7 +170,7 @@ def delete_backup(repository: RepositoryFiles, backup: Backup) -> None:
     remove_checks(repository, {backup.id})
 
 
-class _Space:
+class _SpaceMaker:
     """Makes space for records by deleting `expendable` backups. `deleted` has their paths."""
 
     def __init__(self, repository: RepositoryFiles, expendable: Iterator[Backup]) -> None:
@@ -209,7 +211,7 @@ def _execute(
     clock: Callable[[], int],
     catalog: Catalog,
     inventories: InventoryCache,
-    space: _Space,
+    space: _SpaceMaker,
     progress: Progress | None,
 ) -> list[str]:
     """Return the deleted paths: the prepared ones, except those that have become needed since."""
@@ -219,22 +221,26 @@ def _execute(
     # The caches are not worth a backup. With them, the second inventory reads no segment again.
     if not (fits(lambda: remember_log(repository, catalog)) and fits(inventories.save)):
         _log.warning("%s is full, so its caches were not updated", repository.location)
-    going: list[str] = []
+    expiring: list[str] = []
     if expiry.deleted:
         catalog = open_log(repository)
         again = inventories.take(catalog)
         if again.contents.suspended:
             raise Unavailable(f"nothing was deleted: {again.contents.suspended}", remedy="run expire again")
-        going = _deletes(repository, again, policy.plan(again.contents, keep), set(expiry.deleted), begun_ns)
+        expiring = _deletable(
+            repository, again, policy.plan(again.contents, keep), set(expiry.deleted), begun_ns
+        )
         backups = {inventory.name_of(repository, backup): backup for backup in again.backups}
-        log_files = {path.removeprefix(f"{names.WAL}/") for path in going}
-        space.write(lambda: note_expired(repository, catalog.names, going))
+        log_files = {path.removeprefix(f"{names.WAL}/") for path in expiring}
+        space.write(lambda: note_expired(repository, catalog.names, expiring))
         space.write(lambda: forget_log(repository, catalog.names, log_files))
-        going = [path for path in going if path not in space.deleted]
-        _remove_probe_caches(repository, again.contents, set(going))
-        files, done = [path for path in going if path not in backups], 0
-        batches = [[path] for path in going if path in backups]
-        batches += [files[start : start + _BATCH] for start in range(0, len(files), _BATCH)]
+        expiring = [path for path in expiring if path not in space.deleted]
+        _remove_probe_caches(repository, again.contents, set(expiring))
+        files, done = [path for path in expiring if path not in backups], 0
+        batches = [[path] for path in expiring if path in backups]
+        batches += [
+            files[start : start + _DELETE_BATCH_FILES] for start in range(0, len(files), _DELETE_BATCH_FILES)
+        ]
         for batch in batches:
             if not 0 <= clock() - begun_ns < WAIT_NS:
                 raise Unavailable("expiry stopped after running for an hour", remedy="run expire again")
@@ -245,23 +251,23 @@ def _execute(
                 repository.backend.remove_all(batch)
             done += len(batch)
             if progress is not None:
-                progress(done, len(going))
-        remove_checks(repository, {backups[path].id for path in going if path in backups})
+                progress(done, len(expiring))
+        remove_checks(repository, {backups[path].id for path in expiring if path in backups})
     for name in prepared.old_records:
         repository.remove_record(MARKED, name)
     if space.deleted and not fits(lambda: note_expired(repository, (), space.deleted)):
         _log.warning("%s is still full, so a copy may transfer deleted backups again", repository.location)
-    return going
+    return expiring
 
 
-def _remove_probe_caches(repository: RepositoryFiles, contents: Contents, going: set[str]) -> None:
+def _remove_probe_caches(repository: RepositoryFiles, contents: Contents, expiring: set[str]) -> None:
     """Remove the probe's cache (node/protection/probe.py) of each timeline whose last segment expires.
 
     Otherwise a restore would take the segments that the cache names for lost.
     """
     last_files = {segment.timeline: segment.name for segment in sorted(contents.segments)}
     for timeline, name in last_files.items():
-        if name in going:
+        if name in expiring:
             repository.remove_record(LOG, f"seals-{timeline}")
 
 
@@ -290,20 +296,20 @@ def _is_corrupt(repository: RepositoryFiles, path: str) -> bool:
     return False
 
 
-def _deletes(
+def _deletable(
     repository: RepositoryFiles, current: Inventory, plan: RetentionPlan, due: set[str], now_ns: int
 ) -> list[str]:
     """Return the `due` paths that can be deleted now.
 
     A table file is deleted after the last backup that uses it.
     """
-    going = [path for path in plan.going if path in due]
-    tables = _unneeded_tables(repository, current, set(going), now_ns)
-    return [*going, *(path for path in tables if path in due)]
+    expiring = [path for path in plan.going if path in due]
+    tables = _unneeded_tables(repository, current, set(expiring), now_ns)
+    return [*expiring, *(path for path in tables if path in due)]
 
 
 def _unneeded_tables(
-    repository: RepositoryFiles, current: Inventory, going: set[str], now_ns: int
+    repository: RepositoryFiles, current: Inventory, expiring: set[str], now_ns: int
 ) -> list[str]:
     """Return the files in `tables/` that are not needed once the `expiring` backups are deleted.
 
@@ -315,7 +321,7 @@ def _unneeded_tables(
 
     needed: set[str] = set()
     for backup in current.backups:
-        if inventory.name_of(repository, backup) in going:
+        if inventory.name_of(repository, backup) in expiring:
             continue
         if backup.manifest is None and repository.files.exists(f"{backup.published.path}/{names.MANIFEST}"):
             return []

@@ -168,16 +168,16 @@ def _lost_window(
         for backup in stored.backups
         if backup.manifest is not None and stored.verdicts[backup.id].is_usable
     }
-    if (own := bases.pop(name, None)) is None:
+    if (deleted_base := bases.pop(name, None)) is None:
         return None
 
-    others = [*bases.values(), *empty_snapshots(catalog, [own], 1)]
-    left = all_windows(catalog, others)
-    for timeline, windows in all_windows(catalog, [own]).items():
+    others = [*bases.values(), *empty_snapshots(catalog, [deleted_base], 1)]
+    remaining_windows = all_windows(catalog, others)
+    for timeline, windows in all_windows(catalog, [deleted_base]).items():
         for window in windows:
             if window.first_index < window.last_index and not any(
                 other.first_index <= window.first_index and window.last_index <= other.last_index
-                for other in left[timeline]
+                for other in remaining_windows[timeline]
             ):
                 return window
     return None

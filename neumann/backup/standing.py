@@ -81,20 +81,22 @@ def standing_of(repository: RepositoryFiles, timeline: Timeline) -> Standing:
 
     # `latest` is refused, or resolves to another timeline. Find out why.
     if others := timelines.competitors(catalog, timeline):
-        own = catalog.histories[timeline]
+        history = catalog.histories[timeline]
         return Standing(
             _conflict_problem(repository, catalog, timeline, others),
-            has_writes=latest is not None and timelines.has_all_writes(catalog, latest, own),
-            rivals=tuple(one for one in others if not _is_harmless(catalog, own, catalog.histories[one])),
+            has_writes=latest is not None and timelines.has_all_writes(catalog, latest, history),
+            rivals=tuple(
+                other for other in others if not _is_harmless(catalog, history, catalog.histories[other])
+            ),
         )
     if timelines.ended_ns(catalog, timeline) is not None:
         remedy = "to set this node's writes aside and join the other timeline: neumann-admin rejoin"
         return Standing(Problem("timeline", f"timeline {timeline} was fenced", remedy), has_writes=False)
 
-    where = f"{repository.location}/{names.WAL}"
+    wal_directory = f"{repository.location}/{names.WAL}"
     remedy = (
         "put that timeline's history file back; or, to exclude its writes from every restore, move all its "
-        f"files out of {where}"
+        f"files out of {wal_directory}"
     )
     return Standing(Problem("timeline", f"`latest` would be refused: {cause}", remedy), has_writes=False)
 
@@ -111,9 +113,9 @@ def _conflict_problem(
     return Problem("timeline", cause, f"stop that cluster or give it its own repository; {remedy}")
 
 
-def _is_harmless(catalog: Catalog, own: History, other: History) -> bool:
+def _is_harmless(catalog: Catalog, history: History, other: History) -> bool:
     """Return whether `other` is a sibling without writes, such as a run that was killed at its start."""
-    return not other.descends_from(own) and timelines.has_all_writes(catalog, own, other)
+    return not other.descends_from(history) and timelines.has_all_writes(catalog, history, other)
 
 
 def _problem(error: WrongHistory) -> Problem:
@@ -156,23 +158,25 @@ class Directory(NamedTuple):
 
 def standing_of_directory(directory: Directory, archive: Catalog) -> Leftover | Conflict:
     """Compare a directory with the archive of its own cluster."""
-    history, own = directory.history, directory.log
+    history, local_log = directory.history, directory.log
     others = {*archive.histories, *archive.timelines} - {history.timeline}
 
     # An empty directory has nothing to lose.
     if directory.is_empty and directory.rivals <= {COPY}:
         if others:
             return Leftover.EMPTY
-        later = writes_in(archive, Span(history.timeline, _last_write(own).index), counts_expiry=True)
-        if later is Writes.SOME:
+        later_writes = writes_in(
+            archive, Span(history.timeline, _last_write(local_log).index), counts_expiry=True
+        )
+        if later_writes is Writes.SOME:
             return Leftover.EMPTY
 
     if not others:
         return _standing_on_latest(directory, archive)
-    meant = timelines.resolve(archive, LATEST)
-    if isinstance(meant, Conflict):
-        return meant
-    latest = meant.history
+    resolved = timelines.resolve(archive, LATEST)
+    if isinstance(resolved, Conflict):
+        return resolved
+    latest = resolved.history
     if history.timeline in archive.retired and latest.timeline not in archive.retired:
         return Leftover.OUTDATED
     if latest.timeline == history.timeline:
@@ -182,16 +186,18 @@ def standing_of_directory(directory: Directory, archive: Catalog) -> Leftover | 
     split = _Split.of(history, latest)
     if not _is_left_behind(split, archive):
         return Leftover.KEPT
-    if _has_run_beside_a_rival(split, own, archive, directory.rivals):
+    if _has_run_beside_a_rival(split, local_log, archive, directory.rivals):
         cause = "it ran while another instance used the repository"
-    elif _has_all_writes(split, own, archive) or _was_undone(split, own, archive, directory.uploaded_index):
+    elif _has_all_writes(split, local_log, archive) or _was_undone(
+        split, local_log, archive, directory.uploaded_index
+    ):
         return Leftover.OUTDATED
     else:
         cause = "latest does not continue its state"
 
-    theirs = {latest.timeline, *(fork.timeline for fork in split.theirs)} - archive.retired
-    theirs.update(timelines.competitors(archive, history.timeline))
-    rivals = {history.timeline: sorted(theirs), latest.timeline: [history.timeline]}
+    conflicting = {latest.timeline, *(fork.timeline for fork in split.theirs)} - archive.retired
+    conflicting.update(timelines.competitors(archive, history.timeline))
+    rivals = {history.timeline: sorted(conflicting), latest.timeline: [history.timeline]}
     return Conflict.between(archive, cause, [history, latest], rivals)
 
 
@@ -209,12 +215,12 @@ def _standing_on_latest(directory: Directory, archive: Catalog) -> Leftover:
     return Leftover.KEPT
 
 
-def _is_continued(own: Catalog, archive: Catalog, timeline: Timeline) -> bool:
+def _is_continued(local_log: Catalog, archive: Catalog, timeline: Timeline) -> bool:
     """Return whether the archive has the last readable entry of the local log, and entries after it."""
-    if (newest := own.last_to_begin(timeline)) is None:
+    if (newest := local_log.last_to_begin(timeline)) is None:
         return False
 
-    scan = own.scan(newest, bodies=False)
+    scan = local_log.scan(newest, bodies=False)
     end = scan.last
     unsealed_index = end.index + 1 if scan.end is End.SEALED else newest.first_index
     if max(archive.first_indexes(timeline), default=0) < unsealed_index:
@@ -257,7 +263,7 @@ def _is_left_behind(split: _Split, archive: Catalog) -> bool:
     return _may_have_writes(archive, beyond)
 
 
-def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rivals: set[str]) -> bool:
+def _has_run_beside_a_rival(split: _Split, local_log: Catalog, archive: Catalog, rivals: set[str]) -> bool:
     """Return whether the directory's node ran while another instance used the repository.
 
     A rival that an operator has retired no longer counts, unless `latest` continues it.
@@ -269,31 +275,33 @@ def _has_run_beside_a_rival(split: _Split, own: Catalog, archive: Catalog, rival
     if split.ours or split.theirs[0].reason != _UNMARKED_LATEST:
         return False
     # Release 0.4 recorded no rivals, so its forks keep its rule. Each start and clean stop logs an entry.
-    times = (own.scan(segment, bodies=False).last_time_ns for segment in own.newest_first(split.common))
+    times = (
+        local_log.scan(segment, bodies=False).last_time_ns for segment in local_log.newest_first(split.common)
+    )
     return split.theirs[0].time_ns < next(filter(None, times), 0)
 
 
-def _has_all_writes(split: _Split, own: Catalog, archive: Catalog) -> bool:
+def _has_all_writes(split: _Split, local_log: Catalog, archive: Catalog) -> bool:
     """Return whether `latest` has every client write of the directory."""
-    written = _last_write(own)
+    last_write = _last_write(local_log)
     kept_index = split.theirs[0].fork_index if split.theirs else last_index(archive, split.common)
     if not all(fork.follows_latest for fork in split.ours):
         return False
-    if _is_contradicted(archive, split.history.timeline, written):
+    if _is_contradicted(archive, split.history.timeline, last_write):
         return False
 
-    has_expired = archive.last_to_begin(split.common, written.index) is None
-    if not split.ours and has_expired and not _leads_to(own, split.theirs[0]):
+    has_expired = archive.last_to_begin(split.common, last_write.index) is None
+    if not split.ours and has_expired and not _leads_to(local_log, split.theirs[0]):
         return False
 
     # `latest` omits the common timeline after `kept_index`, and the directory's later timelines.
     lineage = [split.common, *(fork.timeline for fork in split.ours)]
     starts = [kept_index, *(fork.base_index for fork in split.ours)]
-    ends = [*(fork.fork_index for fork in split.ours), written.index]
+    ends = [*(fork.fork_index for fork in split.ours), last_write.index]
     return not any(_may_have_writes(archive, Span(*span)) for span in zip(lineage, starts, ends, strict=True))
 
 
-def _was_undone(split: _Split, own: Catalog, archive: Catalog, uploaded_index: int) -> bool:
+def _was_undone(split: _Split, local_log: Catalog, archive: Catalog, uploaded_index: int) -> bool:
     """Return whether the directory uploaded all its writes, and an operator chose a state without them.
 
     `uploaded_index` is from its last `close`, because the uploaded log may have expired.
@@ -302,11 +310,11 @@ def _was_undone(split: _Split, own: Catalog, archive: Catalog, uploaded_index: i
         return False
 
     timeline = split.history.timeline
-    written = _last_write(own)
-    is_uploaded = written.index <= max(
+    last_write = _last_write(local_log)
+    is_uploaded = last_write.index <= max(
         split.history.base.index, uploaded_index, last_index(archive, timeline)
     )
-    return is_uploaded and not _is_contradicted(archive, timeline, written)
+    return is_uploaded and not _is_contradicted(archive, timeline, last_write)
 
 
 def _is_contradicted(archive: Catalog, timeline: Timeline, point: LogPoint) -> bool:
@@ -315,21 +323,23 @@ def _is_contradicted(archive: Catalog, timeline: Timeline, point: LogPoint) -> b
     A copy of the directory has the same timeline, and may have archived other entries at its indexes.
     """
     segment = archive.last_to_begin(timeline, point.index)
-    ends = [one.end for one in archive.reader.headers(segment)] if segment is not None else []
+    ends = [header.end for header in archive.reader.headers(segment)] if segment is not None else []
     return bool(ends) and ends[-1].index >= point.index and point not in ends
 
 
-def _leads_to(own: Catalog, fork: HistoryRecord) -> bool:
+def _leads_to(local_log: Catalog, fork: HistoryRecord) -> bool:
     """Return whether the local log has the entry at `fork`, or has already dropped that range.
 
     This tells the directory from a diverged copy once the archived log has expired. The timestamp only
     identifies the entry at the fork.
     """
     assert fork.parent is not None
-    if (segment := own.last_to_begin(fork.parent, fork.fork_index)) is None:
+    if (segment := local_log.last_to_begin(fork.parent, fork.fork_index)) is None:
         return True  # a node drops only log that it has archived
     frames = (
-        one for one in own.reader.headers(segment) if one.first_index <= fork.fork_index <= one.last_index
+        header
+        for header in local_log.reader.headers(segment)
+        if header.first_index <= fork.fork_index <= header.last_index
     )
     return any(frame.time_ns == fork.fork_time_ns for frame in frames)
 
@@ -342,17 +352,17 @@ def _may_have_writes(archive: Catalog, span: Span) -> bool:
     return writes_in(archive, span) is not Writes.NONE
 
 
-def _last_write(own: Catalog) -> LogPoint:
+def _last_write(local_log: Catalog) -> LogPoint:
     """Return the end of the last client write in the local log, or the start of a log without one."""
     start = None
-    for segment in own.newest_first(max(own.timelines)) if own.timelines else ():
-        scan = own.scan(segment, bodies=False)
-        if own.problems or own.reader.is_corrupt(segment, scan) or start not in (None, scan.last):
-            raise Corrupt(f"{own.tail}: the log is corrupt or has a gap")
-        if scan.entries and (write := next(client_writes(own, segment), None)) is not None:
+    for segment in local_log.newest_first(max(local_log.timelines)) if local_log.timelines else ():
+        scan = local_log.scan(segment, bodies=False)
+        if local_log.problems or local_log.reader.is_corrupt(segment, scan) or start not in (None, scan.last):
+            raise Corrupt(f"{local_log.tail}: the log is corrupt or has a gap")
+        if scan.entries and (write := next(client_writes(local_log, segment), None)) is not None:
             return write.end
         start = segment.previous
 
     if start is None:
-        raise Corrupt(f"{own.tail} holds no log")
+        raise Corrupt(f"{local_log.tail} holds no log")
     return start

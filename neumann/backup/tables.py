@@ -49,16 +49,16 @@ def copy_table(
                 raise
             read_back(backend.open(target), tries_left - 1)
 
-    writing = backend.upload(target)
+    upload = backend.upload(target)
     try:
-        with contextlib.closing(_Copied(source.open(name), writing, moved)) as copied:
-            Table(BorrowedFile(copied.pread, copied.size()), name, ref).check()
-            copied.finish()
-        writing.commit(read_back)
+        with contextlib.closing(_UploadingReader(source.open(name), upload, moved)) as reader:
+            Table(BorrowedFile(reader.pread, reader.size()), name, ref).check()
+            reader.finish()
+        upload.commit(read_back)
     except BaseException:
         # If this fails too, the next backup removes what is left.
         with contextlib.suppress(OSError, NeumannError):
-            writing.abort()
+            upload.abort()
         raise
 
 
@@ -75,7 +75,7 @@ class BackupTables:
         return self._files.open(table_path(self._files, self._directory, table))
 
 
-class _Copied:
+class _UploadingReader:
     """A readable file that also uploads the bytes that are read from it, in file order.
 
     Attributes:
@@ -88,15 +88,15 @@ class _Copied:
         self._target = target
         self._moved = moved
         self._end = 0
-        self._held = bytearray()
+        self._buffer = bytearray()
         self._read_early: dict[int, bytes] = {}
 
     def pread(self, length: int, offset: int) -> bytes:
         data = self._file.pread(length, offset)
         if offset == self._end:
             self._end += len(data)
-            self._held += data
-            if len(self._held) >= PART_BYTES:
+            self._buffer += data
+            if len(self._buffer) >= PART_BYTES:
                 self._flush()
         elif offset > self._end:
             self._read_early[offset] = data
@@ -115,12 +115,12 @@ class _Copied:
         """
         while data := self._read_early.get(self._end):
             self._end += len(data)
-            self._held += data
+            self._buffer += data
         assert self._end == self.size(), "the check of a table file reads every byte"
         self._flush()
 
     def _flush(self) -> None:
-        data, self._held = bytes(self._held), bytearray()
+        data, self._buffer = bytes(self._buffer), bytearray()
         if data:
             self._target.write(data)
             self._moved(len(data))

@@ -155,12 +155,14 @@ def _snapshot(repository: RepositoryFiles, cluster: Cluster) -> str:
     try:
         return cluster.snapshot()
     except (Unavailable, OutcomeUnknown) as error:
-        newest = next((one for one in repository.backups(with_records=False) if one.is_complete), None)
-        known = "there is no backup yet"
+        newest = next(
+            (backup for backup in repository.backups(with_records=False) if backup.is_complete), None
+        )
+        hint = "there is no backup yet"
         if newest is not None:
-            known = f"the newest backup is {newest.id}, of {time_text(newest.published.time_ns)}"
+            hint = f"the newest backup is {newest.id}, of {time_text(newest.published.time_ns)}"
         raise Unavailable(
-            f"no backup was taken: {error.message}; {known}", remedy=error.remedy or "try again"
+            f"no backup was taken: {error.message}; {hint}", remedy=error.remedy or "try again"
         ) from error
 
 

@@ -10,8 +10,8 @@ from neumann.env.interfaces import Env
 from neumann.env.owner import make_public
 from neumann.format.times import NS_PER_S
 
-_LAST = "last_success_timestamp_seconds"
-_LAST_LINE = re.compile(rf"^neumann_drill_{_LAST} ([0-9.]+)$".encode(), re.MULTILINE)
+_LAST_SUCCESS = "last_success_timestamp_seconds"
+_LAST_SUCCESS_LINE = re.compile(rf"^neumann_drill_{_LAST_SUCCESS} ([0-9.]+)$".encode(), re.MULTILINE)
 
 
 def write_textfile(env: Env, path: str, report: Verification | None, *, strict: bool) -> None:
@@ -19,19 +19,25 @@ def write_textfile(env: Env, path: str, report: Verification | None, *, strict: 
 
     A failed drill keeps the time of the last successful one. With `strict`, a known loss is a failure.
     """
-    metrics: dict[str, float] = {_LAST: 0.0, "success": 0}
+    metrics: dict[str, float] = {_LAST_SUCCESS: 0.0, "success": 0}
     if report is not None and report.ok and report.drill is not None and not (strict and report.known_losses):
         metrics = {
-            _LAST: env.clock.wall_ns() / NS_PER_S,
+            _LAST_SUCCESS: env.clock.wall_ns() / NS_PER_S,
             "success": 1,
             "duration_seconds": report.seconds,
             "rto_seconds": report.drill.rto_s,
             "rpo_seconds": report.drill.rpo_s,
             "recovered_index": report.drill.index,
         }
-    elif env.disk.exists(path) and (before := _LAST_LINE.search(read_file(env.disk, path))) is not None:
-        metrics[_LAST] = float(before[1])
+    elif (
+        env.disk.exists(path)
+        and (previous := _LAST_SUCCESS_LINE.search(read_file(env.disk, path))) is not None
+    ):
+        metrics[_LAST_SUCCESS] = float(previous[1])
 
-    lines = [f"# TYPE neumann_drill_{name} gauge\nneumann_drill_{name} {n}\n" for name, n in metrics.items()]
+    lines = [
+        f"# TYPE neumann_drill_{name} gauge\nneumann_drill_{name} {value}\n"
+        for name, value in metrics.items()
+    ]
     write_durable(env.disk, path, "".join(lines).encode())
     make_public(path)  # node_exporter runs as another user

@@ -88,15 +88,17 @@ def create(
     remove_leftovers(repository, now_ns)
 
     # Until there is a manifest, this record tells `expire` which table files the backup needs.
-    begun = f"{manifest.snapshot_id}.{repository.token.hex()}"
+    record_name = f"{manifest.snapshot_id}.{repository.token.hex()}"
     tables = [names.table_name(ref.digest) for ref in manifest.tables]
-    repository.write_record(BEGUN, begun, {"begun": time_text(now_ns), "begun_ns": now_ns, "tables": tables})
+    repository.write_record(
+        BEGUN, record_name, {"begun": time_text(now_ns), "begun_ns": now_ns, "tables": tables}
+    )
 
     work = _Work(repository, source, manifest, now_ns, progress, intact, unread)
     work.copy_tables()
     repository.write(f"{work.directory}/{names.MANIFEST}", source.manifest)
     work.copy_marked()
-    repository.remove_record(BEGUN, begun)
+    repository.remove_record(BEGUN, record_name)
 
     if work.lacks_links:
         warn(f"cannot create hard links in {repository.location}, so each backup takes its full size there")
@@ -109,7 +111,7 @@ def check_owner(repository: RepositoryFiles, manifest: Manifest) -> list[Manifes
     Every backup has passed this check, so the oldest and the newest one stand for those between them. If one
     of those two is in cold storage, the log must show the owner. Returns the manifests that were read.
     """
-    own = manifest.history.cluster_id
+    cluster_id = manifest.history.cluster_id
     listed = repository.files.list(repository.snapshots)
     points = {name: point for name in listed if (point := names.parse_snapshot(name))}
     between = set(sorted(points, key=points.__getitem__)[1:-1]) - {manifest.snapshot_id}
@@ -120,7 +122,7 @@ def check_owner(repository: RepositoryFiles, manifest: Manifest) -> list[Manifes
         if between and not any(backup.manifest for backup in backups):
             backups = list_published(repository.files, repository.snapshots)
     except ColdObject:
-        if open_log(repository).cluster_ids() != {own}:
+        if open_log(repository).cluster_ids() != {cluster_id}:
             raise
         backups = list_published(repository.files, repository.snapshots, [manifest.snapshot_id])
 
@@ -128,7 +130,7 @@ def check_owner(repository: RepositoryFiles, manifest: Manifest) -> list[Manifes
         other = backup.manifest
         if other is None:
             continue
-        require_own(repository.location, [other.history.cluster_id], own, is_archiving=False)
+        require_own(repository.location, [other.history.cluster_id], cluster_id, is_archiving=False)
         if backup.id == manifest.snapshot_id and layout_digest(other) != layout_digest(manifest):
             raise WrongHistory(f"{backup.path} holds a different backup", remedy="take a new one")
     return [backup.manifest for backup in backups if backup.manifest is not None]
@@ -198,35 +200,35 @@ class _Work:
         self._unread = unread
         self._now_ns = now_ns
         self._tables = {names.table_name(ref.digest): ref for ref in manifest.tables}
-        self._expected = 0
+        self._expected_bytes = 0
 
     def copy_tables(self) -> None:
         """Reuse the table files that the repository has, and transfer the others."""
         repository, root = self._repository, self._repository.location
         marked = repository.marked()
         may_reuse = marked.is_certain and not repository.records(BEGUN).corrupt
-        own = frozenset(repository.files.list(f"{root}/{self.directory}"))
-        there, corrupt = self._find(own, marked.paths) if may_reuse else ({}, [])
+        own_files = frozenset(repository.files.list(f"{root}/{self.directory}"))
+        reusable, corrupt = self._find_reusable(own_files, marked.paths) if may_reuse else ({}, [])
         if corrupt or marked.corrupt:
             self._repair(corrupt)
-            there, _ = self._find(own, repository.marked().paths) if may_reuse else ({}, [])
+            reusable, _ = self._find_reusable(own_files, repository.marked().paths) if may_reuse else ({}, [])
 
-        missing = [ref for ref in self._manifest.tables if ref not in there]
+        missing = [ref for ref in self._manifest.tables if ref not in reusable]
         missing_bytes = sum(size_of(self._source.files, names.table_name(ref.digest)) for ref in missing)
-        self._expected = self.moved + missing_bytes
+        self._expected_bytes = self.moved + missing_bytes
         self.size = missing_bytes + sum(
-            repository.files.stat(f"{root}/{path}").size_bytes for path in there.values()
+            repository.files.stat(f"{root}/{path}").size_bytes for path in reusable.values()
         )
 
-        if not there:
+        if not reusable:
             self._check_links()
-        for ref, path in there.items():
+        for ref, path in reusable.items():
             self._link(ref, path)
 
         # A backend without hard links shares files through `tables/`.
         uses_pool = may_reuse and not repository.backend.capabilities.hard_links
         for ref in missing:
-            is_shared = uses_pool and names.table_name(ref.digest) not in own
+            is_shared = uses_pool and names.table_name(ref.digest) not in own_files
             self._copy(ref, names.TABLES if is_shared else self.directory)
 
     def copy_marked(self) -> None:
@@ -236,8 +238,8 @@ class _Work:
         concerns those that were marked before, or are gone.
         """
         repository = self._repository
-        own = frozenset(repository.files.list(f"{repository.location}/{self.directory}"))
-        if all(names.table_name(ref.digest) in own for ref in self._manifest.tables):
+        own_files = frozenset(repository.files.list(f"{repository.location}/{self.directory}"))
+        if all(names.table_name(ref.digest) in own_files for ref in self._manifest.tables):
             return
 
         marked = repository.marked()
@@ -245,10 +247,12 @@ class _Work:
         for ref in self._manifest.tables:
             name = names.table_name(ref.digest)
             is_safe = name in pool and marked.is_certain and f"{names.TABLES}/{name}" not in marked.paths
-            if name not in own and not is_safe:
+            if name not in own_files and not is_safe:
                 self._copy(ref, self.directory)
 
-    def _find(self, own: frozenset[str], marked: frozenset[str]) -> tuple[dict[TableRef, str], list[str]]:
+    def _find_reusable(
+        self, own_files: frozenset[str], marked: frozenset[str]
+    ) -> tuple[dict[TableRef, str], list[str]]:
         """Return the paths of the reusable table files, and the full paths of those that proved corrupt.
 
         `own_files` has the names in this backup's directory, where a file hides every other copy from a
@@ -257,9 +261,13 @@ class _Work:
         repository = self._repository
         paths: dict[TableRef, str] = {}
         corrupt = []
-        for directory in (self.directory, *_directories(repository, self._manifest)):
-            where = f"{repository.location}/{directory}"
-            listed = own if directory == self.directory else frozenset(repository.files.list(where)) - own
+        for directory in (self.directory, *_reuse_directories(repository, self._manifest)):
+            full_path = f"{repository.location}/{directory}"
+            listed = (
+                own_files
+                if directory == self.directory
+                else frozenset(repository.files.list(full_path)) - own_files
+            )
             for name in sorted(listed):
                 ref, path = self._tables.get(name), f"{directory}/{name}"
                 if ref is None or ref in paths or path in marked:
@@ -268,7 +276,7 @@ class _Work:
                     if self._is_reusable(ref, path):
                         paths[ref] = path
                 except Corrupt:
-                    corrupt.append(f"{where}/{name}")
+                    corrupt.append(f"{full_path}/{name}")
             if len(paths) == len(self._tables):
                 break
         return paths, corrupt
@@ -297,7 +305,7 @@ class _Work:
         repository = self._repository
         try:
             damage.record(repository, damage.examine(repository, corrupt).corrupt, self._now_ns)
-            self.repaired = tuple(repair(repository, self._find_original, self._now_ns, self._count))
+            self.repaired = tuple(repair(repository, self._find_original, self._now_ns, self._count_moved))
         except (NeumannError, OSError) as error:
             _log.warning("the corrupt backups in %s were not repaired: %s", repository.location, error)
 
@@ -310,7 +318,7 @@ class _Work:
         if self._source.older is None:
             return None
         backups = self._repository.backups(with_records=False)
-        if (newest := next((one.manifest for one in backups if name in one.tables), None)) is None:
+        if (newest := next((backup.manifest for backup in backups if name in backup.tables), None)) is None:
             return None
         try:
             files = self._source.older(newest.snapshot_id)
@@ -346,13 +354,13 @@ class _Work:
             # Mounts refuse links with many errors, even EIO. If the storage has failed, the copy fails too.
             # ENOENT and EMLINK concern one file: it has expired meanwhile, or has too many links.
             self.lacks_links |= error.errno not in (errno.ENOENT, errno.EMLINK)
-            self._expected += size_of(self._source.files, name)
+            self._expected_bytes += size_of(self._source.files, name)
             self._copy(ref, self.directory)
 
     def _copy(self, ref: TableRef, directory: str) -> None:
         name = names.table_name(ref.digest)
         copy_table(
-            self._source.files, ref, self._repository, f"{directory}/{name}", self._now_ns, self._count
+            self._source.files, ref, self._repository, f"{directory}/{name}", self._now_ns, self._count_moved
         )
         self._note_intact(f"{directory}/{name}")
 
@@ -360,13 +368,13 @@ class _Work:
         if self._intact is not None:
             self._intact.add(path)
 
-    def _count(self, size: int) -> None:
+    def _count_moved(self, size: int) -> None:
         self.moved += size
         if self._progress is not None:
-            self._progress(self.moved, max(self.moved, self._expected))
+            self._progress(self.moved, max(self.moved, self._expected_bytes))
 
 
-def _directories(repository: RepositoryFiles, manifest: Manifest) -> list[str]:
+def _reuse_directories(repository: RepositoryFiles, manifest: Manifest) -> list[str]:
     """Return where to look for reusable files: backups, newest first, or `tables/` without hard links.
 
     A table file is in consecutive backups of a timeline and its ancestors. So only the backups near this one,
@@ -380,4 +388,4 @@ def _directories(repository: RepositoryFiles, manifest: Manifest) -> list[str]:
     for index in (manifest.point.index, manifest.history.records[-1].fork_index):
         position = bisect_right(backups, index, key=lambda point: point[0])
         near.update(backups[max(0, position - _NEIGHBORS) : position + _NEIGHBORS])
-    return [f"{names.SNAPSHOTS}/{names.snapshot_name(*one)}" for one in sorted(near, reverse=True)]
+    return [f"{names.SNAPSHOTS}/{names.snapshot_name(*point)}" for point in sorted(near, reverse=True)]

@@ -39,8 +39,8 @@ BUGS = (
     Bug(
         "a longer pin is not copied",
         COPY,
-        "until_ns > held_until.get(name, 0)",
-        "name not in held_until",
+        "until_ns > target_ends.get(name, 0)",
+        "name not in target_ends",
         EDGES + "test_a_copy_extends_a_pin",
     ),
     Bug(
@@ -67,8 +67,8 @@ BUGS = (
     Bug(
         "expiry deletes by its first plan, without looking again",
         EXPIRE,
-        "_deletes(repository, again, policy.plan(again.contents, keep),",
-        "_deletes(repository, again, prepared.plan,",
+        "_deletable(repository, again, policy.plan(again.contents, keep),",
+        "_deletable(repository, again, prepared.plan,",
         EDGES + "test_a_pin_during_the_deleting_run_keeps_the_backup",
     ),
     Bug(
