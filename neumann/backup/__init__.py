@@ -8,7 +8,8 @@ drill.py      restore tests; textfile.py writes their metrics
 listing.py    what a repository contains, and what can be restored from it
 manage.py     pins, unpins and deletes one backup
 expire.py     deletes what the retention policy does not keep
-copy.py       copies a repository to a second location; copy_selection.py chooses the files, and
+copy.py       copies a repository to a second location; copy_selection.py chooses the files,
+              copy_log.py transfers the log, copy_retired.py the marker files of retired timelines, and
               copy_check.py checks that `latest` can be restored there
 copy_lag.py   finds the oldest write that no copy has
 standing.py   what a restore of `latest` would do with a running cluster's timeline, or with a directory

@@ -115,16 +115,16 @@ BUGS = (
     ),
     Bug(
         "a copy does not replace a truncated segment",
-        COPY,
+        "backup/copy_log.py",
         "may_be_partial = target.backend.capabilities.exact_sizes",
         "may_be_partial = not target.backend.capabilities.exact_sizes",
         EDGES + "test_a_copy_replaces_a_truncated_segment",
     ),
     Bug(
         "a copy removes a partial segment that no sealed one covers",
-        COPY,
-        "if part[1] <= ends[path]:",
-        "if part[1] <= ends[path] + 1:",
+        "backup/copy_log.py",
+        "if part_index <= ends[path]:",
+        "if part_index <= ends[path] + 1:",
         EDGES + "test_a_copy_keeps_a_partial_segment_that_the_source_has_lost",
     ),
     Bug(

@@ -1,0 +1,242 @@
+"""Transfers the log of a repository for `copy.py`: history files, sealed segments and partial segments.
+
+`log_transfers` and `part_transfers` only plan the work. `copy.py` runs each transfer, and if one raises
+Corrupt, it reports that and continues with the others. A refusal (RefusedByState) ends the whole copy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import posixpath
+from collections.abc import Callable, Container, Iterable, Iterator
+from functools import partial
+
+from neumann.backends.base import is_link_error
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.parts import PartBytes
+from neumann.backup.archive.push import PushResult, push
+from neumann.backup.archive.writer import read_intact
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.env.files import read_file, size_of
+from neumann.errors import (
+    Corrupt,
+    NeumannError,
+    RefusedByState,
+)
+from neumann.format import history as history_format
+from neumann.format import names
+from neumann.format.segment import SEGMENT_HEADER_BYTES
+from neumann.storage.wal.segment_file import End, SegmentScan, intact_frames, scan_part
+
+Transfers = dict[str, Callable[[], int | None]]
+"""Transfers by backup id or file name. Each returns the bytes that it moved, or None for nothing to do."""
+_PushLog = Callable[[str], PushResult]
+"""Transfers the history file or sealed segment of this name."""
+
+
+def list_log(repository: RepositoryFiles) -> list[str]:
+    return repository.files.list(f"{repository.location}/{names.WAL}")
+
+
+def read_part(repository: RepositoryFiles, name: str) -> bytes | None:
+    """Read a partial segment, or return None if it is gone.
+
+    It is read by its listed size, because a part that is cut short in transit would look complete.
+    """
+    try:
+        return read_file(repository.files, f"{repository.location}/{names.WAL}/{name}")
+    except FileNotFoundError:
+        return None
+
+
+def corrupt_histories(catalog: Catalog) -> dict[str, NeumannError]:
+    """Return the error for each corrupt history file, by name."""
+    return {
+        name: problem.error
+        for problem in catalog.problems
+        if isinstance(problem.error, Corrupt)
+        and names.parse_history(name := posixpath.basename(problem.path))
+    }
+
+
+def log_transfers(
+    source: RepositoryFiles,
+    target: RepositoryFiles,
+    wanted: list[str],
+    corrupt: Container[str],
+    lost: Iterable[str],
+    on_segment: Callable[[SegmentScan], object],
+) -> Transfers:
+    """Plan the transfers of the `wanted` history files and sealed segments.
+
+    `corrupt` names the target's corrupt history files, and `lost` the segments that a check has reported
+    there.
+    """
+    push_log = partial(_push_log, source, target, on_segment)
+    transfers: Transfers = {
+        name: partial(_replace_history, source, target, name) for name in wanted if name in corrupt
+    }
+    for name in _missing_log(source, target, wanted):
+        transfers.setdefault(name, partial(_copy_log, push_log, name))
+    return transfers | {
+        name: partial(_copy_lost_log, push_log, target, name) for name in lost if name in wanted
+    }
+
+
+def part_transfers(
+    source: RepositoryFiles, target: RepositoryFiles, parts: PartBytes, expired: Container[str]
+) -> Transfers:
+    """Plan the transfers of partial segments, except those that have `expired` at the target."""
+    return {name: partial(_copy_part, source, target, name, parts) for name in parts if name not in expired}
+
+
+def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[str]) -> list[str]:
+    """Return the history files, and then the segments, that the target lacks or has in another size.
+
+    This includes those of which a killed copy left a temporary file, which the next push removes.
+    """
+    source_wal, target_wal = f"{source.location}/{names.WAL}", f"{target.location}/{names.WAL}"
+    present = set(list_log(target))
+    leftovers = [name.removesuffix(names.TEMPORARY) for name in present if name.endswith(names.TEMPORARY)]
+    present -= {name.rpartition(".")[0] for name in leftovers}
+
+    may_be_partial = target.backend.capabilities.exact_sizes  # only there can `cp` have written
+    histories = [name for name in listed if names.parse_history(name) is not None]
+    segments = [name for name in listed if names.parse_segment(name) is not None]
+    return [
+        name
+        for name in histories + segments
+        if name not in present
+        or (
+            may_be_partial
+            and size_of(source.files, f"{source_wal}/{name}") != size_of(target.files, f"{target_wal}/{name}")
+        )
+    ]
+
+
+def _copy_log(push_log: _PushLog, name: str) -> int | None:
+    return push_log(name).bytes
+
+
+def _push_log(
+    source: RepositoryFiles, target: RepositoryFiles, on_segment: Callable[[SegmentScan], object], name: str
+) -> PushResult:
+    """Verify and transfer one history file or sealed segment."""
+    path, is_history = f"{source.location}/{names.WAL}/{name}", names.parse_history(name) is not None
+    try:
+        with suggesting_backups_only():
+            return push(
+                source.files, path, target.folder(names.WAL), create=is_history, on_segment=on_segment
+            )
+    except RefusedByState as error:
+        if error.detail.get("reason") != "open":
+            raise
+
+        # In a repository, a segment without a seal is corrupt, so it must not stop the copy of other files.
+        raise Corrupt(error.message, remedy="copy it back from a node or another repository") from error
+
+
+def _replace_history(source: RepositoryFiles, target: RepositoryFiles, name: str) -> int | None:
+    """Overwrite a corrupt history file at the target with that of the source.
+
+    While a history file is corrupt, the target accepts no segment of its timeline.
+    """
+    path = f"{source.location}/{names.WAL}/{name}"
+    data = read_file(source.files, path)
+    if history_format.decode(data, path).timeline != names.parse_history(name):
+        raise Corrupt(f"{path} is the history of another timeline")
+    target.write(f"{names.WAL}/{name}", data)
+    return len(data)
+
+
+def _copy_lost_log(push_log: _PushLog, target: RepositoryFiles, name: str) -> int | None:
+    """Transfer a segment that a check of the target has reported as lost.
+
+    If it is still corrupt there, this raises Corrupt, so that the other files are copied nevertheless.
+    """
+    remedy = "move it away, and copy again"
+    try:
+        with contextlib.suppress(FileNotFoundError):  # `push` would take a bad sector for an outage
+            read_file(target.files, f"{target.location}/{names.WAL}/{name}")
+    except Corrupt as error:
+        raise Corrupt(error.message, remedy=remedy) from error
+    try:
+        pushed = push_log(name)
+    except RefusedByState as error:
+        raise Corrupt(error.message, remedy=remedy) from error
+    return None if pushed.did == "there" else pushed.bytes
+
+
+def _copy_part(source: RepositoryFiles, target: RepositoryFiles, name: str, parts: PartBytes) -> int | None:
+    """Copy the intact frames of a partial segment. Return their size, or None if the target has them.
+
+    Raises Corrupt after the transfer if the rest of the file is more than a torn write.
+    """
+    path, data = f"{names.WAL}/{name}", parts[name]
+    if len(data) <= SEGMENT_HEADER_BYTES:  # its first append is in progress, or was killed
+        return None
+    scanned = scan_part(data, f"{source.location}/{path}")
+    data = data[: intact_frames(data, f"{source.location}/{path}").bytes]
+
+    stored = target.read(path) or b""
+    is_copied = stored.startswith(data)
+    if not is_copied and not data.startswith(stored):
+        raise RefusedByState(
+            f"{target.location}/{path} differs from the file in {source.location}",
+            remedy="if no other cluster writes there, move that file away and copy again",
+        )
+    if not is_copied:
+        target.write(path, data)
+
+    if scanned.end is End.BROKEN:
+        raise Corrupt(scanned.corruption)
+    return None if is_copied else len(data)
+
+
+def remove_sealed_parts(target: RepositoryFiles, current: Iterable[str], copied: Iterable[str]) -> None:
+    """Remove the parts from earlier copies that a sealed segment has replaced.
+
+    `current` names the source's parts, and `copied` the files just transferred. The parts of a corrupt
+    segment are kept, because they may be the last intact copy of its entries.
+    """
+    if not any(map(names.parse_segment, copied)):
+        return
+
+    listed = list_log(target)
+    stale = {name for name in listed if names.parse_part(name)} - set(current)
+    segments = sorted(filter(None, map(names.parse_segment, listed)))
+    ends: dict[str, int] = {}  # the last index of each segment that was read, or 0 if it is corrupt
+    for name in stale:
+        part = names.parse_part(name)
+        assert part is not None
+        part_timeline, part_index = part
+        before = [
+            (timeline, index)
+            for timeline, index in segments
+            if timeline == part_timeline and index <= part_index
+        ]
+        if not before:
+            continue
+
+        path = f"{names.WAL}/{names.segment_name(*before[-1])}"
+        if path not in ends:
+            stored = read_intact(target.backend, path)
+            ends[path] = intact_frames(stored.data, f"{target.location}/{path}").last.index if stored else 0
+        if part_index <= ends[path]:
+            target.remove(f"{names.WAL}/{name}")
+
+
+@contextlib.contextmanager
+def suggesting_backups_only() -> Iterator[None]:
+    """Add advice to an error about hard links: the log needs them at the target, but backups do not."""
+    advice = "to copy without the log, use --backups-only (in Python, backups_only=True) on an empty location"
+    try:
+        yield
+    except RefusedByState as error:
+        if is_link_error(error):
+            error.remedy = f"{error.remedy}; or, {advice}"
+        raise
+    except OSError as error:
+        if is_link_error(error):
+            error.strerror = f"{error.strerror}; {advice}"
+        raise
