@@ -53,7 +53,8 @@ def examine(repository: RepositoryFiles, corrupt: Collection[str], suspects: Ite
         return Copies()
 
     # Hard links to one file have the same identity.
-    root, paths = repository.location, copies_of(repository, wanted)
+    root = repository.location
+    paths = copies_of(repository, wanted)
     identities = {path: losses.file_identity(repository, f"{root}/{path}") for path in paths}
     is_intact: dict[object, bool | None] = {
         identity: False for path, identity in identities.items() if f"{root}/{path}" in corrupt
@@ -86,12 +87,14 @@ def clear(repository: RepositoryFiles, paths: frozenset[str], now_ns: int) -> li
         return []
 
     lost, still_corrupt = losses.read_losses(repository).backups, marked - paths
-    records, healed = BackupRecords(repository, read_checks(repository), lost, still_corrupt), []
+    records = BackupRecords(repository, read_checks(repository), lost, still_corrupt)
+    healed = []
     for backup in _backups_with(repository, marked & paths):
         verdict = records.verdict(backup, is_repaired=True)
         if verdict.is_usable:
             healed.append(backup.id)
-            if verdict.check is not None and verdict.check.error:  # it has read the backup's other files
+            if verdict.check is not None and verdict.check.error:
+                # The failed check has read the backup's other files, so the backup now counts as verified.
                 ended_ns = time_of_next_check(repository, backup.id, now_ns)
                 state = verdict.check.timeline, backup.published.index, state_ns(backup)
                 write_check(repository, Check(backup.id, READ, ended_ns, "", *state))

@@ -44,6 +44,7 @@ from neumann.remedy import free_repository
 from neumann.storage.store.table_reader import Table
 
 WAIT_NS = 3600 * NS_PER_S
+"""How long a file stays marked before it is deleted, and also how long a run may continue deleting."""
 _DELETE_BATCH_FILES = 1000
 """An object store deletes this many files in one request."""
 _log = logging.getLogger("neumann.backup")
@@ -99,7 +100,8 @@ def expire(
     if not confirm:
         return prepared.expiry
 
-    space = _SpaceMaker(repository, _expendable(repository, inventories, keep) if makes_space else iter(()))
+    expendable = _expendable(repository, inventories, keep) if makes_space else iter(())
+    space = _SpaceMaker(repository, expendable)
     deleted = _execute(repository, prepared, keep, clock, catalog, inventories, space, progress)
     return prepared.expiry._replace(
         confirmed=True,
@@ -113,8 +115,9 @@ def prepare(repository: RepositoryFiles, current: Inventory, keep: Keep, now_ns:
     """Work out what a run would do now, given the `current` inventory of the repository's files."""
     plan = policy.plan(current.contents, keep)
     since_ns = max(0, plan.since_ns)
+    nothing = Expiry(confirmed=False, deleted=(), marked=(), waiting=(), held=plan.held, since_ns=since_ns)
     if current.contents.suspended:
-        return Prepared(plan, Expiry(False, (), (), (), plan.held, since_ns))
+        return Prepared(plan, nothing)
 
     # Read the marks of earlier runs. A path is due once it has been marked for an hour.
     due: set[str] = set()
@@ -136,9 +139,8 @@ def prepare(repository: RepositoryFiles, current: Inventory, keep: Keep, now_ns:
     deleted = set(deletes)
     unmarked = tuple(path for path in expiring if path not in deleted and path not in marked)
     waiting = tuple(path for path in expiring if path not in deleted and path in marked)
-    return Prepared(
-        plan, Expiry(False, tuple(deletes), unmarked, waiting, plan.held, since_ns), tuple(old_records)
-    )
+    expiry = nothing._replace(deleted=tuple(deletes), marked=unmarked, waiting=waiting)
+    return Prepared(plan, expiry, tuple(old_records))
 
 
 def mark(repository: RepositoryFiles, paths: list[str], now_ns: int, *, corrupt: bool = False) -> None:
@@ -214,50 +216,69 @@ def _execute(
     space: _SpaceMaker,
     progress: Progress | None,
 ) -> list[str]:
-    """Return the deleted paths: the prepared ones, except those that have become needed since."""
+    """Carry out a prepared run, and return the deleted paths, without those that have become needed."""
     begun_ns, expiry = clock(), prepared.expiry
     if expiry.marked or expiry.deleted:
         space.write(lambda: mark(repository, [*expiry.marked, *expiry.deleted], begun_ns))
-    # The caches are not worth a backup. With them, the second inventory reads no segment again.
+
+    # With the caches, the second inventory reads no segment again. But they are not worth deleting a backup.
     if not (fits(lambda: remember_log(repository, catalog)) and fits(inventories.save)):
         _log.warning("%s is full, so its caches were not updated", repository.location)
+
+    # Apply the policy again now that the mark is written: a new pin or backup may need some of the files.
     expiring: list[str] = []
     if expiry.deleted:
         catalog = open_log(repository)
-        again = inventories.take(catalog)
-        if again.contents.suspended:
-            raise Unavailable(f"nothing was deleted: {again.contents.suspended}", remedy="run expire again")
-        expiring = _deletable(
-            repository, again, policy.plan(again.contents, keep), set(expiry.deleted), begun_ns
-        )
-        backups = {inventory.name_of(repository, backup): backup for backup in again.backups}
+        current = inventories.take(catalog)
+        if current.contents.suspended:
+            raise Unavailable(f"nothing was deleted: {current.contents.suspended}", remedy="run expire again")
+        plan = policy.plan(current.contents, keep)
+        expiring = _deletable(repository, current, plan, set(expiry.deleted), begun_ns)
+
+        # Record the deletion first, so that the files are not taken for lost, or copied here again.
         log_files = {path.removeprefix(f"{names.WAL}/") for path in expiring}
         space.write(lambda: note_expired(repository, catalog.names, expiring))
         space.write(lambda: forget_log(repository, catalog.names, log_files))
         expiring = [path for path in expiring if path not in space.deleted]
-        _remove_probe_caches(repository, again.contents, set(expiring))
-        files, done = [path for path in expiring if path not in backups], 0
-        batches = [[path] for path in expiring if path in backups]
-        batches += [
-            files[start : start + _DELETE_BATCH_FILES] for start in range(0, len(files), _DELETE_BATCH_FILES)
-        ]
-        for batch in batches:
-            if not 0 <= clock() - begun_ns < WAIT_NS:
-                raise Unavailable("expiry stopped after running for an hour", remedy="run expire again")
-            if (backup := backups.get(batch[0])) is not None:
-                repository.remove_backup(backup)
-                repository.remove_record(PIN, backup.id)
-            else:
-                repository.backend.remove_all(batch)
-            done += len(batch)
-            if progress is not None:
-                progress(done, len(expiring))
-        remove_checks(repository, {backups[path].id for path in expiring if path in backups})
+        _remove_probe_caches(repository, current.contents, set(expiring))
+        _delete_paths(repository, current, expiring, clock, begun_ns, progress)
+
     for name in prepared.old_records:
         repository.remove_record(MARKED, name)
     if space.deleted and not fits(lambda: note_expired(repository, (), space.deleted)):
         _log.warning("%s is still full, so a copy may transfer deleted backups again", repository.location)
     return expiring
+
+
+def _delete_paths(
+    repository: RepositoryFiles,
+    current: Inventory,
+    paths: list[str],
+    clock: Callable[[], int],
+    begun_ns: int,
+    progress: Progress | None,
+) -> None:
+    """Delete the backups among `paths` one by one, and then the other files in batches."""
+    backups = {inventory.name_of(repository, backup): backup for backup in current.backups}
+    files = [path for path in paths if path not in backups]
+    batches = [[path] for path in paths if path in backups]
+    for start in range(0, len(files), _DELETE_BATCH_FILES):
+        batches.append(files[start : start + _DELETE_BATCH_FILES])
+
+    done = 0
+    for batch in batches:
+        if not 0 <= clock() - begun_ns < WAIT_NS:
+            raise Unavailable("expiry stopped after running for an hour", remedy="run expire again")
+        if (backup := backups.get(batch[0])) is not None:
+            repository.remove_backup(backup)
+            repository.remove_record(PIN, backup.id)
+        else:
+            repository.backend.remove_all(batch)
+        done += len(batch)
+        if progress is not None:
+            progress(done, len(paths))
+
+    remove_checks(repository, {backups[path].id for path in paths if path in backups})
 
 
 def _remove_probe_caches(repository: RepositoryFiles, contents: Contents, expiring: set[str]) -> None:

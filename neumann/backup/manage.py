@@ -92,7 +92,8 @@ def delete(
 
     reasons: dict[str, str] = {}
     # In a dispute, either the repository's `latest` or the node's timeline may be production.
-    for assumed in (NOT_RUNNING, Running(running.timeline)) if running.is_disputed(catalog) else (running,):
+    assumptions = [NOT_RUNNING, Running(running.timeline)] if running.is_disputed(catalog) else [running]
+    for assumed in assumptions:
         if wanted == "latest":
             _refuse_ambiguous(backup, _latest(repository, assumed))
         stored = inventory.take(repository, assumed, catalog, backups)

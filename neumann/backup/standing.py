@@ -38,7 +38,7 @@ from neumann.storage.wal.segment_file import End
 COPY = "copy"
 """Among the rivals of a directory, this means that it saw a copy of itself write to its own timeline."""
 _UNMARKED_LATEST = "restored to latest"
-"""The reason of such a fork up to release 0.4."""
+"""The reason that releases up to 0.4 recorded in the fork of a restore of `latest`."""
 
 
 # --- a running cluster -----------------------------------------------------------------------------------
@@ -129,6 +129,7 @@ class Leftover(Enum):
     """What a directory is, compared with the repository."""
 
     KEPT = auto()
+    """Nothing shows that it should be replaced."""
     EMPTY = auto()
     """It never held a row and was never restored, and the repository has another state."""
     OUTDATED = auto()

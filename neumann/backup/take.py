@@ -103,7 +103,8 @@ def take_backup(
     snapshot_id = _snapshot(repository, cluster)
     files = cluster.files(snapshot_id)
     source = upload.Source(read_file(files, names.MANIFEST), files, cluster.files)
-    info, manifest = cluster.info(), manifest_format.decode(source.manifest, "the manifest of the node")
+    info = cluster.info()
+    manifest = manifest_format.decode(source.manifest, "the manifest of the node")
 
     protect = str(info.get("protect", config.backup.protect if config is not None else ""))
     admission.admit(repository, manifest, cluster, protect=protect, init=init)
@@ -127,10 +128,19 @@ def take_backup(
     has_log = archived and _check_log_reaches(repository, manifest)
     note_log(repository)
 
-    seconds = round((clock.monotonic_ns() - started_ns) / NS_PER_S, 3)
-    sizes = copied.moved_bytes, copied.bytes
     return BackupResult(
-        snapshot_id, name, manifest.time_ns, *count, *sizes, archived, has_log, seconds, copied.repaired
+        id=snapshot_id,
+        name=name,
+        time_ns=manifest.time_ns,
+        rows=count.rows,
+        content_digest=count.content_digest,
+        counted_by=count.node_id,
+        moved_bytes=copied.moved_bytes,
+        bytes=copied.bytes,
+        archived=archived,
+        has_log=has_log,
+        seconds=round((clock.monotonic_ns() - started_ns) / NS_PER_S, 3),
+        repaired=copied.repaired,
     )
 
 

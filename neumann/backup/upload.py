@@ -37,6 +37,7 @@ from neumann.storage.store.table_reader import Table
 _log = logging.getLogger("neumann.backup")
 _DAY_NS = 86_400 * 1_000_000_000
 _NEIGHBORS = 8
+"""How many backups on each side of an index `_reuse_directories` returns."""
 
 
 class Copied(NamedTuple):

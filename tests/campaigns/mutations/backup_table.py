@@ -67,8 +67,8 @@ BUGS = (
     Bug(
         "expiry deletes by its first plan, without looking again",
         EXPIRE,
-        "_deletable(repository, again, policy.plan(again.contents, keep),",
-        "_deletable(repository, again, prepared.plan,",
+        "_deletable(repository, current, plan, set(",
+        "_deletable(repository, current, prepared.plan, set(",
         EDGES + "test_a_pin_during_the_deleting_run_keeps_the_backup",
     ),
     Bug(
