@@ -1,4 +1,7 @@
-"""`take.Cluster` over the admin operations of a node, whatever carries them: HTTP, RPC or a direct call."""
+"""Implements `take.Cluster`, through which a backup reaches a cluster, with a node's admin operations.
+
+The caller provides the transport as an `Operation`: HTTP, RPC or a direct call.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +46,11 @@ class RemoteCluster:
         return _SnapshotFiles(self._run, snapshot_id)
 
     def count(self, snapshot_id: str) -> RowCount:
+        """Poll, at growing intervals, until the rows of the snapshot have been counted."""
         pause_s = _POLL_S_MIN
         while (reply := self._poll_count(snapshot_id))["rows"] is None:
             sleep(pause_s := min(_POLL_S_MAX, _POLL_GROWTH * pause_s))
+
         count = cast("CountedSnapshot", reply)  # Once it has `rows`, no field is None.
         return RowCount(count["rows"], count["content_digest"], count["node_id"])
 
@@ -72,7 +77,10 @@ class RemoteCluster:
         return cast("SnapshotContentReply", self._run_without("wait", "snapshot_content", id=snapshot_id))
 
     def _run_without(self, flag: str, operation: str, **inputs: object) -> Mapping[str, object]:
-        """Turn off the part of an operation that could outlast the caller's timeout in a large store."""
+        """Run an operation with the input `flag` set to False.
+
+        That turns off the part of it that could outlast the caller's timeout in a large store.
+        """
         try:
             return self._run(operation, {**inputs, flag: False})
         except BadInput:  # a node before release 0.4.0 does not know the flag
@@ -80,6 +88,8 @@ class RemoteCluster:
 
 
 class _SnapshotFiles:
+    """Opens the files of one snapshot on the node, by name."""
+
     def __init__(self, run: Operation, snapshot_id: str) -> None:
         self._run = run
         self._id = snapshot_id
@@ -89,8 +99,11 @@ class _SnapshotFiles:
 
 
 class _SnapshotFile:
-    """Each read is followed by a pause proportional to its duration, so a backup
-    slows down when the node is busy."""
+    """A file of a snapshot, which is read from the node in chunks.
+
+    Each read is followed by a pause proportional to its duration, so a backup slows down when the node is
+    busy.
+    """
 
     def __init__(self, run: Operation, file: Mapping[str, object]) -> None:
         self._run = run
