@@ -427,9 +427,8 @@ def _copy_records(source: RepositoryFiles, target: RepositoryFiles, backup_ids: 
         at_source, at_target = source.records(kind), target.records(kind).good
         errors = at_source.unreadable
         if kind == CLUSTER and limits.CONFIG in at_source.corrupt and limits.CONFIG not in at_target:
-            errors[limits.CONFIG] = at_source.corrupt[
-                limits.CONFIG
-            ]  # `expire` would apply the defaults there
+            # Without this record, `expire` would apply the default limits at the target.
+            errors[limits.CONFIG] = at_source.corrupt[limits.CONFIG]
         unreadable += errors.values()
         for name, record in at_source.good.items():
             if at_target.get(name) == record:

@@ -18,11 +18,7 @@ from neumann.backup.archive.push import PushResult, push
 from neumann.backup.archive.writer import read_intact
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.env.files import read_file, size_of
-from neumann.errors import (
-    Corrupt,
-    NeumannError,
-    RefusedByState,
-)
+from neumann.errors import Corrupt, NeumannError, RefusedByState
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
@@ -100,7 +96,8 @@ def _missing_log(source: RepositoryFiles, target: RepositoryFiles, listed: list[
     leftovers = [name.removesuffix(names.TEMPORARY) for name in present if name.endswith(names.TEMPORARY)]
     present -= {name.rpartition(".")[0] for name in leftovers}
 
-    may_be_partial = target.backend.capabilities.exact_sizes  # only there can `cp` have written
+    # Only in a backend with exact sizes can an interrupted `cp` have left a truncated file.
+    may_be_partial = target.backend.capabilities.exact_sizes
     histories = [name for name in listed if names.parse_history(name) is not None]
     segments = [name for name in listed if names.parse_segment(name) is not None]
     return [

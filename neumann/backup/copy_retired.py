@@ -11,15 +11,10 @@ from collections.abc import Iterator
 from functools import partial
 
 from neumann.backup.copy_log import Transfers
-from neumann.backup.copy_selection import (
-    Selection,
-    Site,
-)
+from neumann.backup.copy_selection import Selection, Site
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.files.retire import shared_writes
-from neumann.errors import (
-    WrongHistory,
-)
+from neumann.errors import WrongHistory
 from neumann.format import names
 from neumann.format.ids import Timeline
 from neumann.remedy import admin_command, repository_options

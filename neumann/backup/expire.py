@@ -216,7 +216,7 @@ def _execute(
     space: _SpaceMaker,
     progress: Progress | None,
 ) -> list[str]:
-    """Carry out a prepared run, and return the deleted paths, without those that have become needed."""
+    """Carry out a prepared run, and return the deleted paths. Files that have become needed are kept."""
     begun_ns, expiry = clock(), prepared.expiry
     if expiry.marked or expiry.deleted:
         space.write(lambda: mark(repository, [*expiry.marked, *expiry.deleted], begun_ns))

@@ -285,7 +285,8 @@ class _Work:
     def _is_reusable(self, ref: TableRef, path: str) -> bool:
         """Check a stored table file. Return False if it is unreadable or in cold storage.
 
-        Raises Corrupt if it is bad. Opening it is enough to detect a truncated file, or a different one.
+        Raises Corrupt if it proves bad. Opening it detects a truncated file, or a different one.
+        Every byte is read for those in `_unread`, or with `_intact`, for those not yet in it.
         """
         is_unread = names.table_name(ref.digest) in self._unread
         needs_check = is_unread if self._intact is None else path not in self._intact
