@@ -1,11 +1,16 @@
-"""How a data directory becomes a member of a cluster, and how a new timeline begins.
+"""Makes a data directory a member of a cluster, and starts new timelines.
 
-A new cluster, an adopted backup, a restore and a joining node all end in `write_vote`. It writes the vote
-last. An identity without a vote means nothing, so a crash before the vote leaves no member.
+To *adopt* a state is to make it the start of a new timeline, with this node as its only member. `adopt` does
+so for a snapshot that is already in the directory, and a restore calls `begin_timeline` for the state that it
+has replayed. Both build the member in a staging directory, and then swap it in (swap.py).
 
-A new timeline leaves out many indexes. Clients may have seen entries that no archive has, and an index, which
-is also a row's revision, must never be used twice. The new term is above all that were seen, and the first
-frame continues the checksum of the timeline's history record.
+Two rules keep this safe:
+- The *vote*, Raft's vote file, makes a directory a member, so it is written last. A new cluster, an adopted
+  backup, a restore and a joining node all end in `write_vote`. An identity without a vote means nothing, so a
+  crash before the vote leaves no member.
+- A new timeline skips many indexes. Clients may have seen entries that no archive has, and an index, which is
+  also a row's revision, must never be used twice. The new term is above all that were seen, and the first
+  frame continues the checksum of the timeline's history record.
 """
 
 from __future__ import annotations
@@ -56,12 +61,15 @@ class SoleVoter(NamedTuple):
 
 
 class Fork(NamedTuple):
-    """How a new timeline leaves the old one.
+    """How a new timeline branches off from the old one.
 
-    seen              the new timeline is above all of this, and not older, even if a clock is wrong
-    index_jump        this many indexes stay unused; None: computed by `index_jump()`
-    new_cluster_id    the history begins again, as that of another cluster
-    start_paused      the new timeline takes no writes before resume-writes
+    Attributes:
+        reason: Why it was created, for its history file.
+        seen: The highest known timeline, index, term and time. The new timeline begins above them, and is not
+            older, even if a clock is wrong.
+        index_jump: How many indexes stay unused, or None to let `index_jump()` compute that.
+        new_cluster_id: If set, the timeline is the first one of a new cluster with this id.
+        start_paused: Whether the new timeline accepts no writes before resume-writes.
     """
 
     reason: str
@@ -72,15 +80,21 @@ class Fork(NamedTuple):
 
 
 class LocalSnapshot(NamedTuple):
-    """A complete snapshot in a data directory, and the directory of its tables."""
+    """A complete snapshot in a data directory, and the directory of its table files."""
 
     manifest: Manifest
     directory: str
 
 
 class Adopted(NamedTuple):
-    """The result. `manifest` is the snapshot that was adopted or restored, and `base` the first one of the
-    new timeline. `record` is also stored in the directory."""
+    """The result of starting a new timeline.
+
+    Attributes:
+        manifest: The snapshot that was adopted or restored.
+        base: The first snapshot of the new timeline.
+        aside_id: The name of the old state under aside/, or "" if there was none.
+        record: The record that is also stored in raft/restored.
+    """
 
     manifest: Manifest
     base: Manifest
@@ -98,23 +112,26 @@ class Adopted(NamedTuple):
 def adopt(
     env: Env, paths: Paths, voter: SoleVoter, fork: Fork, snapshot_id: str = "", unpacked: Paths | None = None
 ) -> Adopted:
-    """Continue with the newest data of this directory, or with the named snapshot, as a new timeline.
+    """Start a new timeline from the directory's newest snapshot, or from the named one.
 
-    Data are what a backup or `rm -rf raft/*` leaves: a store/, published snapshots, or a flat copy of one in
-    raft/snapshots/. The rest of raft/ and store/ goes to aside/, and only after the new state is complete and
-    durable. NotFound if there are no such data, Corrupt as in `newest_data`. The caller holds the directory's
-    lock. If there is a member's state, an operator has chosen to give it up for the named snapshot.
+    The snapshot is what a backup or `rm -rf raft/*` leaves: a store/, a published snapshot, or a flat copy of
+    one in raft/snapshots/. With `unpacked`, it is taken from a tarball below the directory. The rest of raft/
+    and store/, and all of the tarball, move to aside/ once the new state is complete and durable.
 
-    With `unpacked`, the data are those of a tarball below the directory. All of it goes to aside/.
+    The caller holds the directory's lock. If there is a member's state, an operator must have chosen to give
+    it up for the named snapshot. Raises NotFound if there is no such snapshot, and Corrupt as `newest_data`
+    does.
     """
     disk = env.disk
     assert snapshot_id or not has_member_state(disk, paths), "there is a member's state here"
+
     newest = newest_data(disk, paths, unpacked) if not snapshot_id else None
     wanted = newest.snapshot_id if newest is not None else snapshot_id
     matching = [data for data in find_data(disk, unpacked or paths) if data.manifest.snapshot_id == wanted]
     if not matching:
         raise NotFound(f"{paths.root} holds no complete snapshot {snapshot_id}")
     data = matching[0]
+
     fresh = swap.staging(paths)
     disk.remove_tree(fresh.root)
     copy_tables(disk, data.directory, fresh.store, data.manifest.tables, paths.root)
@@ -123,9 +140,9 @@ def adopt(
 
 
 def find_data(disk: Disk, paths: Paths) -> list[LocalSnapshot]:
-    """Every complete snapshot in store/ and raft/snapshots/, newest first.
+    """Return every complete snapshot in store/ and raft/snapshots/, newest first.
 
-    WrongHistory if they are of different histories.
+    Raises WrongHistory unless they belong to one timeline and its ancestors.
     """
     snapshots: list[LocalSnapshot] = []
     with contextlib.suppress(Corrupt):
@@ -133,21 +150,26 @@ def find_data(disk: Disk, paths: Paths) -> list[LocalSnapshot]:
         while stored is not None:
             snapshots.append(LocalSnapshot(stored, paths.store))
             stored = load_newest(disk, paths.store, below=stored.point.index)
+
     for published in list_published(disk, paths.snapshots):
         if published.complete and published.manifest is not None:
             snapshots.append(LocalSnapshot(published.manifest, published.path))
+
     _check_one_history(snapshots)
     return sorted(snapshots, key=lambda data: _age(data.manifest), reverse=True)
 
 
 def newest_data(disk: Disk, paths: Paths, unpacked: Paths | None = None) -> Manifest | None:
-    """The manifest that `adopt` would use, or None if there are no data.
+    """Return the manifest that `adopt` would use, or None if there is no snapshot.
 
-    Corrupt if a newer snapshot is there but corrupt: only an operator may decide to go back to an older one.
+    Raises Corrupt if a newer snapshot is corrupt, because only an operator may decide to go back to an older
+    one.
     """
     source = unpacked or paths
     snapshots = find_data(disk, source)
     index = snapshots[0].manifest.point.index if snapshots else -1
+
+    # Whatever is named for a higher index than the newest complete snapshot must be unusable.
     newer = [
         f"{source.store}/{n}"
         for n in disk.list(source.store)
@@ -164,13 +186,19 @@ def newest_data(disk: Disk, paths: Paths, unpacked: Paths | None = None) -> Mani
 
 
 def has_member_state(disk: Disk, paths: Paths) -> bool:
-    """Whether there is a vote, or there was one: only a member's log continues past its newest snapshot.
-    A new member gets its vote before its first entry. For a log without any snapshot, see `has_log`."""
+    """Return whether the directory has a vote, or must once have had one.
+
+    A new member gets its vote before its first entry, so only a member's log continues past its newest
+    snapshot. For a log without any snapshot, see `has_log`.
+    """
     if disk.exists(paths.vote):
         return True
+
     segments = [(parsed[1], name) for name in disk.list(paths.wal) if (parsed := names.parse_segment(name))]
     if not segments and not disk.exists(paths.sync_mark):
         return False
+
+    # The vote is missing. The sync mark or the last segment may show entries after the snapshot.
     try:
         if not (snapshots := find_data(disk, paths)):
             return False
@@ -184,7 +212,7 @@ def has_member_state(disk: Disk, paths: Paths) -> bool:
 
 
 def _continues_after(disk: Disk, paths: Paths, first_index: int, name: str, index: int) -> bool:
-    """Whether the log that ends with this segment may have entries after `index`."""
+    """Return whether the log that ends with this segment may have entries after `index`."""
     data = read_file(disk, path := f"{paths.wal}/{name}")
     if first_index > index:  # a crash may have torn the header of a new member's first segment
         return first_index > index + 1 or used_bytes(data) > SEGMENT_HEADER_BYTES
@@ -193,13 +221,16 @@ def _continues_after(disk: Disk, paths: Paths, first_index: int, name: str, inde
 
 
 def continue_alone(root: str, node_id: str) -> str:
-    """The command that rebuilds a sole voter from its snapshot and its log. It needs no configuration."""
+    """Return the command that rebuilds a sole voter from its snapshot and log, without a configuration."""
     options = "--data-dir", root, "--node-id", node_id
     return admin_command("init-cluster", "--bootstrap", "--new-timeline", *options)
 
 
 def has_log(disk: Disk, paths: Paths) -> bool:
-    """Whether raft/wal/ has an entry. An interrupted bootstrap leaves none, because the vote comes first."""
+    """Return whether raft/wal/ has an entry.
+
+    An interrupted bootstrap leaves none, because the vote is written before the first entry.
+    """
     for name in filter(names.parse_segment, disk.list(paths.wal)):
         with contextlib.suppress(Corrupt), contextlib.closing(disk.open(f"{paths.wal}/{name}")) as file:
             decode_header(file.pread(HEADER_BYTES, SEGMENT_HEADER_BYTES))
@@ -208,7 +239,7 @@ def has_log(disk: Disk, paths: Paths) -> bool:
 
 
 def leftover_log_error(root: str) -> RefusedByState:
-    """The error for a bootstrap in a directory that has a log, but nothing to adopt."""
+    """Return the error for a bootstrap in a directory that has a log, but nothing to adopt."""
     restore = admin_command("restore", "--until", "latest", "--data-dir", root, "--include-tail", root)
     return RefusedByState(
         f"{root} has a log, but no snapshot and no vote; an empty cluster would delete that log",
@@ -218,15 +249,20 @@ def leftover_log_error(root: str) -> RefusedByState:
 
 
 def _age(manifest: Manifest) -> tuple[int, int]:
-    """Orders the snapshots of one timeline: by ancestry, then by index."""
+    """Return a sort key that is greater for a newer snapshot: by number of ancestors, then by index.
+
+    The snapshots may be on different timelines, as long as those descend from one another.
+    """
     return len(manifest.history.records), manifest.point.index
 
 
 def _check_one_history(snapshots: list[LocalSnapshot]) -> None:
-    """Empty snapshots don't count: an interrupted start of a new cluster may have left one."""
+    """Raise WrongHistory unless the snapshots belong to one timeline and its ancestors."""
+    # Empty snapshots do not count: an interrupted start of a new cluster may have left one.
     snapshots = [data for data in snapshots if data.manifest.point.index]
     if not snapshots:
         return
+
     newest = max(snapshots, key=lambda data: len(data.manifest.history.records))
     for data in snapshots:
         if not newest.manifest.history.descends_from(data.manifest.history):
@@ -249,15 +285,18 @@ def begin_timeline(
     fingerprint: bytes = b"",
     also_aside: Sequence[str] = (),
 ) -> Adopted:
-    """The last steps of a restore: read each row, make a member on a new timeline, swap it in.
+    """Read every row of the staged state, make it the member of a new timeline, and swap it in.
 
-    The tables of `manifest` are in `swap.staging` already. `fingerprint` names what was restored; without
-    one, the digest of the manifest's layout does. For `also_aside`, see `swap.swap_in`.
+    Args:
+        manifest: The state, whose table files are already in `swap.staging`.
+        fingerprint: Identifies what was restored. The default is the digest of the manifest's layout.
+        also_aside: Other entries of the data directory that move to aside/ with the old state.
     """
     disk, fresh = env.disk, swap.staging(paths)
     content = read_content(disk, fresh.store, manifest)
     now_ns = env.clock.wall_ns()
     base = _stage_member(env, paths, manifest, voter, fork, now_ns)
+
     record = Restored(
         purpose,
         fingerprint or layout_digest(manifest),
@@ -271,6 +310,7 @@ def begin_timeline(
     )
     write_new(disk, fresh.restored, restored_format.encode(record))
     disk.sync_dir(fresh.raft)
+
     aside_id = swap.swap_in(disk, paths, purpose, now_ns, also_aside)
     return Adopted(manifest, base, content, aside_id, record)
 
@@ -278,8 +318,10 @@ def begin_timeline(
 def begin_uncounted_timeline(
     env: Env, paths: Paths, manifest: Manifest, voter: SoleVoter, fork: Fork
 ) -> None:
-    """`begin_timeline` for table files that are verified already. It decodes no row, and therefore writes no
-    `raft/restored`, whose count and digest later checks rely on."""
+    """Start a timeline like `begin_timeline`, from table files that are already verified.
+
+    This decodes no row. It therefore writes no raft/restored, on whose count and digest later checks rely.
+    """
     now_ns = env.clock.wall_ns()
     _stage_member(env, paths, manifest, voter, fork, now_ns)
     swap.swap_in(env.disk, paths, "restore", now_ns)
@@ -292,38 +334,40 @@ def _stage_member(
     storage_id = env.entropy.token(ID_BYTES)
     random64 = int.from_bytes(env.entropy.token(8), "big")
     member = Member(voter.node_id, storage_id, voter.address, VOTER)
+
     fork = fork._replace(seen=fork.seen | seen_on_disk(env.disk, paths))
     base = rebase(manifest, fork, member, now_ns=now_ns, random64=random64)
+
     fresh = swap.staging(paths)
     write_member(env.disk, fresh, base, voter.node_id, storage_id, voter.segment_bytes, base.point.term)
     return base
 
 
 def seen_on_disk(disk: Disk, paths: Paths) -> Seen:
-    """The highest timeline and index of the logs in a data directory and its aside/, by their names."""
+    """Return the highest timeline and index in the segment names of a data directory and its aside/."""
     seen = Seen()
     for root in (paths, *(Paths(f"{paths.aside}/{old}") for old in disk.list(paths.aside))):
-        with contextlib.suppress(OSError):  # a corrupt directory hinders no restore
+        with contextlib.suppress(OSError):  # a corrupt directory must not prevent a restore
             for timeline, index in filter(None, map(names.parse_segment, disk.list(root.wal))):
                 seen |= Seen(timeline.counter, index)
     return seen
 
 
 def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, random64: int) -> Manifest:
-    """The base manifest of a new timeline with the rows of `manifest`; `member` is its only voter.
+    """Return the first manifest of a new timeline, with the rows of `manifest` and `member` as sole voter.
 
-    `manifest.history` ends with the timeline that the restored point is on. The rest of the state:
-
-    - An old pause ends. `start_paused` begins one that resume-writes ends. It is in no log entry, and a later
-      recovery across this base needs none: until the pause ends, no leader makes a frame of client entries.
+    `manifest.history` must end with the timeline of the restored point. The other state changes as follows:
+    - An old pause ends. `start_paused` begins one that resume-writes ends. No log entry records that pause,
+      and a later replay into this timeline needs none, because no leader logs client entries until it ends.
     - Archiving stays on if it was, with nothing of the new timeline archived yet. In a new cluster it is off.
-    - Client sessions end: their replies may be of entries after the restored point, and no client follows to
-      another timeline automatically.
+    - Client sessions end. Their replies may belong to entries after the restored point, and no client follows
+      to another timeline automatically.
     """
     old, cluster_id = manifest.history, fork.new_cluster_id
     number = max(old.timeline.counter, fork.seen.number)
     if manifest.ended is not None:  # to override the fencing, the timeline must outrank its successor
         number = max(number, manifest.ended.successor.counter)
+
     fork_index, fork_time_ns = manifest.point.index, manifest.time_ns
     state_ns = fork_time_ns or old.records[-1].time_ns  # the empty initial state has no time of its own
     jump = index_jump(state_ns, now_ns) if fork.index_jump is None else fork.index_jump
@@ -338,6 +382,7 @@ def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, rando
         fork.reason,
     )
     history = old.child(record) if cluster_id is None else History(cluster_id, (record,))
+
     pause_end_ns = now_ns + int(PAUSE_MAX_S) * _SECOND_NS
     archived = manifest.archiving.on and cluster_id is None
     return manifest._replace(
@@ -353,13 +398,15 @@ def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, rando
 
 
 def index_jump(restored_time_ns: int, now_ns: int) -> int:
-    """How many indexes a new timeline leaves out: more if its last restored entry is older."""
+    """Return how many indexes a new timeline skips: the older its last restored entry, the more."""
     return INDEX_JUMP + INDEX_JUMP_PER_SECOND * (max(0, now_ns - restored_time_ns) // _SECOND_NS)
 
 
 def initial_level(peer_levels: Iterable[int]) -> int:
-    """The feature level of a new cluster, given the highest one that each configured peer supports. A peer
-    that is silent, or that reports no level, is given as 0."""
+    """Return the feature level of a new cluster, given the highest that each configured peer supports.
+
+    Pass 0 for a peer that does not respond, or that reports no level.
+    """
     return max(AUTOMATIC_LEVEL_MAX, min([FEATURE_LEVEL, *peer_levels]))
 
 
@@ -373,7 +420,7 @@ def empty_base(
     block_bytes: int,
     feature_level: int = AUTOMATIC_LEVEL_MAX,
 ) -> Manifest:
-    """The manifest of a new cluster: no rows, index 0, this node as the only voter. PURE."""
+    """Return the manifest of a new cluster: no rows, index 0, and this node as the only voter. No I/O."""
     first = HistoryRecord(Timeline(1, random64), None, 0, 0, 0, 0, now_ns, "bootstrap")
     history = History(cluster_id, (first,))
     return Manifest(
@@ -399,12 +446,13 @@ def write_member(
     segment_bytes: int,
     term: int,
 ) -> None:
-    """Make this directory a member. Its store/ has the tables of the manifest, and it has no vote.
+    """Make a directory without a vote a member. Its store/ must have the manifest's table files.
 
     Removes what an interrupted run has left in raft/, but of the published snapshots only the empty one (see
     `write_vote`). `term` goes into the vote, and the node campaigns in a higher one.
     """
     assert not disk.exists(paths.vote), "there is a member's state here already"
+
     with names_at_the_end(disk) as files:
         files.make_dirs(paths.store)
         files.make_dirs(paths.raft)
@@ -412,38 +460,45 @@ def write_member(
         for debris in (paths.identity, paths.sync_mark):
             if files.exists(debris):
                 files.unlink(debris)
+
         write_manifest(files, paths.store, manifest)
         create_log(files, paths.raft, manifest, segment_bytes)
+
     write_vote(disk, paths, manifest, node_id, storage_id, term)
 
 
 def write_vote(
     disk: Disk, paths: Paths, manifest: Manifest, node_id: str, storage_id: bytes, term: int
 ) -> None:
-    """Publish the snapshot, write the identity, and last the vote.
+    """Publish the snapshot, write the identity, and finally write the vote.
 
-    After `install.activate`, a joining node needs only this. An empty snapshot that is published here already
-    has no owner: an interrupted start of a new cluster left it, maybe of another cluster.
+    After `install.activate`, a joining node needs only this step.
     """
     history = manifest.history
     identity = Identity(history.cluster_id, history.timeline, node_id, storage_id)
     with names_at_the_end(disk) as files:
+        # An empty snapshot that is already published has no owner. It was left by the interrupted start of a
+        # new cluster, possibly of another one.
         files.remove_tree(f"{paths.snapshots}/{names.snapshot_name(0, 0)}")
         publish(files, paths, manifest)
         write_durable(files, paths.identity, node_files.encode_identity(identity))
         files.sync_dir(paths.root)  # an earlier try may have made the directories, and failed before this
+
     vote_file = TwoSlotFile(disk, paths.vote, node_files.encode_vote_slot, node_files.decode_vote)
     vote_file.create(Vote(term=term))
     disk.sync_dir(paths.raft)
 
 
 def read_identity(disk: Disk, paths: Paths) -> Identity:
-    """Whose directory this is. FileNotFoundError if it has no owner yet, Corrupt if the file is corrupt."""
+    """Return the identity of the node that owns this directory.
+
+    Raises FileNotFoundError if it has no owner yet, and Corrupt if the file is corrupt.
+    """
     return node_files.decode_identity(read_file(disk, paths.identity), paths.identity)
 
 
 def stored_node_id(disk: Disk, root: str) -> str:
-    """The name of the node that owns this directory, or "" if it has no owner yet."""
+    """Return the name of the node that owns this directory, or "" if it has no owner yet."""
     try:
         return read_identity(disk, Paths(root)).node_id
     except FileNotFoundError:

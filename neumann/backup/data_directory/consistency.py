@@ -1,4 +1,7 @@
-"""Checks that store/ and raft/ of a member belong together, at a start and in verify-checksums."""
+"""Checks that a member's store/ and raft/ belong together, at a start and in verify-checksums.
+
+They may not if an operator has copied files, such as a backup, into the data directory.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,13 @@ _PUT_THERE = (
 
 
 def is_own(manifest: Manifest, identity: Identity) -> bool:
-    """Whether the snapshot is of this member's cluster and timeline."""
+    """Return whether the snapshot belongs to this member's cluster and timeline."""
     history = manifest.history
     return (history.cluster_id, history.timeline) == (identity.cluster_id, identity.timeline)
 
 
 def check_lineage(disk: Disk, identity: Identity, manifest: Manifest, mark: SyncMark, paths: Paths) -> None:
-    """RefusedByState unless the member can continue from `manifest`, the newest one in store/."""
+    """Raise RefusedByState unless the member can continue from `manifest`, the newest one in store/."""
     history = manifest.history
     if pair.is_copied(disk, paths):
         newest = publish.latest(disk, paths.snapshots) or manifest.snapshot_id
@@ -38,12 +41,15 @@ def check_lineage(disk: Disk, identity: Identity, manifest: Manifest, mark: Sync
             remedy=f"stop the node, and choose: {adopt} takes the backup; {keep} takes "
             "what was here before, with its newest writes; while others serve: neumann-admin rejoin",
         )
+
     if not is_own(manifest, identity):
         raise RefusedByState(
             f"{paths.store} is of cluster {history.cluster_id.hex()} timeline {history.timeline}, and this "
             f"node is a member of {identity.cluster_id.hex()} timeline {identity.timeline}",
             remedy=_PUT_THERE,
         )
+
+    # The sync mark in raft/ names a manifest that store/ once had.
     newer = names.manifest_name(mark.manifest_index, mark.manifest_term)
     if manifest.point.index < mark.manifest_index and not disk.exists(f"{paths.store}/{newer}"):
         raise RefusedByState(

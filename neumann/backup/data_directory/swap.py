@@ -1,11 +1,14 @@
-"""Replaces the state in a data directory. The old raft/ and store/ go to `aside/<utc>/` (R12).
+"""Replaces the state in a data directory, and manages the old states in aside/.
 
-Everything happens inside the data directory, because that may be a mount point. The new state is built in
-`staging` and then renamed into place under a journal (snapshot/renames.py). So the next start, or the next
-tool, finishes a swap after a crash at any step. Without a journal, `staging` holds only debris.
+A *swap* moves the old raft/ and store/ to `aside/<utc>/`, and renames the new ones into place. Old state is
+kept for the operator (R12 in docs/internals/architecture.md).
 
-An operator can list, delete or return what is in aside/. Returning it is a swap too. A vote that
-returns is still valid: it belongs to its own storage id, which no node has used since.
+The new state is built in `staging`, inside the data directory, because that may be a mount point. The renames
+are first written to a journal (storage/snapshot/renames.py), so that the next start or tool finishes a swap
+after a crash at any step. Without a journal, `staging` holds only leftovers.
+
+An operator can list or delete the states in aside/, or put one back, which is a swap too. Its Raft vote is
+then still valid: it belongs to that state's storage id, which no node has used since.
 """
 
 from __future__ import annotations
@@ -34,15 +37,15 @@ class Aside(NamedTuple):
 
 
 def staging(paths: Paths) -> Paths:
-    """Where a new raft/ and store/ are made."""
+    """Return the directory in which a new raft/ and store/ are built."""
     return Paths(f"{paths.scratch}/restore")
 
 
 def finish_or_undo(disk: Disk, root: str) -> str:
-    """Finish a swap that has begun, or remove what was prepared for one. Returns a line on what was done, or
-    "".
+    """Finish a swap that has begun, or remove what was staged for one.
 
-    Every start, and every tool that changes the directory, calls this first.
+    Every start, and every tool that changes the directory, calls this first. Returns a line on what was done,
+    or "".
     """
     paths = Paths(root)
     outcome = renames.finish(disk, paths)
@@ -51,13 +54,16 @@ def finish_or_undo(disk: Disk, root: str) -> str:
 
 
 def swap_in(disk: Disk, paths: Paths, purpose: str, now_ns: int, also_aside: Sequence[str] = ()) -> str:
-    """Put the finished state of `staging` in place. Returns the aside id of the old one, "" for none.
-    `also_aside` names other entries of the data directory that go with the old state."""
+    """Install the finished state from `staging`, and return the old state's aside id, or "" for none.
+
+    `also_aside` names other entries of the data directory that move with the old state.
+    """
     fresh = staging(paths)
     inside = fresh.root.removeprefix(f"{paths.root}/")
     old_id, moves = aside_moves(disk, paths, now_ns, also_aside)
     installs = tuple((f"{inside}/{part}", part) for part in (names.RAFT, names.STORE))
     assert all(disk.exists(f"{paths.root}/{source}") for source, _ in installs)
+
     renames.run(disk, paths, Journal(purpose, moves, installs, (inside,)))
     return old_id
 
@@ -71,10 +77,10 @@ def set_aside(disk: Disk, paths: Paths, purpose: str, now_ns: int) -> str:
 
 
 def rejoin(disk: Disk, root: str, now_ns: int, check_consent: Callable[[], None] = lambda: None) -> str:
-    """`neumann-admin rejoin` on a stopped server: set its state aside, so that it joins as new.
+    """Set a stopped server's state aside, so that it joins as a new member. Returns the aside id.
 
-    InUse if the server runs, NotFound if there is no state. `check_consent` raises if the state has to stay.
-    It is called while the directory is locked.
+    `check_consent` is called under the directory's lock, and raises if the state must be kept. Raises InUse
+    if the server runs, and NotFound if there is no state.
     """
     paths = Paths(root)
     lock = disk.lock(paths.lock)
@@ -84,6 +90,7 @@ def rejoin(disk: Disk, root: str, now_ns: int, check_consent: Callable[[], None]
         aside_id = set_aside(disk, paths, "rejoin", now_ns)
     finally:
         lock.release()
+
     if not aside_id:
         raise NotFound(f"{root} holds no state", remedy="start the node: it joins the cluster automatically")
     return aside_id
@@ -92,7 +99,10 @@ def rejoin(disk: Disk, root: str, now_ns: int, check_consent: Callable[[], None]
 def aside_moves(
     disk: Disk, paths: Paths, now_ns: int, also: Sequence[str] = ()
 ) -> tuple[str, tuple[Move, ...]]:
-    """(aside id, the renames that set raft/, store/ and `also` aside), or ("", ()) if none exists."""
+    """Return a new aside id and the renames that move raft/, store/ and `also` there.
+
+    Returns ("", ()) if none of them exists.
+    """
     present = [part for part in (names.RAFT, names.STORE, *also) if disk.exists(f"{paths.root}/{part}")]
     if not present:
         return "", ()
@@ -101,7 +111,7 @@ def aside_moves(
 
 
 def new_aside_id(disk: Disk, paths: Paths, now_ns: int) -> str:
-    """The time as a name that aside/ does not have yet."""
+    """Return the time as a name that aside/ does not have yet."""
     stem = datetime.fromtimestamp(now_ns // 1_000_000_000, UTC).strftime("%Y-%m-%dT%H%M%SZ")
     aside_id, number = stem, 1
     while disk.exists(f"{paths.aside}/{aside_id}"):
@@ -111,14 +121,17 @@ def new_aside_id(disk: Disk, paths: Paths, now_ns: int) -> str:
 
 
 def tree_bytes(disk: Disk, path: str, seen: set[int] | None = None) -> int:
-    """The size of all files below `path`. A file with several names counts once."""
+    """Return the size of all files below `path`, without following symbolic links.
+
+    A file with several hard links counts once. `seen` collects the inodes during the recursion.
+    """
     seen = set() if seen is None else seen
     total = 0
     for name in disk.list(path):
         try:
             disk.read_link(f"{path}/{name}")
             continue
-        except OSError:
+        except OSError:  # It is not a symbolic link.
             stat = disk.stat(f"{path}/{name}")
         if stat.is_directory:
             total += tree_bytes(disk, f"{path}/{name}", seen)
@@ -129,7 +142,7 @@ def tree_bytes(disk: Disk, path: str, seen: set[int] | None = None) -> int:
 
 
 def list_aside(disk: Disk, root: str) -> list[Aside]:
-    """The old states in aside/, oldest first."""
+    """Return the old states in aside/, oldest first."""
     paths = Paths(root)
     return [
         Aside(name, f"{paths.aside}/{name}", tree_bytes(disk, f"{paths.aside}/{name}"), tuple(holds))
@@ -139,7 +152,7 @@ def list_aside(disk: Disk, root: str) -> list[Aside]:
 
 
 def delete_aside(disk: Disk, root: str, aside_id: str) -> int:
-    """Delete one of them permanently. Returns its size. NotFound for an unknown id."""
+    """Delete an old state permanently, and return its size. Raises NotFound for an unknown id."""
     aside = find_aside(disk, root, aside_id)
     disk.remove_tree(aside.path)
     disk.sync_dir(Paths(root).aside)
@@ -147,9 +160,9 @@ def delete_aside(disk: Disk, root: str, aside_id: str) -> int:
 
 
 def return_aside(disk: Disk, root: str, aside_id: str, now_ns: int) -> str:
-    """Take the old state `aside_id` back. Returns the aside id of the state that it replaces, "" for none.
+    """Put an old state back, and return the aside id of the state that it replaces, or "" for none.
 
-    InUse if the server runs. RefusedByState if that id holds no raft/ and no store/.
+    Raises InUse if the server runs, and RefusedByState if the old state has neither raft/ nor store/.
     """
     paths = Paths(root)
     lock = disk.lock(paths.lock)
@@ -162,9 +175,11 @@ def return_aside(disk: Disk, root: str, aside_id: str, now_ns: int) -> str:
                 f"{aside.path} holds no state of a node, only {', '.join(aside.holds)}",
                 remedy="look at it with neumann-admin inspect",
             )
+
         replaced, moves = aside_moves(disk, paths, now_ns)
         installs = tuple((f"{names.ASIDE}/{aside_id}/{part}", part) for part in parts)
         renames.run(disk, paths, Journal("return", moves, installs))
+
         if not disk.list(aside.path):
             disk.remove_tree(aside.path)
         return replaced
@@ -173,7 +188,7 @@ def return_aside(disk: Disk, root: str, aside_id: str, now_ns: int) -> str:
 
 
 def find_aside(disk: Disk, root: str, aside_id: str) -> Aside:
-    """The old state with this id. BadInput for what can't be an id, NotFound for an unknown one."""
+    """Return the old state with this id. Raises BadInput if it is invalid, and NotFound if it is unknown."""
     if not aside_id or "/" in aside_id or aside_id.startswith("."):
         raise BadInput(f"invalid aside id {aside_id!r}", remedy=_REMEDY)
     for aside in list_aside(disk, root):

@@ -3,6 +3,16 @@
 One engine serves point-in-time recovery, full restore and disaster recovery. It never starts a node.
 `restorable/` finds the path to the target, `replay/` builds its state, and `data_directory/` installs that.
 
+Terms:
+
+cut             The last entry that a restore includes.
+base snapshot   The snapshot or backup from which a replay starts.
+recovery path   A base snapshot, and the log from there to the cut.
+survey          What an archive can restore, on all its timelines.
+evidence        A record or backup which shows that a timeline reached an index.
+adopt           Make a data directory's state the start of a new timeline, with this node as its only member.
+swap            The journaled renames that install a new state and move the old one to aside/.
+
 Entry points:
 
 prepare.py        `planned_restore` turns a request into a checked plan, and changes nothing
@@ -14,7 +24,7 @@ init_cluster.py   bootstraps a cluster from one node
 Planning, in which prepare.py calls plan.py, and that calls restorable/path.py:
 
 plan.py           `Request` and `Plan`; lists the source, and tries its snapshots until one is usable
-divergence.py     the snapshots and writes of a rolled-back node, which `latest` leaves out
+divergence.py     the snapshots and writes of a rolled-back node, which `latest` omits
 entries.py        describes the entries around a target
 later_writes.py   counts the writes that a restore discards
 preview.py        predicts the outcome for a dry run

@@ -35,11 +35,15 @@ SEARCH_TIMEOUT_S = 10.0
 async def find_membership(
     env: Env, backup: BackupConfig, paths: Paths, cluster_id: bytes, snapshots: Sequence[Membership] = ()
 ) -> Recorded:
-    """`newest_membership` with the configured repository as the archive. If that cannot be read in time, the
-    result is that of the data directory, and its `errors` have the reason."""
+    """Return the newest membership that the data directory or the configured repository records.
+
+    `snapshots` are the memberships of the manifests that the caller has already read. If the repository
+    cannot be read in time, the search goes without it, and the result's `errors` give the reason.
+    """
     local = newest_membership(env.disk, paths, cluster_id, snapshots)
     if not backup.repo:
         return local
+
     params: SearchMembersRequest = {
         "repo": backup.repo,
         "key_file": backup.encryption_key_file,
@@ -62,20 +66,24 @@ async def find_membership(
 
 @EnvJob
 def search_members(env: Env, params: SearchMembersRequest) -> SearchMembersResult:
-    """The helper's side of `find_membership`. The result has the fields of `Recorded`."""
+    """Run the search of `find_membership` in the helper process, and return the fields of `Recorded`."""
     cluster_id = params["cluster_id"]
     snapshots = [
         Membership(Timeline(*timeline), term, index, configuration_from_plain(configuration))
         for timeline, term, index, configuration in params["snapshots"]
     ]
+
     with contextlib.closing(backends_of(env)) as files:
         repository = open_repository(env, resolve(params["repo"]), params["key_file"])
         catalog, directory = open_log(repository), repository.snapshots
+
+        # Read only the manifests of the backups that a restore of `latest` is likely to need.
         listed = files.list(directory)
         skipped = unlikely_backups(catalog, listed, LATEST, CANDIDATES)
         backups, unusable = snapshots_in(files, directory, [name for name in listed if name not in skipped])
         manifests = [backup.manifest for backup in backups]
         snapshots += [Membership.of(one) for one in manifests if one.history.cluster_id == cluster_id]
+
         catalog.keep_only(cluster_id)
         recorded = newest_membership(env.disk, Paths(params["data_dir"]), cluster_id, snapshots, catalog)
     return {"configuration": recorded.configuration, "errors": [*unusable, *recorded.errors]}

@@ -1,4 +1,8 @@
-"""The restore that `restore_if_missing` runs, for an embedded store and for a cluster alike."""
+"""Runs the restore of `restore_if_missing`, for an embedded store and for a cluster alike.
+
+The restore is part of a node's start, so no operator is there to choose. It always restores `latest` from the
+repository that the `protect` setting names.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,11 @@ SLOW_REPLAY_NOTE = (
 
 
 class _Reporter:
-    """Describes the restore whenever it has advanced, but at most five times a second. Times its replay."""
+    """Reports the progress of a restore at most five times a second, and times its replay.
+
+    Attributes:
+        replay_s: The duration of the replay so far. It begins when planning and copying have ended.
+    """
 
     def __init__(self, clock: Clock, location: str, report: Callable[[str], None]) -> None:
         self._clock = clock
@@ -56,6 +64,7 @@ class _Reporter:
         self.advanced()
 
     def advanced(self) -> None:
+        """Report the current state, unless the last report is too recent. Any thread may call this."""
         with self._lock:
             if (now_ns := self._clock.monotonic_ns()) >= self._due_ns:
                 self._due_ns = now_ns + _REPORT_INTERVAL_NS
@@ -70,15 +79,20 @@ def restore_latest(
     *,
     refuses_cluster: bool = False,
 ) -> list[str]:
-    """Restore `latest` from `[backup] protect` into the data directory, or into `to`. Returns what an
-    operator should know. Blocks, and closes the connections of `env`.
+    """Restore `latest` from `[backup] protect`, and return notes for the operator.
 
-    While bytes arrive or entries are applied, `report` gets a line on the progress, from any thread.
-    With `refuses_cluster`, a state with several members raises RefusedByState, because they may still run."""
+    This call blocks, and closes the connections of `env`.
+
+    Args:
+        to: A directory to restore instead of the data directory.
+        report: Receives a line on the progress, from any thread, while bytes arrive or entries are applied.
+        refuses_cluster: Raise RefusedByState if the state has several members, because they may still run.
+    """
     location, key_file = resolve(config.backup.protect), config.backup.encryption_key_file
     # No `data_dir`: the snapshots of an outdated one would add its timeline to the candidates for `latest`.
     request = Request(LATEST, block_bytes=config.store.block_bytes, is_automatic=True)
     reporter = _Reporter(env.clock, location, report)
+
     try:
         with (
             activity.listening(reporter.advanced),
@@ -97,18 +111,20 @@ def restore_latest(
         if is_conflict(error):
             error.remedy = f"two instances have written to this repository; {error.remedy}"
         raise
-    except (NotFound, BeyondArchive) as error:  # without an unused claim, the repository has lost its files
+    except (NotFound, BeyondArchive) as error:
+        # A repository that was claimed but never used restores as empty, so this one has lost its files.
         if repairable_kind(error) == "compressed":
             raise
         options = repository_options(location, key_file)
         error.remedy = _lost_files_remedy(config, options, error.detail.get("snapshot_index"))
         raise
+
     advice = [SLOW_REPLAY_NOTE] if reporter.replay_s > _SLOW_REPLAY_S else []
     return [f"restored up to index {executed.path.cut.index}", *executed.notes, *advice]
 
 
 def _lost_files_remedy(config: Config, options: list[str], backup_index: object) -> str:
-    """The ways forward, from the one that loses nothing to the one that loses most."""
+    """Describe the operator's choices, from the one that loses nothing to the one that loses most."""
     node = config.node
     until = ("--until-index", str(backup_index)) if backup_index else ("--until-name", "BACKUP")
     target = "--data-dir", node.data_dir, "--node-id", node.id, *until

@@ -21,7 +21,7 @@ _NO_EFFECT = "an entry that changes nothing"
 
 
 class EntrySummary(NamedTuple):
-    """`what` is like `put cities/berlin` or `batch of 3 rows, cities/*`."""
+    """A log entry as an operator sees it. `what` is like `put cities/berlin`."""
 
     index: int  # type: ignore[assignment]  # shadows tuple.index
     time_ns: int
@@ -29,12 +29,12 @@ class EntrySummary(NamedTuple):
 
     @property
     def is_write(self) -> bool:
-        """Return whether it is a put, a delete or a batch."""
+        """Whether the entry is a put, a delete or a batch."""
         return self.what.split()[0] in (*_OPERATIONS.values(), "batch")
 
 
 def entries_around(catalog: Catalog, cut: CutPoint) -> tuple[EntrySummary | None, EntrySummary | None]:
-    """The last entry that is restored, and the first that is not. None where the log has none."""
+    """Return the last entry that is restored and the first that is not, or None where the log has none."""
     last = first = None
     if cut.last_frame is not None:
         last = _summary(catalog, *cut.last_frame, min(cut.index, cut.last_frame[1].last_index))
@@ -44,7 +44,10 @@ def entries_around(catalog: Catalog, cut: CutPoint) -> tuple[EntrySummary | None
 
 
 def describe_command(command: object) -> str:
-    """Describe what a decoded command does. A malformed one raises no error (R3)."""
+    """Describe a decoded command, as in `batch of 3 rows, cities/*`.
+
+    A malformed command raises no error, just as when it is applied (R3 in docs/internals/architecture.md).
+    """
     if naming := read_naming(command):
         return f"a client session is named {naming[1]}"
     if not isinstance(command, tuple) or len(command) != 7:
@@ -71,6 +74,7 @@ def describe_command(command: object) -> str:
 
 
 def _summary(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index: int) -> EntrySummary:
+    """Describe the entry at `index`, which is in the frame with this header."""
     what = header.kind.name.lower()
     if header.kind is Kind.DATA:
         try:
@@ -87,6 +91,7 @@ def _summary(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index:
 
 
 def _frame(catalog: Catalog, segment: SegmentFile, header: FrameHeader) -> Frame:
+    """Read and verify the frame with this header."""
     data = catalog.reader.read(segment)
     for frame in frame_format.walk(data, SEGMENT_HEADER_BYTES, headers_of(data, segment.path)):
         if frame.header.first_index == header.first_index:

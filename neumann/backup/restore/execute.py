@@ -1,9 +1,15 @@
-"""Executes the plan of a restore.
+"""Executes the plan of a restore, which prepare.py has made.
 
-The steps: lock the directory, finish an interrupted swap, check that no configured peer serves the
-cluster, copy and replay in scratch/, count the rows, and swap the result in. The live state does not change
-before the last step, and the old state goes to aside/. If the same command runs again, it finds the record of
-the first run and changes nothing. An automatic restore neither counts nor writes that record.
+The steps are:
+    1. Lock the directory, and finish an interrupted swap (see step 5).
+    2. Check that the state may be replaced, and that no peer serves the cluster.
+    3. Copy the *base snapshot*, from which the replay starts, into a staging directory under scratch/.
+    4. Replay the log up to the *cut*, the last entry that is restored, and count the rows.
+    5. *Swap* the result in as a new timeline: journaled renames install it, and move the old state to aside/.
+
+The old state is not replaced before the last step. `execute_plan` leaves a record in raft/restored, so that
+the same command changes nothing if it runs again. `execute_automatic`, for `restore_if_missing`, neither
+counts the rows nor writes that record.
 """
 
 from __future__ import annotations
@@ -61,9 +67,16 @@ _DEBRIS = frozenset({names.LOCK, names.SCRATCH, names.RESTORE_JOURNAL})
 
 
 class RestoreReport(NamedTuple):
-    """What was done. `adopted` is None if the directory held this result already. `end_index` is then the end
-    of its log. `silent`: the configured peers that did not respond. `plan` is the one that was executed: it
-    begins with another snapshot than the first plan if that one's was corrupt."""
+    """The outcome of a restore.
+
+    Attributes:
+        plan: The plan that was executed. It has another base snapshot if the first choice was corrupt.
+        restored: The record in raft/restored.
+        adopted: The new timeline and its content, or None if the directory already held this result.
+        entries: The number of log entries that were replayed.
+        end_index: The end of the directory's log, if it already held this result.
+        silent: The peers that did not respond.
+    """
 
     plan: RestorePlan
     restored: Restored
@@ -76,7 +89,7 @@ class RestoreReport(NamedTuple):
 
     @property
     def already(self) -> bool:
-        """Whether the directory held this very result."""
+        """Whether the directory already held this result, so that nothing was done."""
         return self.adopted is None
 
     @property
@@ -88,18 +101,21 @@ class RestoreReport(NamedTuple):
 def execute_plan(
     env: Env, plan: RestorePlan, progress: Progress | None = None, peers: PeerReplies = NO_PEERS
 ) -> RestoreReport:
-    """Execute a plan; needs no event loop. `progress` counts log entries.
+    """Execute the plan of an operator's restore. This needs no event loop.
 
-    InUse if the directory is locked or a peer serves the cluster: nothing has changed then.
+    `progress` counts log entries. Raises InUse, with nothing changed, if the directory is locked or `peers`
+    shows that another node serves the cluster.
     """
     started_ns = env.clock.monotonic_ns()
     paths = Paths(plan.destination.root)
+
     with _locked(env, paths, plan) as current:
         if (report := earlier_result(env, paths, current)) is not None:
             return report
         with _replacing(env, paths, current, peers):
             plan, copied, adopted = _install(env, paths, current, peers.seen, progress)
         _remember(env, paths, plan, copied)
+
     seconds = (env.clock.monotonic_ns() - started_ns) / 1e9
     copied_bytes = sum(original.size for original in copied)
     return RestoreReport(
@@ -108,7 +124,7 @@ def execute_plan(
 
 
 def earlier_result(env: Env, paths: Paths, plan: RestorePlan) -> RestoreReport | None:
-    """The report of a restore that has nothing to do, because the directory holds its result."""
+    """Return a report if the directory already holds the plan's result, or None if the restore must run."""
     done = read_restored(env, paths)
     if done is None or done.fingerprint != plan.fingerprint or plan.destination.again:
         return None
@@ -119,7 +135,10 @@ def earlier_result(env: Env, paths: Paths, plan: RestorePlan) -> RestoreReport |
 def _install(
     env: Env, paths: Paths, plan: RestorePlan, seen_by_peers: Seen, progress: Progress | None
 ) -> tuple[RestorePlan, list[Original], Adopted]:
-    """Build the new state and swap it in. After a failure before the swap, execute the plan's fallback."""
+    """Build the new state and swap it in. After a failure before the swap, execute the plan's fallback.
+
+    Returns the plan that was executed, the files that were copied, and the installed state.
+    """
     disk, staging = env.disk, swap.staging(paths)
     try:
         used, copied = _stage_base(env, plan, staging.store)
@@ -134,6 +153,7 @@ def _install(
         if plan.fallback is None or disk.exists(paths.journal) or not disk.exists(staging.root):
             raise
         notes = (*plan.fallback.notes, f"{plan.path.snapshot.directory} is not used: {error}")
+
     disk.remove_tree(staging.root)
     return _install(env, paths, replace(plan.fallback, notes=notes), seen_by_peers, progress)
 
@@ -141,10 +161,13 @@ def _install(
 def execute_automatic(
     env: Env, plan: RestorePlan, progress: Progress | None = None, copying: Progress = no_progress
 ) -> RestorePlan:
-    """Execute the plan of an automatic restore, and return the plan that was executed. Applications wait for
-    it, so it counts no rows. `progress` counts log entries, and `copying` bytes."""
+    """Execute the plan of an automatic restore, and return the plan that was finally used.
+
+    An application is waiting, so no rows are counted. `progress` counts log entries, and `copying` bytes.
+    """
     paths = Paths(plan.destination.root)
     store = swap.staging(paths).store
+
     with _locked(env, paths, plan) as current:
         with _replacing(env, paths, current, NO_PEERS):
             plan, copied = _stage_base(env, current, store, copying)
@@ -157,6 +180,7 @@ def execute_automatic(
 
 
 def _remember(env: Env, paths: Paths, plan: RestorePlan, copied: list[Original]) -> None:
+    """Record the copied table files, so that the next backup's check need not download them again."""
     if not plan.destination.as_new_cluster:  # a new cluster needs another repository
         backup = plan.path.snapshot.manifest.snapshot_id
         downloaded.remember(env.disk, paths, plan.request.repo, backup, copied)
@@ -179,6 +203,7 @@ def _replacing(env: Env, paths: Paths, plan: RestorePlan, peers: PeerReplies) ->
     disk = env.disk
     check_replaceable(env, paths, plan)
     peers.refuse_if_serving(plan.path.cut.history.cluster_id)
+
     try:
         yield
     except (NeumannError, OSError) as error:
@@ -192,7 +217,7 @@ def _replacing(env: Env, paths: Paths, plan: RestorePlan, peers: PeerReplies) ->
 
 
 def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSError:
-    """An error before the live state was touched, with a remedy."""
+    """Translate an error from before the swap into one with a remedy, or return it unchanged."""
     if isinstance(error, FileNotFoundError):
         return Unavailable(
             f"{error.filename} was there when this was planned, and is gone; {paths.root} is unchanged",
@@ -202,7 +227,7 @@ def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSEr
         return DiskFull(
             f"{paths.root}: {error.strerror}; what was there is unchanged", remedy="free disk space"
         )
-    if isinstance(error, DiskFull):  # of a helper
+    if isinstance(error, DiskFull):  # raised by a helper process
         return DiskFull(
             f"{paths.root}: {error.message}; what was there is unchanged", remedy="free disk space"
         )
@@ -226,8 +251,7 @@ def check_replaceable(env: Env, paths: Paths, plan: RestorePlan) -> None:
 
 
 def _check_new(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:
-    """RefusedByState if `--to` names a directory that holds anything else. `allowed` are the names that may
-    be there, such as the debris of a killed restore."""
+    """Raise RefusedByState if the `--to` directory has entries other than the `allowed` ones."""
     if set(disk.list(paths.root)) - allowed - names.OF_FILE_SYSTEM:
         raise RefusedByState(
             f"--to {paths.root} is not empty", remedy="name a new directory", detail={"reason": "not_empty"}
@@ -235,7 +259,7 @@ def _check_new(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:
 
 
 def _refuse_foreign(disk: Disk, paths: Paths) -> None:
-    """RefusedByState for a directory with unknown files and no sign that a node has ever used it."""
+    """Raise RefusedByState for a directory with unknown files and no sign that a node has ever used it."""
     unknown = [name for name in disk.list(paths.root) if names.is_foreign(name)]
     if not unknown or any(map(disk.exists, (paths.raft, paths.aside, paths.journal))):
         return
@@ -247,8 +271,11 @@ def _refuse_foreign(disk: Disk, paths: Paths) -> None:
 
 
 def _log_end(disk: Disk, paths: Paths, done: Restored, is_to: bool) -> int:
-    """Where the log of a restored directory ends now. RefusedByState if a part of its state is missing: the
-    rest may have new entries, and is not replaced without `--again`."""
+    """Return the last index in the log of a directory that was restored earlier.
+
+    Raises RefusedByState if some of its state is missing. The rest may have new entries, so it is not
+    replaced without `--again`.
+    """
     catalog = Catalog(disk, paths.wal)
     if what := _find_corruption(disk, paths, catalog, done):
         remedy = (
@@ -262,9 +289,10 @@ def _log_end(disk: Disk, paths: Paths, done: Restored, is_to: bool) -> int:
 
 
 def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, done: Restored) -> str:
-    """What is missing that a node needs for its start, "" for nothing."""
+    """Describe what a restored directory lacks for a node to start, or return "" if it lacks nothing."""
     if not disk.exists(paths.vote):
         return f"{paths.vote} is missing"
+
     try:
         manifest = load_newest(disk, paths.store)
     except Corrupt as error:
@@ -273,6 +301,7 @@ def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, done: Restored)
         return f"{paths.store} holds no state"
     if manifest.history.timeline != done.timeline:
         return f"{paths.store} is of timeline {manifest.history.timeline}, and not of {done.timeline}"
+
     log = catalog.segments(done.timeline)
     if not log or log[0].previous.index > manifest.point.index:
         return f"{paths.wal} does not hold the log after index {manifest.point.index}"
@@ -280,8 +309,11 @@ def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, done: Restored)
 
 
 def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
-    """RefusedByState if this command comes from advice that is out of date: the member's log here does not
-    end at `index` any more. 0 means that there was none, and None skips the check."""
+    """Raise RefusedByState unless the member's log in this directory ends at `index`.
+
+    This guards against recovery instructions that have become outdated since they were printed. An `index` of
+    0 means that there was no log, and None skips the check.
+    """
     now = log_end(disk, paths)[1] if has_member_state(disk, paths) else 0
     if index not in (None, now):
         raise RefusedByState(
@@ -292,7 +324,7 @@ def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
 
 
 def read_restored(env: Env, paths: Paths) -> Restored | None:
-    """The record of what this directory was restored from. None if there is none, or if it is corrupt."""
+    """Return the record of the restore that created this state, or None if it is missing or corrupt."""
     path = paths.restored
     try:
         return restored_format.decode(read_file(env.disk, path), path)
@@ -310,6 +342,7 @@ def _plan_again(env: Env, plan: RestorePlan) -> RestorePlan:
 
 
 def _new_timeline(env: Env, plan: RestorePlan, seen_by_peers: Seen) -> tuple[SoleVoter, Fork]:
+    """Return the only member of the new timeline, and how that timeline branches off."""
     destination = plan.destination
     fork = Fork(
         _reason(plan),
@@ -322,7 +355,7 @@ def _new_timeline(env: Env, plan: RestorePlan, seen_by_peers: Seen) -> tuple[Sol
 
 
 def _reason(plan: RestorePlan) -> str:
-    """The reason in the new timeline's history. It tells later restores what this one meant to keep."""
+    """Return the reason for the history file, which tells later restores what this one meant to keep."""
     request = plan.request
     if request.target.kind is not TargetKind.LATEST or plan.destination.as_new_cluster:
         return f"restored to {request.target.text}"
@@ -332,7 +365,10 @@ def _reason(plan: RestorePlan) -> str:
 
 
 def replay_into(disk: Disk, plan: Plan, directory: str, progress: Progress | None) -> Manifest:
-    """Add the table files of the plan's log to those from `copy_base`. `progress` counts log entries."""
+    """Replay the plan's log onto the table files from `copy_base`, and return the manifest at the cut.
+
+    `progress` counts log entries.
+    """
     path = plan.path
     replay = Replay(disk, directory, path.snapshot.manifest, path.stretches)
     reached = replay.run(plan.catalog, path.parts, path.cut.history, progress)
@@ -344,6 +380,7 @@ def replay_into(disk: Disk, plan: Plan, directory: str, progress: Progress | Non
 def _stage_base(
     env: Env, plan: RestorePlan, directory: str, copying: Progress = no_progress
 ) -> tuple[RestorePlan, list[Original]]:
+    """Run `copy_base` for a restore, whose plan keeps its destination if the base snapshot changes."""
     destination = plan.destination
     reuse = destination.reused_directories(env.disk)
     used, copied = copy_base(env, plan, directory, destination.root, reuse, copying)
@@ -360,10 +397,15 @@ def copy_base(
     reuse: Sequence[str] = (),
     copying: Progress = no_progress,
 ) -> tuple[Plan, list[Original]]:
-    """Copy the plan's snapshot, or an older one if it is corrupt, into a new directory, as `copy_tables`
-    does. Returns the plan that begins there, and the files that were copied."""
+    """Copy the plan's base snapshot into a new directory. If it is corrupt, plan again with an older one.
+
+    Returns the plan whose snapshot was copied, and the copied files. See `copy_tables` for `root` and
+    `reuse`.
+    """
     disk = env.disk
     disk.make_dirs(directory)
+
+    # The empty initial state has no directory, and nothing to copy.
     while (base := plan.path.snapshot).directory:
         try:
             return plan, copy_tables(
@@ -379,6 +421,8 @@ def copy_base(
             )
         except Corrupt as error:
             plan = plan_without_base(plan, error)
+
+        # Keep only the files that the next snapshot shares with the corrupt one.
         shared = {names.table_name(ref.digest) for ref in plan.path.snapshot.manifest.tables}
         for name in sorted(set(disk.list(directory)) - shared):
             disk.unlink(f"{directory}/{name}")
@@ -386,14 +430,14 @@ def copy_base(
 
 
 def _check_own_cluster(env: Env, paths: Paths, plan: RestorePlan) -> None:
-    """Refuse to replace a member of another cluster: the operator has named the wrong directory or
-    archive."""
+    """Refuse to replace a member of another cluster: either the directory or the archive is the wrong one."""
     if not has_member_state(env.disk, paths) or not env.disk.exists(paths.identity):
         return
     try:
         own = read_identity(env.disk, paths)
-    except Corrupt:  # a restore is the way out of that
+    except Corrupt:  # A restore is the remedy for a corrupt identity.
         return
+
     cluster_id = plan.path.cut.history.cluster_id
     if own.cluster_id != cluster_id and not plan.destination.as_new_cluster:
         rejoin = admin_command("rejoin", "--data-dir", paths.root)

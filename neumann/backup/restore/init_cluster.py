@@ -1,4 +1,8 @@
-"""`neumann-admin init-cluster --bootstrap`: starts a cluster from this node.
+"""Starts a cluster from this node, for `neumann-admin init-cluster --bootstrap`.
+
+The action depends on what the data directory holds. A *vote* is Raft's vote file, which makes the directory a
+member of a cluster. To *adopt* data is to make them the start of a new timeline, with this node as its only
+member (data_directory/adopt.py).
 
 in the data directory            what happens
 a vote, and this node alone      nothing: it was done before, and the command may be repeated
@@ -87,8 +91,18 @@ class InitOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class InitRequest:
-    """The options of init-cluster. `peers` are the other configured nodes. `aside` is a directory
-    with a member's state that a restore has left: continue from there. `if_log_end`: see `refuse_changed`."""
+    """The options of init-cluster.
+
+    Attributes:
+        peers: The addresses of the other configured nodes, by node id.
+        snapshot_id: The snapshot to adopt instead of the newest state.
+        new_timeline: Whether an existing member shall continue alone, on a new timeline.
+        aside: A directory with a member's state that a restore has set aside, from which to continue.
+        if_log_end: If set, the command is refused unless the member's log ends at this index.
+        backup: Names the repository, which may record a newer membership than the data directory.
+        are_peers_unknown: Set with `aside` if there is no configuration. The members that the directory
+            records are then queried instead of `peers`.
+    """
 
     data_dir: str
     node_id: str
@@ -101,9 +115,7 @@ class InitRequest:
     aside: str = ""
     if_log_end: int | None = None
     backup: BackupConfig = field(default_factory=BackupConfig)
-    """Names the repository, which may record a newer membership than the data directory."""
     are_peers_unknown: bool = False
-    """Set with `aside` if there is no configuration. The recorded members are then queried instead."""
 
     @property
     def voter(self) -> SoleVoter:
@@ -112,7 +124,12 @@ class InitRequest:
 
 
 class InitReport(NamedTuple):
-    """`base` is the manifest that the node starts from, `text` a summary for the operator."""
+    """The result of init-cluster.
+
+    Attributes:
+        text: A summary for the operator.
+        base: The manifest from which the node starts.
+    """
 
     outcome: InitOutcome
     text: str
@@ -123,10 +140,11 @@ class InitReport(NamedTuple):
 
 
 async def init_cluster(env: Env, request: InitRequest) -> InitReport:
-    """Begin a cluster, under the directory's lock. A refusal changes nothing."""
+    """Start a cluster as the module's table says, under the directory's lock. A refusal changes nothing."""
     disk, paths = env.disk, Paths(request.data_dir)
     if not disk.exists(paths.journal):  # An interrupted adoption may have moved half of a tarball.
         _check_directory(disk, paths, request)  # before the lock creates a file there
+
     disk.make_dirs(paths.root)
     entries_before = disk.list(paths.root)
     lock = disk.lock(paths.lock)
@@ -137,6 +155,8 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
             return await _adopt_tarball(env, paths, request, unpacked)
         if request.aside:
             return await _new_timeline(env, paths, Paths(request.aside), request, "aside-return")
+
+        # The directory is a member, or was one and has lost its vote.
         if disk.exists(paths.vote) and not request.new_timeline:
             return _already(disk, paths, request.node_id)
         if has_member_state(disk, paths):
@@ -149,6 +169,8 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
                     + continue_alone(paths.root, request.node_id),
                 )
             return await _new_timeline(env, paths, paths, request, "init-cluster --new-timeline")
+
+        # The directory is not a member.
         if request.new_timeline:
             raise RefusedByState(f"{paths.root} is not a member of a cluster", remedy="omit --new-timeline")
         if request.snapshot_id or newest_data(disk, paths) is not None:
@@ -162,15 +184,20 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
 
 
 def _check_directory(disk: Disk, paths: Paths, request: InitRequest) -> Paths | None:
-    """Refuse unknown files, unless they are a tarball that can be adopted. Returns its data directory."""
+    """Refuse unknown files, unless they are an unpacked tarball that can be adopted.
+
+    Returns the data directory inside that tarball, or None if there are no unknown files.
+    """
     unknown = ", ".join(filter(names.is_foreign, disk.list(paths.root)))
     if not unknown:
         return None
+
     nested = tarball.nested_data(disk, paths)
     if nested is None:
         raise RefusedByState(
             f"{paths.root} contains unknown files: {unknown}", remedy="move it elsewhere first"
         )
+
     if not tarball.is_alone(disk, paths):
         problem, remedy = "beside other files", "unpack it into an empty data directory, or move it away"
     elif has_member_state(disk, nested) or has_log(disk, nested):
@@ -186,12 +213,14 @@ def _check_directory(disk: Disk, paths: Paths, request: InitRequest) -> Paths | 
 
 
 def _already(disk: Disk, paths: Paths, node_id: str) -> InitReport:
+    """Report that this node is already a sole voter. Raises RefusedByState for any other member."""
     manifest = load_newest(disk, paths.store)
     if manifest is None or manifest.configuration.voters != (node_id,):
         raise RefusedByState(
             f"{paths.root} is the state of a member, which init-cluster does not replace",
             remedy="start the node; if its cluster has permanently lost quorum, use --new-timeline",
         )
+
     history = manifest.history
     text = (
         f"already initialised: cluster {history.cluster_id.hex()}, timeline {history.timeline}; "
@@ -201,13 +230,16 @@ def _already(disk: Disk, paths: Paths, node_id: str) -> InitReport:
 
 
 async def _adopt_tarball(env: Env, paths: Paths, request: InitRequest, unpacked: Paths) -> InitReport:
+    """Adopt a snapshot of the tarball whose data directory is `unpacked`, and set the tarball aside."""
     if not request.snapshot_id and newest_data(env.disk, paths, unpacked) is None:
         raise NotFound(f"{unpacked.root} holds no snapshot", remedy="unpack the whole tarball again")
+
     try:
         report = await _adopt(env, paths, request, unpacked)
     except Corrupt:
         swap.finish_or_undo(env.disk, paths.root)  # removes the links to the tarball's table files
         raise
+
     assert report.adopted is not None
     aside = f"{paths.aside}/{report.adopted.aside_id}"
     note = f"the unpacked tarball was moved to {aside}; its configuration was not applied"
@@ -215,27 +247,32 @@ async def _adopt_tarball(env: Env, paths: Paths, request: InitRequest, unpacked:
 
 
 async def _adopt(env: Env, paths: Paths, request: InitRequest, unpacked: Paths | None = None) -> InitReport:
+    """Adopt the requested or the newest snapshot, unless a peer still serves its cluster."""
     snapshots = find_data(env.disk, unpacked or paths)
     if not snapshots:
         raise NotFound(f"{paths.root} holds no snapshot {request.snapshot_id}")
+
     roster = await _roster(env, request, snapshots[0].manifest)
     seen = await refuse_living_cluster(env.net, roster, snapshots[0].manifest.history.cluster_id)
+
     adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id, unpacked)
     return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted, roster.notes)
 
 
 async def _roster(env: Env, request: InitRequest, manifest: Manifest) -> Roster:
+    """Return the nodes to query: the configured peers, and the recorded members of the manifest's cluster."""
     paths, cluster_id = Paths(request.data_dir), manifest.history.cluster_id
     recorded = await find_membership(env, request.backup, paths, cluster_id, [Membership.of(manifest)])
     return roster_of(request.node_id, request.address, request.peers, recorded)
 
 
 async def _query_peers(env: Env, request: InitRequest) -> dict[str, WhoReply]:
-    """The reports of the configured peers that respond. All are queried concurrently."""
+    """Query the configured peers concurrently, and return the reports of those that respond."""
     peers = sorted(request.peers.items())
     results = await asyncio.gather(
         *(query_peer(env.net, address) for _, address in peers), return_exceptions=True
     )
+
     reports: dict[str, WhoReply] = {}
     for (node_id, address), result in zip(peers, results, strict=True):
         if isinstance(result, NeumannError):
@@ -248,9 +285,11 @@ async def _query_peers(env: Env, request: InitRequest) -> dict[str, WhoReply]:
 
 
 def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, WhoReply]) -> None:
-    """Refuse if a configured peer belongs to a cluster, with or without a leader, or has data to begin one
-    with. A peer that does not respond does not block: on the first machine of a new cluster, the others have
-    not started yet."""
+    """Refuse if a peer belongs to a cluster, with or without a leader, or has data to start one with.
+
+    A peer that does not respond is no obstacle: on the first machine of a new cluster, the others have not
+    started yet.
+    """
     voting, holding = [], []
     for node_id, report in reports.items():
         if report["serves"]:
@@ -262,6 +301,7 @@ def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, WhoReply
             voting.append(node_id)
         elif report["data"] or report.get("log_alone"):
             holding.append(node_id)
+
     if voting:
         raise RefusedByState(
             f"{', '.join(voting)} votes in a cluster without quorum; an empty one would replace it",
@@ -277,10 +317,12 @@ def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, WhoReply
 
 
 async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
+    """Create an empty cluster, unless that would replace data here or on a peer."""
     if has_log(env.disk, paths):
         raise leftover_log_error(paths.root)
     reports = await _query_peers(env, request)
     _refuse_another_cluster(request, reports)
+
     levels = {node_id: report.get("supported_level", 0) for node_id, report in reports.items()}
     storage_id = env.entropy.token(ID_BYTES)
     base = empty_base(
@@ -294,22 +336,28 @@ async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
         initial_level(levels.get(node_id, 0) for node_id in request.peers),
     )
     write_member(env.disk, paths, base, request.node_id, storage_id, request.segment_bytes, 0)
+
     text = f"created a NEW, EMPTY cluster {base.history.cluster_id.hex()}; there were no data to adopt"
     return InitReport(InitOutcome.CREATED, text, base)
 
 
 def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
-    """The restore that has left the member's state in `old`. None if the node has not advanced since then, or
-    continues from that very state: it can be put back as it is."""
+    """Return the history record of the restore that abandoned the member's state in `old`.
+
+    Returns None if that state can be put back as it is: the node has not advanced since the restore, or
+    continues from that very state. Also returns None if the two states cannot be compared.
+    """
     try:
         now, then = load_newest(disk, paths.store), load_newest(disk, old.store)
     except Corrupt:
         return None
     if now is None or then is None or not disk.exists(old.vote):
         return None
+
     later = [record for record in now.history.records if then.history.record_of(record.timeline) is None]
     if not later or now.history.cluster_id != then.history.cluster_id:
         return None
+
     catalog = Catalog(disk, paths.wal)
     log = catalog.segments(now.history.timeline)
     has_advanced = bool(log) and catalog.scan(log[-1], bodies=False).last.index > now.history.base.index
@@ -334,6 +382,7 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
     with contextlib.suppress(Corrupt):  # no other node counts on this vote any more
         _, vote = TwoSlotFile(disk, old.vote, node_files.encode_vote_slot, node_files.decode_vote).read()
         seen |= Seen(term=vote.term)
+
     fresh = swap.staging(paths)
     disk.remove_tree(fresh.root)
     copy_tables(disk, directory, fresh.store, manifest.tables, paths.root)
@@ -341,6 +390,7 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
     reached = replay.run(catalog, parts, manifest.history)
     fork = Fork(reason, seen)
     adopted = begin_timeline(env, paths, reached, request.voter, fork)
+
     text = (
         f"adopted this member's state up to {reached.point.index}, {row_count(adopted.content.rows)}, "
         f"last write {time_text(reached.time_ns)}. What may be lost: writes after that point which the other "
@@ -351,14 +401,17 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
 
 
 def check_state(disk: Disk, params: CheckStateRequest) -> EmptyResult:
-    """A job for env/worker.py: Corrupt if --new-timeline can't continue with the state in `data_dir`."""
+    """Raise Corrupt if --new-timeline cannot continue with the state in `data_dir`. Runs as a helper job."""
     old = Paths(params["data_dir"])
     _own_state(disk, old, Catalog(disk, old.wal))
     return {}
 
 
 def _own_state(disk: Disk, old: Paths, catalog: Catalog) -> tuple[LocalSnapshot, list[LogPart]]:
-    """The newest intact snapshot of the member in `old`, and its own log after it."""
+    """Return the member's newest intact snapshot, and the ranges of its log after that snapshot.
+
+    `catalog` lists the member's log. Raises Corrupt if the two do not add up to its whole state.
+    """
     data, corruption = _newest_intact(disk, old)
     try:
         return data, _own_tail(disk, old, catalog, data.manifest)
@@ -367,14 +420,18 @@ def _own_state(disk: Disk, old: Paths, catalog: Catalog) -> tuple[LocalSnapshot,
 
 
 def _newest_intact(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
-    """The newest snapshot of the member in `old` whose tables are all good, in store/ or published. The log
-    may lead on from an older one too. Also returns the corruption of the newest, if any."""
+    """Return the newest snapshot, in store/ or published, whose table files are all intact.
+
+    An older snapshot is as good as the newest if the log continues from it. The second result describes the
+    corruption of the newest one, or is "".
+    """
     corruption = ""
     try:
         snapshots = find_data(disk, old)
     except WrongHistory:  # a copy of another snapshot is there too
         stored = load_newest(disk, old.store)
         snapshots = [LocalSnapshot(stored, old.store)] if stored is not None else []
+
     for data in snapshots:
         try:
             check_tables(disk, data.directory, data.manifest)
@@ -385,11 +442,15 @@ def _newest_intact(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
 
 
 def _own_tail(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) -> list[LogPart]:
-    """The node's own log after the manifest, as far as it is good. Corrupt if less is good than was
-    synced. Without a sync mark, the log must be intact up to its open segment."""
+    """Return the intact ranges of the member's log after the manifest.
+
+    Raises Corrupt if they end before the sync mark. Without a readable sync mark, the log must be intact up
+    to its open segment.
+    """
     cursor: LogPoint = manifest.point
     parts = []
     corruption, is_complete, timeline = "", False, manifest.history.timeline
+
     for segment in catalog.segments(timeline):
         scan = catalog.scan(segment, bodies=True)
         is_last = segment.first_index == catalog.first_indexes(timeline)[-1]
@@ -399,11 +460,14 @@ def _own_tail(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) ->
         if segment.first_index > cursor.index + 1:
             corruption = f"{segment.path} does not continue the log at {cursor.index}"
             break
+
         parts.append(LogPart(segment, len(manifest.history.records) - 1, cursor.index, scan.last.index))
         cursor = scan.last
         if scan.end is not End.SEALED:
             corruption = scan.corruption
             break
+
+    # The sync mark tells an unfinished write from the loss of entries that were durable.
     mark_file = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark)
     try:
         _, mark = mark_file.read()

@@ -1,7 +1,9 @@
 """Counts the archived writes that a restore discards, so that an operator sees them before confirming it.
 
-Those are the writes that `latest` has and the restored state lacks. They are on another branch than the
-target if an earlier restore has undone the target. In a conflict, the writes of every side count.
+Those are the writes that `latest` has and the restored state lacks. Usually they follow the *cut*, the last
+entry that is restored. If an earlier restore has undone the target, they are on another branch. If timelines
+conflict, each of them is a *side*, and the writes of every side count. Otherwise the timeline of `latest` is
+the only side.
 
 No restore needs this log. So the count is limited in time and bytes, and an error only makes it incomplete.
 """
@@ -59,6 +61,7 @@ class LaterWrites:
         is_other_branch: Whether the target is outside the history of one of those timelines.
         since_ns: The time of the last state that they share with the restored one.
         until_ns: The time at which their usable log ends, or 0 if that is unknown.
+        first: The earliest discarded write that was found.
         is_first_certain: Whether all the log before `first` was read.
         tables: The number of puts and deletes in each table.
         has_conditions: Whether a write had a condition. Only a replay could tell whether it was met.
@@ -81,7 +84,7 @@ class LaterWrites:
 
     @property
     def seconds(self) -> float | None:
-        """Return the span of time that is discarded, or None if it is unknown."""
+        """The length of the period that is discarded, or None if it is unknown."""
         return max(0, self.until_ns - self.since_ns) / 1e9 if self.until_ns else None
 
     def note_unread(self, reason: str) -> None:
@@ -101,7 +104,7 @@ class LaterWrites:
                 for op, table, key, _condition, *_ in rows
                 if op in (PUT, DELETE) and str(table) not in _BOOKKEEPING_TABLES
             ]
-        except (ValueError, TypeError):  # An entry that cannot be decoded has changed nothing (R3).
+        except (ValueError, TypeError):  # An entry that cannot be decoded has changed nothing.
             return
         if not written or is_expiry(command):  # The restored timeline expires its rows again.
             return
@@ -178,6 +181,7 @@ def _count(plan: Plan, limit: TimeLimit, later: LaterWrites) -> None:
 
 
 def _count_frame(frame: Frame, part: LogPart, later: LaterWrites) -> None:
+    """Add the frame's entries to `later`, as far as they are within `part`."""
     header = frame.header
     if header.kind is Kind.DATA:
         for index, command in enumerate(decode_body(frame.body) or (), header.first_index):
@@ -268,6 +272,7 @@ def _read_part(
 
 
 def _reason(error: Exception) -> str:
+    """Describe an error for `LaterWrites.unread`."""
     if isinstance(error, ColdObject):
         return _COLD
     if isinstance(error, OSError):  # Without its path, many files share one reason.

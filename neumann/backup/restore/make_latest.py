@@ -1,4 +1,4 @@
-"""`restore --make-latest`: records a restore in its repository, without starting a node.
+"""Records a restore in its repository without starting a node, for `restore --make-latest`.
 
 Ordinarily the restored node uploads its history file when it starts. An application without a volume never
 starts on that directory, so its next restore of `latest` would not know of the new timeline.
@@ -37,18 +37,22 @@ def require_repeatable(plan: RestorePlan) -> None:
 
 
 def upload_history(disk: Disk, report: RestoreReport, repository: RepositoryFiles) -> None:
-    """Make `latest` mean the state of this restore."""
+    """Upload the new timeline's history file, so that `latest` resolves to the restored state."""
     history = history_to_upload(disk, report, repository)
     name = names.history_name(history.timeline)
     push_bytes(name, history_format.encode(history), repository.folder(names.WAL))
 
 
 def history_to_upload(disk: Disk, report: RestoreReport, repository: RepositoryFiles) -> History:
-    """The history of this restore. Its upload can be repeated until the store has run again. After that it
-    would roll nothing back, so this raises RefusedByState."""
+    """Return the history of the timeline that this restore has created.
+
+    The command may be repeated until the store has run again. After that, the upload would roll nothing back,
+    so this raises RefusedByState.
+    """
     destination = report.plan.destination
     manifest = load_newest(disk, names.Paths(destination.root).store)
     assert manifest is not None, "the restore has written or checked it"
+
     if report.already and (report.has_advanced or _has_continued(repository, manifest.history)):
         change = "a new directory for --to" if destination.to else "--again"
         raise RefusedByState(
@@ -60,7 +64,7 @@ def history_to_upload(disk: Disk, report: RestoreReport, repository: RepositoryF
 
 
 def _has_continued(repository: RepositoryFiles, history: History) -> bool:
-    """Whether `latest` would be anything but the start of this timeline, even with its history file."""
+    """Return whether `latest` would not be the start of this timeline, even with its history file."""
     catalog = open_timelines(repository)
     catalog.add_history(history)
     meant = timelines.resolve(catalog, LATEST)

@@ -23,7 +23,7 @@ from neumann.storage.wal.segment_file import End, configuration_entries
 
 
 class Membership(NamedTuple):
-    """A configuration, and a position in the log at which it was in force. The maximum is the newest."""
+    """A cluster configuration, and a log position at which it was in force. Newer ones compare greater."""
 
     timeline: Timeline
     term: int
@@ -32,7 +32,7 @@ class Membership(NamedTuple):
 
     @classmethod
     def of(cls, manifest: Manifest) -> Membership:
-        """The membership at a snapshot."""
+        """Return the membership at a snapshot."""
         point = manifest.point
         return cls(manifest.history.timeline, point.term, point.index, manifest.configuration)
 
@@ -51,9 +51,13 @@ def newest_membership(
     snapshots: Iterable[Membership] = (),
     archive: Catalog | None = None,
 ) -> Recorded:
-    """Search the data directory and the archive. `snapshots` are of the manifests that the caller has read.
-    Only the log after the newest snapshot is read."""
+    """Return the cluster's newest membership in the data directory and the archive.
+
+    `snapshots` are the memberships of the manifests that the caller has already read.
+    """
     errors: list[str] = []
+
+    # Find the newest snapshot.
     found = list(snapshots)
     with _collecting(errors):
         manifests = kept_manifests(disk, paths.store)
@@ -63,6 +67,8 @@ def newest_membership(
             found = _on_current_timeline(archive, found)
     if not found:
         return Recorded(Configuration(), errors or [f"{paths.store} has no readable manifest"])
+
+    # Only the log after that snapshot can have a newer membership.
     base = max(found)
     with _collecting(errors):
         found.extend(_changes_after(base, Catalog(disk, "", tail=paths.wal)))
@@ -74,6 +80,7 @@ def newest_membership(
 
 @contextlib.contextmanager
 def _collecting(errors: list[str]) -> Iterator[None]:
+    """Suppress a NeumannError or an OSError of the block, and append its message to `errors`."""
     try:
         yield
     except NeumannError as error:
@@ -83,10 +90,11 @@ def _collecting(errors: list[str]) -> Iterator[None]:
 
 
 def _on_current_timeline(archive: Catalog, snapshots: list[Membership]) -> list[Membership]:
-    """The snapshots of the timeline that `latest` means, or else its start.
+    """Return the memberships on the current timeline, or an empty one at its start if it has no snapshot.
 
-    A higher timeline counts if the archive does not know it yet. If that of `latest` has neither log nor
-    snapshot, it records no members, so the live one below it counts.
+    The current timeline is that of `latest`, or a higher one that the archive does not know yet. If the
+    timeline of `latest` has neither log nor snapshot, it records no members. The next lower one that is
+    neither fenced nor retired is then used.
     """
     latest = timelines.current(archive)
     for timeline in sorted({*archive.timelines, *(one.timeline for one in snapshots)}, reverse=True):
@@ -98,9 +106,10 @@ def _on_current_timeline(archive: Catalog, snapshots: list[Membership]) -> list[
 
 
 def _changes_after(base: Membership, log: Catalog) -> Iterator[Membership]:
-    """Yields the changes that can be read, and then raises Corrupt if others may be hidden."""
+    """Yield the readable membership changes after `base`, then raise Corrupt if others may be hidden."""
     timeline, first_index = base.timeline, base.log_index + 1
     unread = {index for _, index in log.keys(timeline, first_index, NO_END)}
+
     for segment in log.walk(timeline, first_index, bodies=True):
         scan = log.scan(segment, bodies=True)  # A plan has already scanned the segments that it replays.
         if scan.end is not End.BROKEN:
@@ -109,5 +118,6 @@ def _changes_after(base: Membership, log: Catalog) -> Iterator[Membership]:
             for header, configuration in configuration_entries(log.reader.read(segment), segment.path):
                 if header.last_index <= scan.last.index:
                     yield Membership(timeline, header.term, header.last_index, configuration)
+
     if unread:
         raise Corrupt(f"the segment at index {min(unread)} in {log.directory or log.tail} is unreadable")

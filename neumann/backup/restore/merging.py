@@ -1,8 +1,11 @@
-"""Finishes the compaction that was in progress in the backup of an automatic restore.
+"""Finishes, during an automatic restore, the compaction that was in progress when its backup was taken.
 
-An application without a volume takes one backup in each run, and may stop before another marker installs the
-compaction that this backup has chosen. Each run would then add a table file to all later restores. A new
-timeline has one member, from which all others get their table files, so a restore may choose its layout (R5).
+A compaction merges table files. One snapshot marker chooses its inputs, and a later one installs its result.
+An application without a volume takes one backup each time it runs, and may stop before that later marker.
+Every run would then add a table file to all later restores.
+
+Replicas must have the same table files (R5 in docs/internals/architecture.md). A restore may still change
+them, because a new timeline has one member, from which all others get theirs.
 
 The application waits for the restore. So a large merge is left to the node, which chooses it again and runs
 it while it serves, unless the number of table files shows that earlier runs were too short for that.
@@ -23,20 +26,26 @@ OVERDUE_FILES = 2 * compaction.FAN
 def finish_compaction(
     disk: Disk, directory: str, backup: Manifest, reached: Manifest, spare: int
 ) -> Manifest:
-    """`reached` with the compaction of `backup` installed. `directory` has its verified table files.
+    """Run the pending compaction of `backup` if that is worthwhile, and return the resulting manifest.
 
-    A restore must not fail for the sake of a merge, so nothing changes unless `spare` bytes would stay free.
+    Args:
+        directory: Holds the verified table files of `reached`.
+        backup: The manifest from which the replay started.
+        reached: The manifest after the replay, which is returned as it is if nothing is merged.
+        spare: The bytes that must stay free, because a restore must not fail for the sake of a merge.
     """
     inputs = compaction.inputs_of(backup)
     # A long replay may have merged some of the inputs already.
     if backup.compaction is None or not set(inputs) <= set(reached.tables):
         return reached
+
     waiting_files = backup.tables.index(inputs[-1]) + 1
     is_overdue = waiting_files >= OVERDUE_FILES and not compaction.is_optional(backup)
     if not (compaction.is_small(inputs) or is_overdue):
         return reached
     if disk.free_bytes(directory) < spare + 2 * sum(table.raw_bytes for table in inputs):
         return reached
+
     params: MergeRequest = {
         "directory": directory,
         "block_bytes": backup.block_bytes,
@@ -45,6 +54,7 @@ def finish_compaction(
     }
     fields = helper_jobs.merge(disk, params)["table"]
     tables = compaction.install(reached.tables, backup.compaction, TableRef(*fields) if fields else None)
+
     for table in sorted(set(inputs) - set(tables)):
         disk.unlink(f"{directory}/{names.table_name(table.digest)}")
     return reached._replace(tables=tables)

@@ -1,4 +1,8 @@
-"""The notes of a plan, which tell the operator what a restore leaves out, and why."""
+"""Writes the notes of a restore's plan, which tell the operator what the restore omits, and why.
+
+The notes describe a *recovery path*: a snapshot, and the log from there to the *cut*, the last entry that is
+restored. plan.py collects them, and the commands print them.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ WARNING = "warning: "
 
 
 def notes_on_path(catalog: Catalog, path: RecoveryPath, running: Running) -> list[str]:
-    """`running` is NOT_RUNNING if the operator has named the timeline."""
+    """Return the notes on a recovery path. Pass NOT_RUNNING if the operator has named the timeline."""
     notes = [f"not used: {error.message}" for error in path.rejected]
     notes += catalog.unused_tail + _notes_on_tail(catalog, path) + _notes_on_restores(catalog, path)
     if path.note:
@@ -36,16 +40,21 @@ def notes_on_path(catalog: Catalog, path: RecoveryPath, running: Running) -> lis
 
 
 def notes_on_missing_log(directory: str, path: RecoveryPath, has_snapshots: bool) -> list[str]:
-    """For a source without a log, if the cluster archived its log or the source has no snapshots either.
-    `latest` means the end of that log: NotFound, unless a node's own log supplies entries."""
+    """Check a restore from a source that has no log, and return a note if a log was expected.
+
+    A log is expected if the cluster archived it, or if the source has no snapshots either. `latest` means the
+    end of that log, so this raises NotFound, unless a node's own log supplies entries.
+    """
     manifest, is_nothing = path.snapshot.manifest, not path.snapshot.directory
     if path.target.kind is not TargetKind.LATEST:
         return []
     if has_snapshots and not (manifest.archiving.on or is_nothing):
         return []
+
     what = describe_lost_log(directory, manifest.snapshot_id if manifest.archiving.on else "")
     if path.parts:
         return [f"{what}: what is in no node's own log is not restored"]
+
     alone = "" if is_nothing else f" --until-index {path.cut.index} takes the snapshot alone"
     raise NotFound(
         what,
@@ -55,7 +64,7 @@ def notes_on_missing_log(directory: str, path: RecoveryPath, has_snapshots: bool
 
 
 def _notes_on_tail(catalog: Catalog, path: RecoveryPath) -> list[str]:
-    """Only committed entries are archived (R6). Those in a node's own log may not be committed."""
+    """Point out entries from a node's own log. Unlike archived entries, they may not be committed."""
     tail = [part for part in path.parts if catalog.reader.is_tail(part.segment)]
     if not tail:
         return []
@@ -64,17 +73,21 @@ def _notes_on_tail(catalog: Catalog, path: RecoveryPath) -> list[str]:
 
 
 def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
-    """What earlier restores have undone: what of it this one leaves out, and what it brings back."""
+    """Describe the writes that earlier restores have undone."""
     cut, own = path.cut, path.cut.history.timeline
     notes = []
     if path.target.kind is TargetKind.LATEST and path.origin[0] != own:
         notes.append(f"nothing was written on timeline {own}")
+
+    # These writes stay undone: an ancestor made them after the point at which its child branched off.
     for parent, child in pairwise(cut.history.records):
         if writes_in(catalog, Span(parent.timeline, child.fork_index), counts_expiry=True) is Writes.SOME:
             notes.append(
                 f"what was written on timeline {parent.timeline} after index {child.fork_index} was left by "
                 f"the restore of {time_text(child.time_ns, 3)}: --timeline {parent.timeline} has it"
             )
+
+    # These writes come back: the cut is after the point at which a later timeline branched off.
     for history in catalog.histories.values():
         child = history.records[-1]
         is_before = child.parent == own and cut.time_ns <= child.time_ns
@@ -97,6 +110,7 @@ def timeline_to_name(catalog: Catalog, path: RecoveryPath) -> Timeline | None:
 
 
 def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
+    """Advise --timeline if the target depends on the cluster still running."""
     timeline = timeline_to_name(catalog, path)
     if timeline is None:
         return []
@@ -107,5 +121,5 @@ def _notes_on_running(catalog: Catalog, path: RecoveryPath) -> list[str]:
 
 
 def warnings_in(notes: Iterable[str]) -> list[str]:
-    """The notes that even a quiet command prints."""
+    """Return the notes that even a quiet command prints."""
     return [note for note in notes if note.startswith(WARNING)]

@@ -21,19 +21,27 @@ _QUERY_TIMEOUT_S = 2.0
 
 
 class PeerReplies(NamedTuple):
-    """What the other nodes report about a cluster: the highest timeline that they know, which of them
-    serve it, which did not respond, and which are running but did not report their state."""
+    """What the other nodes report about a cluster.
+
+    Attributes:
+        seen: The highest timeline that they know, which a new timeline must exceed.
+        serving: The nodes that serve the cluster.
+        silent: The nodes that did not respond.
+        denying: The configured peers that are running, but did not report their state.
+        outdated: The error to raise because the `peers` setting is out of date (`Roster.refusal`).
+    """
 
     seen: Seen
     serving: tuple[str, ...] = ()
     silent: tuple[str, ...] = ()
     denying: tuple[str, ...] = ()
     outdated: InUse | None = None
-    """The refusal of the `Roster`."""
 
     def refuse_if_serving(self, cluster_id: bytes) -> None:
-        """InUse if a peer serves the cluster, or may do so, now or when it returns. Silence alone does not
-        block."""
+        """Raise InUse if a peer serves the cluster, or may do so now or when it returns.
+
+        Silence alone is no reason to refuse.
+        """
         if self.serving:
             raise InUse(
                 f"cluster {cluster_id.hex()} is alive: {', '.join(self.serving)} serves it",
@@ -48,7 +56,7 @@ class PeerReplies(NamedTuple):
 
 
 def access_denied(peer: str) -> InUse:
-    """The error for a peer that is running, and will not report its state."""
+    """Return the error for a peer that is running, and will not report its state."""
     return InUse(
         f"a peer is running and does not report its state, so it may be serving a cluster: {peer}",
         remedy="stop it first, or give this node matching TLS settings and a certificate that it accepts; "
@@ -60,21 +68,25 @@ NO_PEERS = PeerReplies(Seen())
 
 
 async def refuse_living_cluster(net: Net, roster: Roster, cluster_id: bytes) -> Seen:
-    """InUse if one of these nodes serves this cluster. Returns the highest timeline that they know."""
+    """Raise InUse if one of these nodes may serve the cluster, or return the highest timeline they know."""
     replies = await query_peers(net, roster, cluster_id)
     replies.refuse_if_serving(cluster_id)
     return replies.seen
 
 
 async def query_peer(net: Net, address: str) -> WhoReply | None:
-    """The peer's report of its state, or None if nothing at the address reacts. Any other outcome, such as a
-    failed TLS handshake, is a NeumannError: it is not evidence that the peer is down."""
+    """Return the peer's report of its state, or None if nothing at the address responds.
+
+    Any other outcome, such as a failed TLS handshake, raises a NeumannError, because it is not evidence that
+    the peer is down.
+    """
     try:
         report = await net.call(address, "who", [], _QUERY_TIMEOUT_S)
     except NeumannError as error:
         if type(error) in (Unavailable, OutcomeUnknown) and not error.detail.get(REACHED):
             return None
         raise
+
     match report:
         case {"cluster_id": bytes(), "serves": bool()}:
             return cast("WhoReply", report)
@@ -100,6 +112,7 @@ async def query_peers(net: Net, roster: Roster, cluster_id: bytes) -> PeerReplie
             else:  # The address may have a new owner, and an operator cannot remove it from the log.
                 silent.append(node_id)
             return
+
         if report is None:
             silent.append(node_id)
         elif report["cluster_id"] == cluster_id:

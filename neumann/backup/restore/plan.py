@@ -1,9 +1,14 @@
-"""Plans the way to a recovery target: the snapshot, the log, and notes for the operator. Changes nothing.
+"""Plans how to reach a recovery target: from which snapshot, and through which log. Changes nothing.
 
-`PathFinder.plan` has the steps. It lists the archive, and `choose_base` tries one snapshot after another.
-For each, `find_path` (path.py) follows the log to the target.
+The core of a plan is its *recovery path*: a *base snapshot*, and the log from there to the *cut*, the last
+entry that is restored. `PathFinder.plan` finds it in these steps:
+    1. List the archived log and the backups.
+    2. Try one base snapshot after another (`choose_base`). For each, `find_path` follows the log.
+    3. Check that the path ends where the operator intends, and collect notes for the operator.
+    4. Refuse `latest` if there is *evidence* of lost log: a record or backup which shows that it went
+        further.
 
-That is enough to read the past. A restore also needs a destination (`destination.py`).
+A plan is enough to read a past state. A restore also needs a destination (destination.py).
 """
 
 from __future__ import annotations
@@ -65,8 +70,20 @@ BaseCheck = Callable[[Files, Snapshot], None]
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A recovery target, and where to look for it. A location is an absolute directory, `host:path`,
-    `s3://...`, or "" for none."""
+    """A recovery target, and where to look for it.
+
+    A location is an absolute directory, `host:path`, `s3://...`, or "" for none.
+
+    Attributes:
+        include_tail: A stopped node's directory, whose log is read in addition to the archive.
+        data_dir: A data directory whose snapshots may also serve as the base snapshot.
+        without: The id of a snapshot that must not serve as the base snapshot.
+        timeline: The timeline to follow, or "" to derive it from the target.
+        running: What is known about the cluster, if it is running.
+        block_bytes: The block size of table files, if the log is replayed from its first entry.
+        jobs: The number of files that are fetched at the same time; 0 leaves that to the backend.
+        is_automatic: Whether `restore_if_missing` asks for `latest`, and not an operator.
+    """
 
     target: Target
     repo: str = ""
@@ -74,17 +91,12 @@ class Request:
     snapshot_dir: str = ""
     include_tail: str = ""
     data_dir: str = ""
-    """A data directory whose snapshots may also serve as the base."""
     without: str = ""
-    """The id of a snapshot that must not serve as the base."""
     timeline: str = ""
     running: Running = NOT_RUNNING
     block_bytes: int = 32 * 1024
-    """The block size of table files, if the log is replayed from its first entry."""
     jobs: int = 0
-    """The number of files that are fetched at the same time; 0 leaves that to the backend."""
     is_automatic: bool = False
-    """Whether `restore_if_missing` asks for `latest`, and not an operator."""
 
     @property
     def chosen_timeline(self) -> str:
@@ -94,9 +106,15 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The way to a target. `notes` tell the operator what is left out, and why.
+    """A recovery path to a target, with what is needed to read it or to plan again.
 
     Leaving a `with` block stops the threads that fetch files. They start again if the plan reads more.
+
+    Attributes:
+        catalog: The archived log, including the files that have been downloaded.
+        notes: Tell the operator what is omitted, and why.
+        corrupt: The errors of the snapshots that have turned out to be corrupt, by directory.
+        memberships: The memberships at the snapshots that were read, which include the newest.
     """
 
     request: Request
@@ -105,9 +123,7 @@ class Plan:
     notes: tuple[str, ...]
     finder: PathFinder
     corrupt: Mapping[str, str]
-    """The directories of the snapshots that have turned out to be corrupt, each with its error."""
     memberships: tuple[Membership, ...]
-    """The memberships at the snapshots that were read, which include the newest."""
 
     def __enter__(self) -> Self:
         return self
@@ -117,8 +133,13 @@ class Plan:
 
 
 class Archive(NamedTuple):
-    """The log, the directory of the backups, and the names in that. An archive `is_unused` if a cluster has
-    claimed it, and was lost before it stored anything."""
+    """A listing of the log and the backups from which a plan can choose.
+
+    Attributes:
+        backups: The directory of the backups, or "".
+        listed: The names in that directory.
+        is_unused: Whether a cluster has claimed the repository, and was lost before it stored anything.
+    """
 
     catalog: Catalog
     backups: str
@@ -127,7 +148,13 @@ class Archive(NamedTuple):
 
 
 class Choice(NamedTuple):
-    """A path, notes on the snapshots that it leaves out, and whether the archive has a usable one."""
+    """The result of choosing a base snapshot.
+
+    Attributes:
+        notes: Explain why other snapshots are not used.
+        has_snapshots: Whether the archive has a usable backup.
+        divergence: The node's snapshots that were excluded because they do not continue the archive.
+    """
 
     path: RecoveryPath
     notes: list[str]
@@ -137,10 +164,16 @@ class Choice(NamedTuple):
 
 
 class PathFinder:
-    """Makes plans from the locations of `request`. `known` is cached metadata of the archive's segments.
-    Without a `check`, no table file is looked at. `recorded` reads the evidence of a lost end of the log.
-    `suspects` has the problem of each backup that is recorded as corrupt, by id. `lost_timelines` finds the
-    timelines of which only records are left. For `downloads`, see `Catalog`."""
+    """Makes plans from the locations of a request, and owns the threads that fetch their files.
+
+    Args:
+        check: Examines a base snapshot. Without it, no table file is looked at.
+        known: Cached metadata of the archive's segments.
+        recorded: Reads the evidence that the log has lost its end.
+        suspects: The problem of each backup that is recorded as corrupt, by id.
+        lost_timelines: Finds the timelines of which only records are left.
+        downloads: Shares downloaded log between the catalogs of one command.
+    """
 
     def __init__(
         self,
@@ -171,9 +204,14 @@ class PathFinder:
         evidence: lost_end.Evidence | None = None,
         lost: list[LostTimeline] | None = None,
     ) -> Plan:
-        """Raises what `find_path` raises, and NotFound for a missing location. The `catalog` of an earlier
-        plan has the log that it has downloaded. `corrupt` is as in `Plan`. `evidence` and `lost` are what a
-        first attempt has found of later log and of later timelines."""
+        """Return a plan. Raises the errors of `find_path`, and NotFound for a missing location.
+
+        Args:
+            catalog: The catalog of an earlier plan, to reuse the log that it has downloaded.
+            corrupt: The snapshots to reject, as in `Plan.corrupt`.
+            evidence: For this method's own retry: what the first attempt has found of later log.
+            lost: Likewise, the lost timelines that it has found.
+        """
         env, corrupt = self._env, corrupt or {}
         archive = self._list_archive(request, catalog)
         check = partial(self._check_base, corrupt)
@@ -187,9 +225,11 @@ class PathFinder:
                 raise
             choice = nearest
         choice = self._avoid_suspects(request, archive, check, choice)
+
         catalog, path = archive.catalog, choice.path
         notes = choice.notes + _check_target(request, archive, choice)
         notes += notes_on_path(catalog, path, NOT_RUNNING if request.timeline else request.running)
+
         is_first_attempt = lost is None
         if lost is None:
             evidence, lost = self._read_evidence(request, archive, path, choice.divergence)
@@ -198,6 +238,7 @@ class PathFinder:
                 return self.plan(request, None, corrupt, evidence, lost)
             _refuse_compressed(catalog)
             raise refusal
+
         for trace in lost:  # The new timeline must outrank a lost one, and reuse none of its indexes.
             path = path._replace(seen=path.seen | Seen(trace.timeline.counter, trace.reached_index))
         return Plan(request, catalog, path, tuple(notes), self, corrupt, choice.memberships)
@@ -205,6 +246,7 @@ class PathFinder:
     def _read_evidence(
         self, request: Request, archive: Archive, path: RecoveryPath, divergence: Divergence
     ) -> tuple[lost_end.Evidence | None, list[LostTimeline]]:
+        """Return the evidence of log after the cut, which only `latest` needs, and the lost timelines."""
         evidence, after_index = None, path.seen.index
         if request.target.kind is TargetKind.LATEST:
             diverged = [one.manifest.snapshot_id for one in divergence.snapshots]
@@ -215,10 +257,12 @@ class PathFinder:
         return evidence, self._lost_timelines(archive.catalog, after_index) if self._lost_timelines else []
 
     def _list_archive(self, request: Request, catalog: Catalog | None) -> Archive:
+        """List the backups, and also the log unless the caller has a catalog of it."""
         files = self._env.backends
         first_start = claim.unused_history(files, request.repo) if request.is_automatic else None
         source = _source(files, request, may_be_empty=first_start is not None)
         tail = sources.tail(files, request.include_tail)
+
         catalog = catalog or Catalog(
             files,
             source.wal_directory,
@@ -230,15 +274,20 @@ class PathFinder:
         )
         if first_start is not None:
             catalog.add_history(first_start)
+
         backups = source.snapshot_directory
         return Archive(catalog, backups, files.list(backups) if backups else [], first_start is not None)
 
     def _avoid_suspects(self, request: Request, archive: Archive, check: BaseCheck, choice: Choice) -> Choice:
-        """Start from a backup that is recorded as corrupt only if nothing else leads to the same state. The
-        record may come from reads that were wrong for a while, and the restore verifies every byte."""
+        """Replace a backup that is recorded as corrupt, if another snapshot leads to the same state.
+
+        Otherwise the backup is still used. The record may stem from a transient read error, and the restore
+        verifies every byte.
+        """
         directory, _, backup = choice.path.snapshot.directory.rpartition("/")
         if directory != archive.backups or backup not in self._suspects:
             return choice
+
         others = archive._replace(listed=[name for name in archive.listed if name not in self._suspects])
         with contextlib.suppress(*_REFUSALS):
             other = choose_base(self._env, request, others, check)
@@ -246,6 +295,7 @@ class PathFinder:
                 path = other.path._replace(seen=choice.path.seen, rejected=choice.path.rejected)
                 note = f"backup {backup} is not used: {self._suspects[backup]}"
                 return choice._replace(path=path, notes=[*other.notes, note])
+
         note = f"only backup {backup} leads to the target, so it is used although {self._suspects[backup]}"
         return choice._replace(notes=[*choice.notes, note])
 
@@ -267,6 +317,7 @@ def _refusal_for_loss(
     evidence: lost_end.Evidence | None,
     lost: list[LostTimeline],
 ) -> ArchiveGap | None:
+    """Return the error to raise if the path's end, or a timeline that supersedes it, has been lost."""
     if evidence is not None and evidence.shows_loss(catalog, path):
         return lost_end.refusal(catalog, path, evidence)
     if request.target.kind is TargetKind.LATEST and not request.timeline:
@@ -277,17 +328,17 @@ def _refusal_for_loss(
 
 
 def locate_base(files: Files, snapshot: Snapshot) -> None:
-    """The `BaseCheck` for table files that are verified later, while they are copied."""
+    """Check only that the table files are present: the `BaseCheck` for files that a copy verifies later."""
     require_listed_tables(files, snapshot.directory, snapshot.manifest.tables)
 
 
 def verify_base(files: Files, snapshot: Snapshot) -> None:
-    """The `BaseCheck` that reads every byte."""
+    """Read every byte of the table files: the thorough `BaseCheck`."""
     check_tables(files, snapshot.directory, snapshot.manifest)
 
 
 def plan_without_base(plan: Plan, error: Corrupt) -> Plan:
-    """Plan again, because the snapshot of `plan` is corrupt. Corrupt if no other one leads to the target."""
+    """Plan again without the plan's corrupt snapshot. Raises Corrupt if no other leads to the target."""
     corrupt = {**plan.corrupt, plan.path.snapshot.directory: str(error)}
     again = plan.finder.plan(plan.request, plan.catalog, corrupt)
     if again.path.cut.history != plan.path.cut.history:
@@ -296,11 +347,15 @@ def plan_without_base(plan: Plan, error: Corrupt) -> Plan:
 
 
 def check_repository_alone(plan: Plan) -> None:
-    """If the plan begins with a snapshot of the data directory, check that another machine can reach the same
-    target from the repository alone. The error is that machine's."""
+    """Check that another machine could reach the plan's target from the repository alone.
+
+    This matters only if the plan starts from a snapshot in the data directory. Raises the error that the
+    other machine would get.
+    """
     request, directory = plan.request, plan.path.snapshot.directory
     if not (request.repo and request.data_dir and directory.startswith(f"{request.data_dir}/")):
         return
+
     try:
         alone = plan.finder.plan(replace(request, data_dir=""))
         if alone.path.origin != plan.path.origin:
@@ -314,34 +369,44 @@ def check_repository_alone(plan: Plan) -> None:
 
 
 def _means_newest_backup(request: Request, catalog: Catalog) -> bool:
+    """Return whether the target is `latest` in a repository that keeps only backups, and no log."""
     return request.target.kind is TargetKind.LATEST and not catalog.tail and backups_only.is_on(catalog.names)
 
 
 def guess_base(
     env: Env, request: Request, archive: Archive, check: BaseCheck, count: int = CANDIDATES
 ) -> Choice | None:
-    """A shortcut for a repository with many backups: `choose_base` among the few that the target probably
-    needs. None if the others might change the result."""
+    """Run `choose_base` on only the few backups that the target probably needs.
+
+    This is a shortcut for a repository with many backups. Returns None if there are none to skip, or if the
+    skipped ones might change the result.
+    """
     catalog = archive.catalog
     if not (skipped := unlikely_backups(catalog, archive.listed, request.target, count)):
         return None
+
     known, likely = set(catalog.histories), [name for name in archive.listed if name not in skipped]
     try:
         choice = choose_base(env, request, archive._replace(listed=likely), check)
     except _REFUSALS:
         return None  # With all backups, a refusal can tell everything that is restorable instead.
+
     is_as_guessed = choice.has_snapshots and catalog.histories.keys() == known
     return choice if is_as_guessed and not has_nearer_base(skipped, choice.path) else None
 
 
 def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) -> Choice:
-    """The path from the newest snapshot that passes the `check`. If the target can't be reached without a
-    corrupt snapshot, Corrupt names the first one."""
+    """Choose the recovery path from the newest snapshot that passes the `check`.
+
+    If the target cannot be reached without a corrupt snapshot, raises Corrupt for the first one found.
+    """
     catalog, target = archive.catalog, request.target
     backups, incomplete = snapshots_in(env.backends, archive.backups, archive.listed)
     notes = list(incomplete)
     snapshots, divergence = _candidates(env, request, catalog, backups, notes)
     memberships = tuple(Membership.of(snapshot.manifest) for snapshot in snapshots)
+
+    # Each round drops a snapshot that fails the check, until one passes or no path is left.
     corruption: Corrupt | None = None
     while True:
         bases = snapshots + empty_snapshots(catalog, snapshots, request.block_bytes)
@@ -357,6 +422,7 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
                 warnings = divergence.warnings_for(None)
                 refusal.remedy = "; ".join(filter(None, [refusal.remedy, *incomplete, *warnings]))
             raise
+
         snapshot = path.snapshot
         try:
             if snapshot.directory:
@@ -366,10 +432,12 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
         except (Corrupt, FileNotFoundError) as error:
             notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")
             corruption = corruption or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")
+            # The path's copy of the snapshot has its `position` filled in, and the candidates do not.
             snapshots = [one for one in snapshots if one != snapshot._replace(position=(0, 0))]
 
 
 def _path_to_target(request: Request, catalog: Catalog, bases: list[Snapshot]) -> RecoveryPath:
+    """Find the path from one of `bases`. A refusal gets advice on timelines, unless one was named."""
     target, running = request.target, request.running.serving_timeline
     lineage = choose_lineage(catalog, target, request.timeline, running)
     try:
@@ -389,7 +457,10 @@ def _path_to_target(request: Request, catalog: Catalog, bases: list[Snapshot]) -
 def _candidates(
     env: Env, request: Request, catalog: Catalog, backups: list[Snapshot], notes: list[str]
 ) -> tuple[list[Snapshot], Divergence]:
-    """The backups and local snapshots that the request allows. Adds their timelines to the catalog."""
+    """Return the backups and local snapshots that may serve as the base, and those that have diverged.
+
+    Adds the snapshots' timelines to the catalog, and appends to `notes` why snapshots are not used.
+    """
     snapshots, divergence = list(backups), Divergence()
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
     if request.data_dir and not _means_newest_backup(request, catalog):
@@ -398,8 +469,10 @@ def _candidates(
         if request.target.kind is TargetKind.LATEST and not catalog.tail:
             divergence = find_divergence(env.disk, paths, catalog, local, backups)
         snapshots = [one for one in backups + local if one not in divergence.snapshots]
+
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
+
     snapshots = [one for one in snapshots if one.manifest.snapshot_id != request.without]
     if request.timeline:
         snapshots = _select_cluster(catalog, snapshots, request.timeline, notes)
@@ -413,6 +486,7 @@ def _check_target(request: Request, archive: Archive, choice: Choice) -> list[st
         _refuse_compressed(catalog)
     if request.target.kind is TargetKind.TIME:
         refuse_unreliable_time(catalog, path)
+
     if _means_newest_backup(request, catalog):
         is_named = bool(request.chosen_timeline)
         newest_backup.require_newest(catalog, archive.backups, path, is_timeline_named=is_named)
@@ -423,10 +497,14 @@ def _check_target(request: Request, archive: Archive, choice: Choice) -> list[st
 
 
 def _may_need_compressed(request: Request, catalog: Catalog, path: RecoveryPath) -> bool:
-    """Whether compressed files may continue the log, or have a timeline that the target would mean."""
+    """Return whether compressed files, which a restore cannot read, may change where the path ends.
+
+    They may continue the log, or belong to a timeline to which the target would resolve.
+    """
     kind, own = request.target.kind, path.cut.history.timeline
     if kind not in (TargetKind.LATEST, TargetKind.TIME):
         return False
+
     for name in compressed_files(catalog.names):
         timeline, index = (
             names.parse_segment(name) or names.parse_part(name) or (names.parse_history(name), 0)
@@ -454,7 +532,7 @@ def _source(files: Files, request: Request, *, may_be_empty: bool) -> sources.So
 def _select_cluster(
     catalog: Catalog, snapshots: list[Snapshot], timeline: str, notes: list[str]
 ) -> list[Snapshot]:
-    """A timeline names its cluster. Leave out files of other clusters in the same archive."""
+    """Narrow the catalog to the cluster that has this timeline, and return that cluster's snapshots."""
     cluster_id = timelines.find_timeline(catalog.histories, timeline).cluster_id
     others = sorted(catalog.cluster_ids() - {cluster_id})
     if others:
@@ -465,7 +543,7 @@ def _select_cluster(
 
 
 def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[str]) -> list[Snapshot]:
-    """The snapshots in the data directory that are of the archive's cluster, published or in store/."""
+    """Return the data directory's snapshots, published or in store/, that belong to the archive's cluster."""
     snapshots, unused = snapshots_in(env.disk, paths.snapshots)
     notes += unused
     try:
@@ -475,6 +553,7 @@ def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[s
         stored = None
     if stored is not None:
         snapshots.append(Snapshot(stored, paths.store, "store"))
+
     own = [
         snapshot for snapshot in snapshots if not clusters or snapshot.manifest.history.cluster_id in clusters
     ]

@@ -1,6 +1,7 @@
-"""The nodes that a command queries before it replaces a member's state: `peers`, and the recorded members.
+"""Decides which nodes a command queries before it replaces a member's state.
 
-`peers` alone is not enough, because it is out of date once machines have been replaced.
+The *roster* consists of the `peers` setting, and the members that the log and the snapshots record. `peers`
+alone is not enough, because it is out of date once machines have been replaced. peers.py sends the queries.
 """
 
 from __future__ import annotations
@@ -18,14 +19,18 @@ from neumann.format.peer_list import describe_difference, expected_peers, update
 
 @dataclass(frozen=True, slots=True)
 class Roster:
-    """The addresses of the other nodes, by node id, and what the operator must know about them."""
+    """The other nodes to query, and what the operator must know about them.
+
+    Attributes:
+        peers: The addresses of the configured peers, by node id.
+        unlisted: The addresses of the recorded members that `peers` lacks.
+        refusal: Set if no new timeline may begin until `peers` is updated.
+    """
 
     peers: Mapping[str, str] = field(default_factory=dict)
     unlisted: Mapping[str, str] = field(default_factory=dict)
-    """The recorded members that `peers` lacks."""
     notes: tuple[str, ...] = ()
     refusal: InUse | None = None
-    """Set if no new timeline may begin until `peers` is updated."""
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -34,17 +39,21 @@ class Roster:
 
 
 def roster_of(node_id: str, address: str, peers: Mapping[str, str], recorded: Recorded) -> Roster:
-    """Compare the `peers` of the node at this address with the recorded membership."""
+    """Build the roster of the node at this address, by comparing `peers` with the recorded membership."""
     configuration = recorded.configuration
     notes = [f"members that are not in `peers` may be overlooked: {error}" for error in recorded.errors]
     own = configuration.member(node_id)
-    if own is None or own.address != address:  # a trial or a new site, which may run beside production
+    if own is None or own.address != address:
+        # This is a trial restore or a new site, which may run beside production.
         return Roster(peers, notes=tuple(notes))
+
     expected = expected_peers(configuration, peers)
     unlisted = {other: expected[other] for other in sorted(expected.keys() - {node_id, *peers})}
     difference, step = describe_difference(node_id, peers, expected), update_step(configuration, expected)
     if difference:
         notes.append(f"{difference}; to match the recorded membership, {step}")
+
+    # Refuse if `peers` is evidently outdated, and the voters that it lacks form a quorum.
     # Without a removed node in it, `peers` may be short on purpose, to continue on fewer or other machines.
     names_removed = any(other in configuration.removed for other in peers)
     voters = [voter for voter in configuration.voters if voter in unlisted]
@@ -59,9 +68,11 @@ def roster_of(node_id: str, address: str, peers: Mapping[str, str], recorded: Re
 
 
 def roster_of_restore(disk: Disk, plan: RestorePlan) -> Roster:
-    """The roster of an operator's restore. A restore beside the cluster queries no node."""
+    """Return the roster of an operator's restore. With --to or --as-new-cluster, it is empty."""
     if plan.destination.is_restore_test:
         return Roster()
+
+    # A plan has a fallback if it uses snapshots that were merely found beside the log (sibling_snapshots.py).
     roster = _recorded_roster(disk, plan.fallback or plan)
     if plan.fallback is not None:  # A directory that the operator did not name must not prevent the restore.
         directory = plan.request.snapshot_dir
@@ -71,6 +82,7 @@ def roster_of_restore(disk: Disk, plan: RestorePlan) -> Roster:
                 f"{', '.join(sorted(overlooked))}; to query them, add --snapshot-dir {directory}"
             )
             roster = replace(roster, notes=(*roster.notes, note))
+
     if roster.refusal is None:
         return roster
     # A dry run only warns, because scripts use its exit code to check the archive.

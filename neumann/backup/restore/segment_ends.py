@@ -1,8 +1,10 @@
-"""Records where the segments end that an automatic restore has verified.
+"""Records the end of each segment that an automatic restore has verified, so the node need not read it.
 
-Until its first backup, the restored node has to confirm that those segments still lead to its timeline
-(protection/probe.py). Their last leader has recorded their ends, but a copy of the repository lacks that
-record, and the node gives up if it would have to read too many segments.
+Until its first backup, the restored node has to confirm that those segments still lead to its timeline. That
+is part of the *probe*, the leader's periodic check of its repository (node/protection/probe.py).
+
+A leader records the ends of its timeline's segments in a `ProbeCache`. But a copy of the repository lacks
+that record, and the probe gives up if it would have to read too many segments.
 """
 
 from __future__ import annotations
@@ -27,8 +29,10 @@ _UNRECORDED_MAX = 16
 
 
 def record_ends(repository: RepositoryFiles, plan: Plan, probed: Callable[[Timeline], ProbeCache]) -> None:
-    """Add the replayed segments to the records of their timelines. `probed` returns a record as the plan
-    has read it, which saves an ordinary start a request. A failure is only logged."""
+    """Add the replayed segments to the records that lack too many of them. A failure is only logged.
+
+    `probed` returns a timeline's record as the plan has read it, which saves an ordinary start a request.
+    """
     replayed = (part.segment for part in plan.path.parts if part.segment.path.endswith(names.SEGMENT))
     try:
         for timeline, group in groupby(replayed, lambda segment: segment.timeline):
@@ -52,7 +56,9 @@ def record_ends(repository: RepositoryFiles, plan: Plan, probed: Callable[[Timel
 def _add_ends(
     repository: RepositoryFiles, catalog: Catalog, timeline: Timeline, segments: dict[str, SegmentFile]
 ) -> None:
-    """What a leader has recorded stays, even during the restore, because it may be evidence of lost log."""
+    """Add the ends of these segments, given by file name, to the timeline's record."""
+    # Read the record again, and keep all that a leader has recorded, even during the restore. It may be
+    # evidence of lost log.
     cache = ProbeCache.read(repository, timeline)
     for name, segment in segments.items():
         scan = catalog.scan(segment, bodies=True)
