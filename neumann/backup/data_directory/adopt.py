@@ -127,16 +127,18 @@ def adopt(
 
     newest = newest_data(disk, paths, unpacked) if not snapshot_id else None
     wanted = newest.snapshot_id if newest is not None else snapshot_id
-    matching = [data for data in find_data(disk, unpacked or paths) if data.manifest.snapshot_id == wanted]
+    matching = [
+        snapshot for snapshot in find_data(disk, unpacked or paths) if snapshot.manifest.snapshot_id == wanted
+    ]
     if not matching:
         raise NotFound(f"{paths.root} holds no complete snapshot {snapshot_id}")
-    data = matching[0]
+    snapshot = matching[0]
 
-    fresh = swap.staging(paths)
-    disk.remove_tree(fresh.root)
-    copy_tables(disk, data.directory, fresh.store, data.manifest.tables, paths.root)
+    staging = swap.staging(paths)
+    disk.remove_tree(staging.root)
+    copy_tables(disk, snapshot.directory, staging.store, snapshot.manifest.tables, paths.root)
     also_aside = tarball.TOP_LEVEL if unpacked else ()
-    return begin_timeline(env, paths, data.manifest, voter, fork, also_aside=also_aside)
+    return begin_timeline(env, paths, snapshot.manifest, voter, fork, also_aside=also_aside)
 
 
 def find_data(disk: Disk, paths: Paths) -> list[LocalSnapshot]:
@@ -155,8 +157,8 @@ def find_data(disk: Disk, paths: Paths) -> list[LocalSnapshot]:
         if published.complete and published.manifest is not None:
             snapshots.append(LocalSnapshot(published.manifest, published.path))
 
-    _check_one_history(snapshots)
-    return sorted(snapshots, key=lambda data: _age(data.manifest), reverse=True)
+    _require_one_lineage(snapshots)
+    return sorted(snapshots, key=lambda snapshot: _recency(snapshot.manifest), reverse=True)
 
 
 def newest_data(disk: Disk, paths: Paths, unpacked: Paths | None = None) -> Manifest | None:
@@ -171,11 +173,15 @@ def newest_data(disk: Disk, paths: Paths, unpacked: Paths | None = None) -> Mani
 
     # Whatever is named for a higher index than the newest complete snapshot must be unusable.
     newer = [
-        f"{source.store}/{n}"
-        for n in disk.list(source.store)
-        if (names.parse_manifest(n) or (-1,))[0] > index
+        f"{source.store}/{name}"
+        for name in disk.list(source.store)
+        if (names.parse_manifest(name) or (-1,))[0] > index
     ]
-    newer += [p.path for p in list_published(disk, source.snapshots) if not p.complete and p.index > index]
+    newer += [
+        published.path
+        for published in list_published(disk, source.snapshots)
+        if not published.complete and published.index > index
+    ]
     if newer:
         remedy = "restore the missing files from a backup"
         if snapshots:
@@ -248,7 +254,7 @@ def leftover_log_error(root: str) -> RefusedByState:
     )
 
 
-def _age(manifest: Manifest) -> tuple[int, int]:
+def _recency(manifest: Manifest) -> tuple[int, int]:
     """Return a sort key that is greater for a newer snapshot: by number of ancestors, then by index.
 
     The snapshots may be on different timelines, as long as those descend from one another.
@@ -256,20 +262,20 @@ def _age(manifest: Manifest) -> tuple[int, int]:
     return len(manifest.history.records), manifest.point.index
 
 
-def _check_one_history(snapshots: list[LocalSnapshot]) -> None:
+def _require_one_lineage(snapshots: list[LocalSnapshot]) -> None:
     """Raise WrongHistory unless the snapshots belong to one timeline and its ancestors."""
     # Empty snapshots do not count: an interrupted start of a new cluster may have left one.
-    snapshots = [data for data in snapshots if data.manifest.point.index]
+    snapshots = [snapshot for snapshot in snapshots if snapshot.manifest.point.index]
     if not snapshots:
         return
 
-    newest = max(snapshots, key=lambda data: len(data.manifest.history.records))
-    for data in snapshots:
-        if not newest.manifest.history.descends_from(data.manifest.history):
+    newest = max(snapshots, key=lambda snapshot: len(snapshot.manifest.history.records))
+    for snapshot in snapshots:
+        if not newest.manifest.history.descends_from(snapshot.manifest.history):
             raise WrongHistory(
                 f"{newest.directory} is of cluster {newest.manifest.history.cluster_id.hex()} timeline "
-                f"{newest.manifest.history.timeline}, {data.directory} of cluster "
-                f"{data.manifest.history.cluster_id.hex()} timeline {data.manifest.history.timeline}",
+                f"{newest.manifest.history.timeline}, {snapshot.directory} of cluster "
+                f"{snapshot.manifest.history.cluster_id.hex()} timeline {snapshot.manifest.history.timeline}",
                 remedy="move away the one that shall not come back",
             )
 
@@ -292,8 +298,8 @@ def begin_timeline(
         fingerprint: Identifies what was restored. The default is the digest of the manifest's layout.
         also_aside: Other entries of the data directory that move to aside/ with the old state.
     """
-    disk, fresh = env.disk, swap.staging(paths)
-    content = read_content(disk, fresh.store, manifest)
+    disk, staging = env.disk, swap.staging(paths)
+    content = read_content(disk, staging.store, manifest)
     now_ns = env.clock.wall_ns()
     base = _stage_member(env, paths, manifest, voter, fork, now_ns)
 
@@ -308,8 +314,8 @@ def begin_timeline(
         content.digest,
         now_ns,
     )
-    write_new(disk, fresh.restored, restored_format.encode(record))
-    disk.sync_dir(fresh.raft)
+    write_new(disk, staging.restored, restored_format.encode(record))
+    disk.sync_dir(staging.raft)
 
     aside_id = swap.swap_in(disk, paths, purpose, now_ns, also_aside)
     return Adopted(manifest, base, content, aside_id, record)
@@ -338,8 +344,8 @@ def _stage_member(
     fork = fork._replace(seen=fork.seen | seen_on_disk(env.disk, paths))
     base = rebase(manifest, fork, member, now_ns=now_ns, random64=random64)
 
-    fresh = swap.staging(paths)
-    write_member(env.disk, fresh, base, voter.node_id, storage_id, voter.segment_bytes, base.point.term)
+    staging = swap.staging(paths)
+    write_member(env.disk, staging, base, voter.node_id, storage_id, voter.segment_bytes, base.point.term)
     return base
 
 
@@ -364,15 +370,15 @@ def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, rando
       to another timeline automatically.
     """
     old, cluster_id = manifest.history, fork.new_cluster_id
-    number = max(old.timeline.counter, fork.seen.number)
+    counter = max(old.timeline.counter, fork.seen.number)
     if manifest.ended is not None:  # to override the fencing, the timeline must outrank its successor
-        number = max(number, manifest.ended.successor.counter)
+        counter = max(counter, manifest.ended.successor.counter)
 
     fork_index, fork_time_ns = manifest.point.index, manifest.time_ns
     state_ns = fork_time_ns or old.records[-1].time_ns  # the empty initial state has no time of its own
     jump = index_jump(state_ns, now_ns) if fork.index_jump is None else fork.index_jump
     record = HistoryRecord(
-        Timeline(number + 1, random64) if cluster_id is None else Timeline(1, random64),
+        Timeline(counter + 1, random64) if cluster_id is None else Timeline(1, random64),
         old.timeline if cluster_id is None else None,
         fork_index,
         fork_time_ns,
@@ -384,13 +390,13 @@ def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, rando
     history = old.child(record) if cluster_id is None else History(cluster_id, (record,))
 
     pause_end_ns = now_ns + int(PAUSE_MAX_S) * _SECOND_NS
-    archived = manifest.archiving.on and cluster_id is None
+    keeps_archiving = manifest.archiving.on and cluster_id is None
     return manifest._replace(
         history=history,
         point=history.base,
         configuration=Configuration((member,)),
         pause=Pause("wal-replay", pause_end_ns, fork.reason) if fork.start_paused else None,
-        archiving=Archiving(True, history.base.index) if archived else Archiving(),
+        archiving=Archiving(True, history.base.index) if keeps_archiving else Archiving(),
         compaction=None,
         sessions=(),
         ended=None,
@@ -457,9 +463,9 @@ def write_member(
         files.make_dirs(paths.store)
         files.make_dirs(paths.raft)
         files.remove_tree(paths.wal)
-        for debris in (paths.identity, paths.sync_mark):
-            if files.exists(debris):
-                files.unlink(debris)
+        for leftover in (paths.identity, paths.sync_mark):
+            if files.exists(leftover):
+                files.unlink(leftover)
 
         write_manifest(files, paths.store, manifest)
         create_log(files, paths.raft, manifest, segment_bytes)

@@ -17,7 +17,7 @@ from neumann.storage.snapshot import publish
 from neumann.storage.store import pair
 
 _BOOTSTRAP = "init-cluster", "--bootstrap"
-_PUT_THERE = (
+_REPLACED_STORE_REMEDY = (
     f"to continue with what was put there: stop the node, move raft/ away, then {admin_command(*_BOOTSTRAP)}"
     "; to continue as a member of the cluster: neumann-admin rejoin"
 )
@@ -46,7 +46,7 @@ def check_lineage(disk: Disk, identity: Identity, manifest: Manifest, mark: Sync
         raise RefusedByState(
             f"{paths.store} is of cluster {history.cluster_id.hex()} timeline {history.timeline}, and this "
             f"node is a member of {identity.cluster_id.hex()} timeline {identity.timeline}",
-            remedy=_PUT_THERE,
+            remedy=_REPLACED_STORE_REMEDY,
         )
 
     # The sync mark in raft/ names a manifest that store/ once had.
@@ -55,6 +55,6 @@ def check_lineage(disk: Disk, identity: Identity, manifest: Manifest, mark: Sync
         raise RefusedByState(
             f"the store was replaced by an older one: {paths.store} is at {manifest.point.index}, and this "
             f"node had one at {mark.manifest_index} and a log up to {mark.index}",
-            remedy=f"{_PUT_THERE}; to keep every row, if no other node serves: "
+            remedy=f"{_REPLACED_STORE_REMEDY}; to keep every row, if no other node serves: "
             + continue_alone(paths.root, identity.node_id),
         )

@@ -58,13 +58,13 @@ def swap_in(disk: Disk, paths: Paths, purpose: str, now_ns: int, also_aside: Seq
 
     `also_aside` names other entries of the data directory that move with the old state.
     """
-    fresh = staging(paths)
-    inside = fresh.root.removeprefix(f"{paths.root}/")
+    staged = staging(paths)
+    relative_root = staged.root.removeprefix(f"{paths.root}/")
     old_id, moves = aside_moves(disk, paths, now_ns, also_aside)
-    installs = tuple((f"{inside}/{part}", part) for part in (names.RAFT, names.STORE))
+    installs = tuple((f"{relative_root}/{part}", part) for part in (names.RAFT, names.STORE))
     assert all(disk.exists(f"{paths.root}/{source}") for source, _ in installs)
 
-    renames.run(disk, paths, Journal(purpose, moves, installs, (inside,)))
+    renames.run(disk, paths, Journal(purpose, moves, installs, (relative_root,)))
     return old_id
 
 

@@ -50,20 +50,20 @@ class _Reporter:
         self._replay_began_ns = 0
         self.replay_s = 0.0
 
-    def planned(self) -> None:
+    def on_planned(self) -> None:
         self._replay_began_ns = self._clock.monotonic_ns()  # There may be no backup to copy.
 
-    def copied(self, done: int, total: int) -> None:
+    def on_copied(self, done: int, total: int) -> None:
         self._replay_began_ns = self._clock.monotonic_ns()
         self._state = f"copied {done / 1e6:,.0f} of {total / 1e6:,.0f} MB"
-        self.advanced()
+        self.report_if_due()
 
-    def replayed(self, done: int, total: int) -> None:
+    def on_replayed(self, done: int, total: int) -> None:
         self.replay_s = (self._clock.monotonic_ns() - self._replay_began_ns) / 1e9
         self._state = f"replayed {done:,} of {total:,} log entries"
-        self.advanced()
+        self.report_if_due()
 
-    def advanced(self) -> None:
+    def report_if_due(self) -> None:
         """Report the current state, unless the last report is too recent. Any thread may call this."""
         with self._lock:
             if (now_ns := self._clock.monotonic_ns()) >= self._due_ns:
@@ -95,7 +95,7 @@ def restore_latest(
 
     try:
         with (
-            activity.listening(reporter.advanced),
+            activity.listening(reporter.report_if_due),
             opened_in(env, location, key_file) as repository,
             planned_restore(env, request, Destination.of(config, to=to), repository) as plan,
         ):
@@ -105,8 +105,8 @@ def restore_latest(
                     remedy=f"close this store, move {config.node.data_dir} elsewhere, and open it with "
                     "its node_id, listen and peers",
                 )
-            reporter.planned()
-            executed = execute_automatic(env, plan, reporter.replayed, reporter.copied)
+            reporter.on_planned()
+            executed = execute_automatic(env, plan, reporter.on_replayed, reporter.on_copied)
     except WrongHistory as error:
         if is_conflict(error):
             error.remedy = f"two instances have written to this repository; {error.remedy}"

@@ -55,15 +55,15 @@ def find_divergence(
     """
     if not local or not disk.exists(paths.wal):
         return Divergence()
-    timeline = max(local, key=lambda one: one.manifest.point.index).manifest.history.timeline
+    timeline = max(local, key=lambda snapshot: snapshot.manifest.point.index).manifest.history.timeline
     if (end := committed_end(archive, timeline)) is None:
         return Divergence()
-    beyond = [
-        one
-        for one in local + backups
-        if one.manifest.history.timeline == timeline and one.manifest.point.index > end.index
+    beyond_archive = [
+        snapshot
+        for snapshot in local + backups
+        if snapshot.manifest.history.timeline == timeline and snapshot.manifest.point.index > end.index
     ]
-    if not beyond:
+    if not beyond_archive:
         return Divergence()
 
     # Compare the node's log with the archive, and tell which of those snapshots this node has taken.
@@ -73,11 +73,15 @@ def find_divergence(
         is_continued = has_point(log, timeline, end)
         if is_continued:
             return Divergence()
-        own = [one for one in beyond if one in local or has_point(log, timeline, one.manifest.point)]
+        taken_here = [
+            snapshot
+            for snapshot in beyond_archive
+            if snapshot in local or has_point(log, timeline, snapshot.manifest.point)
+        ]
     except (NeumannError, OSError) as error:  # An unreadable log may be the reason for this restore.
         is_continued, problem = None, str(error)
-        own = [one for one in beyond if one in local]
-    if not own:
+        taken_here = [snapshot for snapshot in beyond_archive if snapshot in local]
+    if not taken_here:
         return Divergence()
 
     if is_continued is None:
@@ -89,7 +93,7 @@ def find_divergence(
             f"lose the writes that were not archived, restore with --until-index {end.index}"
         )
         return Divergence(warnings=(WARNING + warning,), timeline=timeline)
-    return Divergence(tuple(own), (lost_writes_warning(paths),), timeline)
+    return Divergence(tuple(taken_here), (lost_writes_warning(paths),), timeline)
 
 
 def lost_writes_warning(paths: Paths) -> str:

@@ -37,9 +37,9 @@ def entries_around(catalog: Catalog, cut: CutPoint) -> tuple[EntrySummary | None
     """Return the last entry that is restored and the first that is not, or None where the log has none."""
     last = first = None
     if cut.last_frame is not None:
-        last = _summary(catalog, *cut.last_frame, min(cut.index, cut.last_frame[1].last_index))
+        last = _summarize(catalog, *cut.last_frame, min(cut.index, cut.last_frame[1].last_index))
     if cut.next_frame is not None:
-        first = _summary(catalog, *cut.next_frame, max(cut.index + 1, cut.next_frame[1].first_index))
+        first = _summarize(catalog, *cut.next_frame, max(cut.index + 1, cut.next_frame[1].first_index))
     return last, first
 
 
@@ -73,13 +73,13 @@ def describe_command(command: object) -> str:
     return _NO_EFFECT
 
 
-def _summary(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index: int) -> EntrySummary:
+def _summarize(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index: int) -> EntrySummary:
     """Describe the entry at `index`, which is in the frame with this header."""
     what = header.kind.name.lower()
     if header.kind is Kind.DATA:
         try:
             commands, position = (
-                decode_body(_frame(catalog, segment, header).body),
+                decode_body(_read_frame(catalog, segment, header).body),
                 index - header.first_index,
             )
             what = (
@@ -90,7 +90,7 @@ def _summary(catalog: Catalog, segment: SegmentFile, header: FrameHeader, index:
     return EntrySummary(index, header.time_ns, what)
 
 
-def _frame(catalog: Catalog, segment: SegmentFile, header: FrameHeader) -> Frame:
+def _read_frame(catalog: Catalog, segment: SegmentFile, header: FrameHeader) -> Frame:
     """Read and verify the frame with this header."""
     data = catalog.reader.read(segment)
     for frame in frame_format.walk(data, SEGMENT_HEADER_BYTES, headers_of(data, segment.path)):

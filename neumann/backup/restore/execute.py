@@ -63,7 +63,7 @@ from neumann.progress import Progress, no_progress
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
 
-_DEBRIS = frozenset({names.LOCK, names.SCRATCH, names.RESTORE_JOURNAL})
+_LEFTOVERS = frozenset({names.LOCK, names.SCRATCH, names.RESTORE_JOURNAL})
 
 
 class RestoreReport(NamedTuple):
@@ -114,7 +114,7 @@ def execute_plan(
             return report
         with _replacing(env, paths, current, peers):
             plan, copied, adopted = _install(env, paths, current, peers.seen, progress)
-        _remember(env, paths, plan, copied)
+        _remember_downloads(env, paths, plan, copied)
 
     seconds = (env.clock.monotonic_ns() - started_ns) / 1e9
     copied_bytes = sum(original.size for original in copied)
@@ -125,11 +125,11 @@ def execute_plan(
 
 def earlier_result(env: Env, paths: Paths, plan: RestorePlan) -> RestoreReport | None:
     """Return a report if the directory already holds the plan's result, or None if the restore must run."""
-    done = read_restored(env, paths)
-    if done is None or done.fingerprint != plan.fingerprint or plan.destination.again:
+    restored = read_restored(env, paths)
+    if restored is None or restored.fingerprint != plan.fingerprint or plan.destination.again:
         return None
-    end_index = _log_end(env.disk, paths, done, bool(plan.destination.to))
-    return RestoreReport(plan, done, None, 0, 0.0, end_index=end_index)
+    end_index = _intact_log_end(env.disk, paths, restored, bool(plan.destination.to))
+    return RestoreReport(plan, restored, None, 0, 0.0, end_index=end_index)
 
 
 def _install(
@@ -175,11 +175,11 @@ def execute_automatic(
             backup = plan.path.snapshot.manifest
             reached = finish_compaction(env.disk, store, backup, reached, plan.destination.segment_bytes)
             begin_uncounted_timeline(env, paths, reached, *_new_timeline(env, plan, Seen()))
-        _remember(env, paths, plan, copied)
+        _remember_downloads(env, paths, plan, copied)
     return plan
 
 
-def _remember(env: Env, paths: Paths, plan: RestorePlan, copied: list[Original]) -> None:
+def _remember_downloads(env: Env, paths: Paths, plan: RestorePlan, copied: list[Original]) -> None:
     """Record the copied table files, so that the next backup's check need not download them again."""
     if not plan.destination.as_new_cluster:  # a new cluster needs another repository
         backup = plan.path.snapshot.manifest.snapshot_id
@@ -211,12 +211,12 @@ def _replacing(env: Env, paths: Paths, plan: RestorePlan, peers: PeerReplies) ->
             raise  # the swap has begun, and the next start or the same command finishes it
         with contextlib.suppress(OSError):
             disk.remove_tree(swap.staging(paths).root)
-        if (explained := _explain(error, paths)) is error:
+        if (explained := _with_remedy(error, paths)) is error:
             raise
         raise explained from error
 
 
-def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSError:
+def _with_remedy(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSError:
     """Translate an error from before the swap into one with a remedy, or return it unchanged."""
     if isinstance(error, FileNotFoundError):
         return Unavailable(
@@ -237,20 +237,20 @@ def _explain(error: NeumannError | OSError, paths: Paths) -> NeumannError | OSEr
 def check_directory(disk: Disk, paths: Paths, plan: RestorePlan) -> None:
     """Refuse a directory that has another purpose, before the lock file is created in it."""
     if plan.destination.to:
-        _check_new(disk, paths, names.OURS)
+        _require_empty(disk, paths, names.OURS)
     else:
-        _refuse_foreign(disk, paths)
+        _refuse_unknown_files(disk, paths)
 
 
 def check_replaceable(env: Env, paths: Paths, plan: RestorePlan) -> None:
     """Refuse to replace a state that the operator cannot have meant."""
     refuse_changed(env.disk, paths, plan.destination.if_log_end)
     if plan.destination.to:
-        _check_new(env.disk, paths, _DEBRIS)
+        _require_empty(env.disk, paths, _LEFTOVERS)
     _check_own_cluster(env, paths, plan)
 
 
-def _check_new(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:
+def _require_empty(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:
     """Raise RefusedByState if the `--to` directory has entries other than the `allowed` ones."""
     if set(disk.list(paths.root)) - allowed - names.OF_FILE_SYSTEM:
         raise RefusedByState(
@@ -258,7 +258,7 @@ def _check_new(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:
         )
 
 
-def _refuse_foreign(disk: Disk, paths: Paths) -> None:
+def _refuse_unknown_files(disk: Disk, paths: Paths) -> None:
     """Raise RefusedByState for a directory with unknown files and no sign that a node has ever used it."""
     unknown = [name for name in disk.list(paths.root) if names.is_foreign(name)]
     if not unknown or any(map(disk.exists, (paths.raft, paths.aside, paths.journal))):
@@ -270,25 +270,26 @@ def _refuse_foreign(disk: Disk, paths: Paths) -> None:
         )
 
 
-def _log_end(disk: Disk, paths: Paths, done: Restored, is_to: bool) -> int:
+def _intact_log_end(disk: Disk, paths: Paths, restored: Restored, is_to: bool) -> int:
     """Return the last index in the log of a directory that was restored earlier.
 
     Raises RefusedByState if some of its state is missing. The rest may have new entries, so it is not
     replaced without `--again`.
     """
     catalog = Catalog(disk, paths.wal)
-    if what := _find_corruption(disk, paths, catalog, done):
+    if problem := _find_corruption(disk, paths, catalog, restored):
         remedy = (
             "name a new directory" if is_to else "--again repeats the restore, and sets aside what is left"
         )
-        made = time_text(done.made_ns, 3)
+        restored_at = time_text(restored.made_ns, 3)
         raise RefusedByState(
-            f"{paths.root} was restored to this point at {made}, and is not intact: {what}", remedy=remedy
+            f"{paths.root} was restored to this point at {restored_at}, and is not intact: {problem}",
+            remedy=remedy,
         )
-    return catalog.scan(catalog.segments(done.timeline)[-1], bodies=False).last.index
+    return catalog.scan(catalog.segments(restored.timeline)[-1], bodies=False).last.index
 
 
-def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, done: Restored) -> str:
+def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, restored: Restored) -> str:
     """Describe what a restored directory lacks for a node to start, or return "" if it lacks nothing."""
     if not disk.exists(paths.vote):
         return f"{paths.vote} is missing"
@@ -299,10 +300,10 @@ def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, done: Restored)
         return error.message
     if manifest is None:
         return f"{paths.store} holds no state"
-    if manifest.history.timeline != done.timeline:
-        return f"{paths.store} is of timeline {manifest.history.timeline}, and not of {done.timeline}"
+    if manifest.history.timeline != restored.timeline:
+        return f"{paths.store} is of timeline {manifest.history.timeline}, and not of {restored.timeline}"
 
-    log = catalog.segments(done.timeline)
+    log = catalog.segments(restored.timeline)
     if not log or log[0].previous.index > manifest.point.index:
         return f"{paths.wal} does not hold the log after index {manifest.point.index}"
     return ""
@@ -314,12 +315,12 @@ def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
     This guards against recovery instructions that have become outdated since they were printed. An `index` of
     0 means that there was no log, and None skips the check.
     """
-    now = log_end(disk, paths)[1] if has_member_state(disk, paths) else 0
-    if index not in (None, now):
+    end_index = log_end(disk, paths)[1] if has_member_state(disk, paths) else 0
+    if index not in (None, end_index):
         raise RefusedByState(
-            f"the log in {paths.root} ends at {now}, and ended at {index} when this was advised",
+            f"the log in {paths.root} ends at {end_index}, and ended at {index} when this was advised",
             remedy="start the node, and check its current status",
-            detail={"log_end": now, "expected": index},
+            detail={"log_end": end_index, "expected": index},
         )
 
 
@@ -334,8 +335,8 @@ def read_restored(env: Env, paths: Paths) -> Restored | None:
 
 def _plan_again(env: Env, plan: RestorePlan) -> RestorePlan:
     """Plan again, because snapshots of the data directory may be elsewhere after a finished swap."""
-    way = plan_with_sibling(env.backends, plan.finder, (plan.fallback or plan).request)
-    again = with_nearer_base(env, with_destination(env, way, plan.destination))
+    replanned = plan_with_sibling(env.backends, plan.finder, (plan.fallback or plan).request)
+    again = with_nearer_base(env, with_destination(env, replanned, plan.destination))
     if again.fingerprint != plan.fingerprint:
         raise Unavailable("a swap that had been interrupted was finished first", remedy="run it again")
     return again
@@ -345,7 +346,7 @@ def _new_timeline(env: Env, plan: RestorePlan, seen_by_peers: Seen) -> tuple[Sol
     """Return the only member of the new timeline, and how that timeline branches off."""
     destination = plan.destination
     fork = Fork(
-        _reason(plan),
+        _fork_reason(plan),
         plan.path.seen | seen_by_peers,
         destination.index_jump,
         env.entropy.token(ID_BYTES) if destination.as_new_cluster else None,
@@ -354,7 +355,7 @@ def _new_timeline(env: Env, plan: RestorePlan, seen_by_peers: Seen) -> tuple[Sol
     return SoleVoter(destination.node_id, destination.address, destination.segment_bytes), fork
 
 
-def _reason(plan: RestorePlan) -> str:
+def _fork_reason(plan: RestorePlan) -> str:
     """Return the reason for the history file, which tells later restores what this one meant to keep."""
     request = plan.request
     if request.target.kind is not TargetKind.LATEST or plan.destination.as_new_cluster:
@@ -434,15 +435,15 @@ def _check_own_cluster(env: Env, paths: Paths, plan: RestorePlan) -> None:
     if not has_member_state(env.disk, paths) or not env.disk.exists(paths.identity):
         return
     try:
-        own = read_identity(env.disk, paths)
+        identity = read_identity(env.disk, paths)
     except Corrupt:  # A restore is the remedy for a corrupt identity.
         return
 
     cluster_id = plan.path.cut.history.cluster_id
-    if own.cluster_id != cluster_id and not plan.destination.as_new_cluster:
+    if identity.cluster_id != cluster_id and not plan.destination.as_new_cluster:
         rejoin = admin_command("rejoin", "--data-dir", paths.root)
         raise WrongHistory(
-            f"{paths.root} is a member of cluster {own.cluster_id.hex()}, and the archive is of "
+            f"{paths.root} is a member of cluster {identity.cluster_id.hex()}, and the archive is of "
             f"{cluster_id.hex()}",
             remedy="find out which of them has your rows, for example by restoring with --to DIR; if it "
             f"is the archive, {rejoin} sets the state of this directory aside",

@@ -77,7 +77,7 @@ from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal.segment_file import End
 from neumann.storage.wal.slots import TwoSlotFile
 
-_RESTORE = f"restore from the archive: {admin_command('restore')}"
+_RESTORE_REMEDY = f"restore from the archive: {admin_command('restore')}"
 CHECK = HelperJob[CheckStateRequest, EmptyResult]("check_state")
 
 
@@ -154,11 +154,11 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
         if unpacked := _check_directory(disk, paths, request):
             return await _adopt_tarball(env, paths, request, unpacked)
         if request.aside:
-            return await _new_timeline(env, paths, Paths(request.aside), request, "aside-return")
+            return await _continue_on_new_timeline(env, paths, Paths(request.aside), request, "aside-return")
 
         # The directory is a member, or was one and has lost its vote.
         if disk.exists(paths.vote) and not request.new_timeline:
-            return _already(disk, paths, request.node_id)
+            return _report_already_initialized(disk, paths, request.node_id)
         if has_member_state(disk, paths):
             if request.snapshot_id:
                 return await _adopt(env, paths, request)
@@ -168,14 +168,14 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
                     remedy="if its cluster has a leader, start the node; otherwise, to keep every row: "
                     + continue_alone(paths.root, request.node_id),
                 )
-            return await _new_timeline(env, paths, paths, request, "init-cluster --new-timeline")
+            return await _continue_on_new_timeline(env, paths, paths, request, "init-cluster --new-timeline")
 
         # The directory is not a member.
         if request.new_timeline:
             raise RefusedByState(f"{paths.root} is not a member of a cluster", remedy="omit --new-timeline")
         if request.snapshot_id or newest_data(disk, paths) is not None:
             return await _adopt(env, paths, request)
-        return await _create(env, paths, request)
+        return await _create_empty_cluster(env, paths, request)
     except NeumannError:
         tarball.remove_leftovers(disk, paths, entries_before)
         raise
@@ -212,7 +212,7 @@ def _check_directory(disk: Disk, paths: Paths, request: InitRequest) -> Paths | 
     )
 
 
-def _already(disk: Disk, paths: Paths, node_id: str) -> InitReport:
+def _report_already_initialized(disk: Disk, paths: Paths, node_id: str) -> InitReport:
     """Report that this node is already a sole voter. Raises RefusedByState for any other member."""
     manifest = load_newest(disk, paths.store)
     if manifest is None or manifest.configuration.voters != (node_id,):
@@ -252,14 +252,14 @@ async def _adopt(env: Env, paths: Paths, request: InitRequest, unpacked: Paths |
     if not snapshots:
         raise NotFound(f"{paths.root} holds no snapshot {request.snapshot_id}")
 
-    roster = await _roster(env, request, snapshots[0].manifest)
+    roster = await _find_roster(env, request, snapshots[0].manifest)
     seen = await refuse_living_cluster(env.net, roster, snapshots[0].manifest.history.cluster_id)
 
     adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id, unpacked)
     return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted, roster.notes)
 
 
-async def _roster(env: Env, request: InitRequest, manifest: Manifest) -> Roster:
+async def _find_roster(env: Env, request: InitRequest, manifest: Manifest) -> Roster:
     """Return the nodes to query: the configured peers, and the recorded members of the manifest's cluster."""
     paths, cluster_id = Paths(request.data_dir), manifest.history.cluster_id
     recorded = await find_membership(env, request.backup, paths, cluster_id, [Membership.of(manifest)])
@@ -290,7 +290,7 @@ def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, WhoReply
     A peer that does not respond is no obstacle: on the first machine of a new cluster, the others have not
     started yet.
     """
-    voting, holding = [], []
+    voting, holding_data = [], []
     for node_id, report in reports.items():
         if report["serves"]:
             raise InUse(
@@ -300,7 +300,7 @@ def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, WhoReply
         if report["vote"]:
             voting.append(node_id)
         elif report["data"] or report.get("log_alone"):
-            holding.append(node_id)
+            holding_data.append(node_id)
 
     if voting:
         raise RefusedByState(
@@ -308,15 +308,15 @@ def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, WhoReply
             remedy="start this node as it is: it joins once there is a leader; /health shows what to do",
             detail={"voting": voting},
         )
-    if holding:
+    if holding_data:
         raise RefusedByState(
-            f"{', '.join(holding)} has data, which an empty cluster would replace",
+            f"{', '.join(holding_data)} has data, which an empty cluster would replace",
             remedy="bootstrap the cluster there, and start this node as it is; or move those data away first",
-            detail={"holding_data": holding},
+            detail={"holding_data": holding_data},
         )
 
 
-async def _create(env: Env, paths: Paths, request: InitRequest) -> InitReport:
+async def _create_empty_cluster(env: Env, paths: Paths, request: InitRequest) -> InitReport:
     """Create an empty cluster, unless that would replace data here or on a peer."""
     if has_log(env.disk, paths):
         raise leftover_log_error(paths.root)
@@ -348,30 +348,34 @@ def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
     continues from that very state. Also returns None if the two states cannot be compared.
     """
     try:
-        now, then = load_newest(disk, paths.store), load_newest(disk, old.store)
+        current, former = load_newest(disk, paths.store), load_newest(disk, old.store)
     except Corrupt:
         return None
-    if now is None or then is None or not disk.exists(old.vote):
+    if current is None or former is None or not disk.exists(old.vote):
         return None
 
-    later = [record for record in now.history.records if then.history.record_of(record.timeline) is None]
-    if not later or now.history.cluster_id != then.history.cluster_id:
+    later = [
+        record for record in current.history.records if former.history.record_of(record.timeline) is None
+    ]
+    if not later or current.history.cluster_id != former.history.cluster_id:
         return None
 
     catalog = Catalog(disk, paths.wal)
-    log = catalog.segments(now.history.timeline)
-    has_advanced = bool(log) and catalog.scan(log[-1], bodies=False).last.index > now.history.base.index
+    log = catalog.segments(current.history.timeline)
+    has_advanced = bool(log) and catalog.scan(log[-1], bodies=False).last.index > current.history.base.index
     return later[0] if has_advanced else None
 
 
-async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest, reason: str) -> InitReport:
+async def _continue_on_new_timeline(
+    env: Env, paths: Paths, old: Paths, request: InitRequest, reason: str
+) -> InitReport:
     """Continue alone with the member's state in `old`, up to the end of its own log."""
     disk = env.disk
     catalog = Catalog(disk, old.wal)
-    (manifest, directory), parts = _own_state(disk, old, catalog)
+    (manifest, directory), parts = find_member_state(disk, old, catalog)
 
     cluster_id = manifest.history.cluster_id
-    roster = await _roster(env, request, manifest)
+    roster = await _find_roster(env, request, manifest)
     seen = await refuse_living_cluster(env.net, roster, cluster_id)
     warnings: list[str] = []
     if request.are_peers_unknown:
@@ -383,10 +387,10 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
         _, vote = TwoSlotFile(disk, old.vote, node_files.encode_vote_slot, node_files.decode_vote).read()
         seen |= Seen(term=vote.term)
 
-    fresh = swap.staging(paths)
-    disk.remove_tree(fresh.root)
-    copy_tables(disk, directory, fresh.store, manifest.tables, paths.root)
-    replay = Replay(disk, fresh.store, manifest, timelines.stretches(manifest.history))
+    staging = swap.staging(paths)
+    disk.remove_tree(staging.root)
+    copy_tables(disk, directory, staging.store, manifest.tables, paths.root)
+    replay = Replay(disk, staging.store, manifest, timelines.stretches(manifest.history))
     reached = replay.run(catalog, parts, manifest.history)
     fork = Fork(reason, seen)
     adopted = begin_timeline(env, paths, reached, request.voter, fork)
@@ -403,23 +407,23 @@ async def _new_timeline(env: Env, paths: Paths, old: Paths, request: InitRequest
 def check_state(disk: Disk, params: CheckStateRequest) -> EmptyResult:
     """Raise Corrupt if --new-timeline cannot continue with the state in `data_dir`. Runs as a helper job."""
     old = Paths(params["data_dir"])
-    _own_state(disk, old, Catalog(disk, old.wal))
+    find_member_state(disk, old, Catalog(disk, old.wal))
     return {}
 
 
-def _own_state(disk: Disk, old: Paths, catalog: Catalog) -> tuple[LocalSnapshot, list[LogPart]]:
+def find_member_state(disk: Disk, old: Paths, catalog: Catalog) -> tuple[LocalSnapshot, list[LogPart]]:
     """Return the member's newest intact snapshot, and the ranges of its log after that snapshot.
 
     `catalog` lists the member's log. Raises Corrupt if the two do not add up to its whole state.
     """
-    data, corruption = _newest_intact(disk, old)
+    snapshot, corruption = _newest_intact_snapshot(disk, old)
     try:
-        return data, _own_tail(disk, old, catalog, data.manifest)
+        return snapshot, _intact_log_after(disk, old, catalog, snapshot.manifest)
     except Corrupt as error:  # the log does not reach back to an older snapshot
         raise Corrupt(corruption or error.message, remedy=error.remedy) from error
 
 
-def _newest_intact(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
+def _newest_intact_snapshot(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
     """Return the newest snapshot, in store/ or published, whose table files are all intact.
 
     An older snapshot is as good as the newest if the log continues from it. The second result describes the
@@ -432,16 +436,16 @@ def _newest_intact(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
         stored = load_newest(disk, old.store)
         snapshots = [LocalSnapshot(stored, old.store)] if stored is not None else []
 
-    for data in snapshots:
+    for snapshot in snapshots:
         try:
-            check_tables(disk, data.directory, data.manifest)
-            return data, corruption
+            check_tables(disk, snapshot.directory, snapshot.manifest)
+            return snapshot, corruption
         except (Corrupt, FileNotFoundError) as error:
             corruption = corruption or f"{error}"
-    raise Corrupt(corruption or f"{old.store} has no manifest", remedy=_RESTORE)
+    raise Corrupt(corruption or f"{old.store} has no manifest", remedy=_RESTORE_REMEDY)
 
 
-def _own_tail(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) -> list[LogPart]:
+def _intact_log_after(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) -> list[LogPart]:
     """Return the intact ranges of the member's log after the manifest.
 
     Raises Corrupt if they end before the sync mark. Without a readable sync mark, the log must be intact up
@@ -475,11 +479,11 @@ def _own_tail(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) ->
         if is_complete:
             return parts
         text = f"{error.message}, and the log may have continued after entry {cursor.index}"
-        raise Corrupt(text, remedy=_RESTORE) from error
+        raise Corrupt(text, remedy=_RESTORE_REMEDY) from error
     if cursor.index < mark.index:
         raise Corrupt(
             f"the log of this node is good up to {cursor.index} and was synced up to {mark.index}: "
             f"{corruption}",
-            remedy=_RESTORE,
+            remedy=_RESTORE_REMEDY,
         )
     return parts

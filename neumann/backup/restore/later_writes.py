@@ -148,7 +148,7 @@ def count_later_writes(plan: Plan) -> LaterWrites:
     except OutOfTime:
         later.note_unread(f"counting stops after {SECONDS_MAX:g} s")
     except Exception as error:  # Not even a lack of memory or threads may prevent the restore.
-        later.note_unread(_reason(error))
+        later.note_unread(_unread_reason(error))
     return later
 
 
@@ -263,7 +263,7 @@ def _read_part(
             return None, _CORRUPT if catalog.problem_at(*key) else _COLD
         scan = catalog.scan(segment, bodies=True)
     except (ColdObject, OSError) as error:  # Other errors concern the whole backend, and end the count.
-        return None, _reason(error)
+        return None, _unread_reason(error)
 
     part = LogPart(
         segment, number=0, after_index=after_index, through_index=min(scan.last.index, until_index)
@@ -271,7 +271,7 @@ def _read_part(
     return part, _CORRUPT if catalog.reader.is_corrupt(segment, scan) else ""
 
 
-def _reason(error: Exception) -> str:
+def _unread_reason(error: Exception) -> str:
     """Describe an error for `LaterWrites.unread`."""
     if isinstance(error, ColdObject):
         return _COLD

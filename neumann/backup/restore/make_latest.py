@@ -67,5 +67,5 @@ def _has_continued(repository: RepositoryFiles, history: History) -> bool:
     """Return whether `latest` would not be the start of this timeline, even with its history file."""
     catalog = open_timelines(repository)
     catalog.add_history(history)
-    meant = timelines.resolve(catalog, LATEST)
-    return isinstance(meant, Conflict) or meant.history != history or history.timeline in catalog.timelines
+    latest = timelines.resolve(catalog, LATEST)
+    return isinstance(latest, Conflict) or latest.history != history or history.timeline in catalog.timelines

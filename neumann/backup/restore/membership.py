@@ -58,28 +58,28 @@ def newest_membership(
     errors: list[str] = []
 
     # Find the newest snapshot.
-    found = list(snapshots)
-    with _collecting(errors):
+    memberships = list(snapshots)
+    with _collecting_errors(errors):
         manifests = kept_manifests(disk, paths.store)
-        found += [Membership.of(one) for one in manifests if one.history.cluster_id == cluster_id]
+        memberships += [Membership.of(one) for one in manifests if one.history.cluster_id == cluster_id]
     if archive is not None:
-        with _collecting(errors):
-            found = _on_current_timeline(archive, found)
-    if not found:
+        with _collecting_errors(errors):
+            memberships = _on_current_timeline(archive, memberships)
+    if not memberships:
         return Recorded(Configuration(), errors or [f"{paths.store} has no readable manifest"])
 
     # Only the log after that snapshot can have a newer membership.
-    base = max(found)
-    with _collecting(errors):
-        found.extend(_changes_after(base, Catalog(disk, "", tail=paths.wal)))
+    base = max(memberships)
+    with _collecting_errors(errors):
+        memberships.extend(_changes_after(base, Catalog(disk, "", tail=paths.wal)))
     if archive is not None:
-        with _collecting(errors):
-            found.extend(_changes_after(base, archive))
-    return Recorded(max(found).configuration, errors)
+        with _collecting_errors(errors):
+            memberships.extend(_changes_after(base, archive))
+    return Recorded(max(memberships).configuration, errors)
 
 
 @contextlib.contextmanager
-def _collecting(errors: list[str]) -> Iterator[None]:
+def _collecting_errors(errors: list[str]) -> Iterator[None]:
     """Suppress a NeumannError or an OSError of the block, and append its message to `errors`."""
     try:
         yield
@@ -98,8 +98,8 @@ def _on_current_timeline(archive: Catalog, snapshots: list[Membership]) -> list[
     """
     latest = timelines.current(archive)
     for timeline in sorted({*archive.timelines, *(one.timeline for one in snapshots)}, reverse=True):
-        has_yielded = latest is not None and timeline in archive.histories and timeline > latest.timeline
-        if not has_yielded and timelines.is_live(archive, timeline):
+        is_passed_over = latest is not None and timeline in archive.histories and timeline > latest.timeline
+        if not is_passed_over and timelines.is_live(archive, timeline):
             start = Membership(timeline, 0, 0, Configuration())
             return [one for one in snapshots if one.timeline == timeline] or [start]
     return snapshots

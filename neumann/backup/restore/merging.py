@@ -24,7 +24,7 @@ OVERDUE_FILES = 2 * compaction.FAN
 
 
 def finish_compaction(
-    disk: Disk, directory: str, backup: Manifest, reached: Manifest, spare: int
+    disk: Disk, directory: str, backup: Manifest, reached: Manifest, spare_bytes: int
 ) -> Manifest:
     """Run the pending compaction of `backup` if that is worthwhile, and return the resulting manifest.
 
@@ -32,7 +32,7 @@ def finish_compaction(
         directory: Holds the verified table files of `reached`.
         backup: The manifest from which the replay started.
         reached: The manifest after the replay, which is returned as it is if nothing is merged.
-        spare: The bytes that must stay free, because a restore must not fail for the sake of a merge.
+        spare_bytes: The bytes that must stay free, because a restore must not fail for the sake of a merge.
     """
     inputs = compaction.inputs_of(backup)
     # A long replay may have merged some of the inputs already.
@@ -43,7 +43,7 @@ def finish_compaction(
     is_overdue = waiting_files >= OVERDUE_FILES and not compaction.is_optional(backup)
     if not (compaction.is_small(inputs) or is_overdue):
         return reached
-    if disk.free_bytes(directory) < spare + 2 * sum(table.raw_bytes for table in inputs):
+    if disk.free_bytes(directory) < spare_bytes + 2 * sum(table.raw_bytes for table in inputs):
         return reached
 
     params: MergeRequest = {

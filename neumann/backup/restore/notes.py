@@ -45,20 +45,20 @@ def notes_on_missing_log(directory: str, path: RecoveryPath, has_snapshots: bool
     A log is expected if the cluster archived it, or if the source has no snapshots either. `latest` means the
     end of that log, so this raises NotFound, unless a node's own log supplies entries.
     """
-    manifest, is_nothing = path.snapshot.manifest, not path.snapshot.directory
+    manifest, is_empty_state = path.snapshot.manifest, not path.snapshot.directory
     if path.target.kind is not TargetKind.LATEST:
         return []
-    if has_snapshots and not (manifest.archiving.on or is_nothing):
+    if has_snapshots and not (manifest.archiving.on or is_empty_state):
         return []
 
-    what = describe_lost_log(directory, manifest.snapshot_id if manifest.archiving.on else "")
+    problem = describe_lost_log(directory, manifest.snapshot_id if manifest.archiving.on else "")
     if path.parts:
-        return [f"{what}: what is in no node's own log is not restored"]
+        return [f"{problem}: what is in no node's own log is not restored"]
 
-    alone = "" if is_nothing else f" --until-index {path.cut.index} takes the snapshot alone"
+    alternative = "" if is_empty_state else f" --until-index {path.cut.index} takes the snapshot alone"
     raise NotFound(
-        what,
-        remedy=f"is it mounted, and was it copied?{alone}",
+        problem,
+        remedy=f"is it mounted, and was it copied?{alternative}",
         detail={"snapshot_index": path.cut.index},
     )
 
@@ -74,10 +74,10 @@ def _notes_on_tail(catalog: Catalog, path: RecoveryPath) -> list[str]:
 
 def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
     """Describe the writes that earlier restores have undone."""
-    cut, own = path.cut, path.cut.history.timeline
+    cut, timeline = path.cut, path.cut.history.timeline
     notes = []
-    if path.target.kind is TargetKind.LATEST and path.origin[0] != own:
-        notes.append(f"nothing was written on timeline {own}")
+    if path.target.kind is TargetKind.LATEST and path.origin[0] != timeline:
+        notes.append(f"nothing was written on timeline {timeline}")
 
     # These writes stay undone: an ancestor made them after the point at which its child branched off.
     for parent, child in pairwise(cut.history.records):
@@ -90,8 +90,8 @@ def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
     # These writes come back: the cut is after the point at which a later timeline branched off.
     for history in catalog.histories.values():
         child = history.records[-1]
-        is_before = child.parent == own and cut.time_ns <= child.time_ns
-        undone = Span(own, child.fork_index, cut.index)
+        is_before = child.parent == timeline and cut.time_ns <= child.time_ns
+        undone = Span(timeline, child.fork_index, cut.index)
         if is_before and writes_in(catalog, undone, counts_expiry=True) is Writes.SOME:
             notes.append(
                 f"this is the state that the restore of {time_text(child.time_ns, 3)} left: it had undone "

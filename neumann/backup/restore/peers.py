@@ -100,7 +100,7 @@ async def query_peers(net: Net, roster: Roster, cluster_id: bytes) -> PeerReplie
         return NO_PEERS
     import asyncio  # loading it takes as long as a small restore
 
-    seen, alive, silent, denying = Seen(), list[str](), list[str](), list[str]()
+    seen, serving, silent, denying = Seen(), list[str](), list[str](), list[str]()
 
     async def query(node_id: str, address: str) -> None:
         nonlocal seen
@@ -117,11 +117,11 @@ async def query_peers(net: Net, roster: Roster, cluster_id: bytes) -> PeerReplie
             silent.append(node_id)
         elif report["cluster_id"] == cluster_id:
             if report["serves"]:
-                alive.append(f"{node_id} at {address}")
+                serving.append(f"{node_id} at {address}")
             if report.get("history"):
                 seen |= Seen.of(history_format.decode(report["history"], f"the response of {node_id}"))
 
     await asyncio.gather(*(query(*peer) for peer in sorted(peers.items())))
     return PeerReplies(
-        seen, tuple(sorted(alive)), tuple(sorted(silent)), tuple(sorted(denying)), roster.refusal
+        seen, tuple(sorted(serving)), tuple(sorted(silent)), tuple(sorted(denying)), roster.refusal
     )

@@ -152,13 +152,13 @@ class Choice(NamedTuple):
 
     Attributes:
         notes: Explain why other snapshots are not used.
-        has_snapshots: Whether the archive has a usable backup.
+        has_backups: Whether the archive has a usable backup.
         divergence: The node's snapshots that were excluded because they do not continue the archive.
     """
 
     path: RecoveryPath
     notes: list[str]
-    has_snapshots: bool
+    has_backups: bool
     memberships: tuple[Membership, ...]
     divergence: Divergence
 
@@ -239,8 +239,10 @@ class PathFinder:
             _refuse_compressed(catalog)
             raise refusal
 
-        for trace in lost:  # The new timeline must outrank a lost one, and reuse none of its indexes.
-            path = path._replace(seen=path.seen | Seen(trace.timeline.counter, trace.reached_index))
+        for lost_timeline in lost:  # The new timeline must outrank a lost one, and reuse none of its indexes.
+            path = path._replace(
+                seen=path.seen | Seen(lost_timeline.timeline.counter, lost_timeline.reached_index)
+            )
         return Plan(request, catalog, path, tuple(notes), self, corrupt, choice.memberships)
 
     def _read_evidence(
@@ -321,9 +323,9 @@ def _refusal_for_loss(
     if evidence is not None and evidence.shows_loss(catalog, path):
         return lost_end.refusal(catalog, path, evidence)
     if request.target.kind is TargetKind.LATEST and not request.timeline:
-        for trace in lost:
-            if trace.supersedes(catalog, path.cut.history):
-                return lost_end.superseded(catalog, path, trace)
+        for lost_timeline in lost:
+            if lost_timeline.supersedes(catalog, path.cut.history):
+                return lost_end.superseded(catalog, path, lost_timeline)
     return None
 
 
@@ -391,7 +393,7 @@ def guess_base(
     except _REFUSALS:
         return None  # With all backups, a refusal can tell everything that is restorable instead.
 
-    is_as_guessed = choice.has_snapshots and catalog.histories.keys() == known
+    is_as_guessed = choice.has_backups and catalog.histories.keys() == known
     return choice if is_as_guessed and not has_nearer_base(skipped, choice.path) else None
 
 
@@ -492,7 +494,7 @@ def _check_target(request: Request, archive: Archive, choice: Choice) -> list[st
         newest_backup.require_newest(catalog, archive.backups, path, is_timeline_named=is_named)
         return [newest_backup.describe(path)]
     if catalog.is_empty and not archive.is_unused:
-        return notes_on_missing_log(catalog.directory or f"{request.repo}/{WAL}", path, choice.has_snapshots)
+        return notes_on_missing_log(catalog.directory or f"{request.repo}/{WAL}", path, choice.has_backups)
     return []
 
 
@@ -501,7 +503,7 @@ def _may_need_compressed(request: Request, catalog: Catalog, path: RecoveryPath)
 
     They may continue the log, or belong to a timeline to which the target would resolve.
     """
-    kind, own = request.target.kind, path.cut.history.timeline
+    kind, cut_timeline = request.target.kind, path.cut.history.timeline
     if kind not in (TargetKind.LATEST, TargetKind.TIME):
         return False
 
@@ -511,7 +513,9 @@ def _may_need_compressed(request: Request, catalog: Catalog, path: RecoveryPath)
         )
         if timeline not in catalog.histories and not request.timeline:
             return True
-        if kind is TargetKind.LATEST and (catalog.is_empty or (timeline == own and index > path.cut.index)):
+        if kind is TargetKind.LATEST and (
+            catalog.is_empty or (timeline == cut_timeline and index > path.cut.index)
+        ):
             return True
     return False
 
@@ -536,8 +540,10 @@ def _select_cluster(
     cluster_id = timelines.find_timeline(catalog.histories, timeline).cluster_id
     others = sorted(catalog.cluster_ids() - {cluster_id})
     if others:
-        every = " and ".join(other.hex() for other in others)
-        notes.append(f"there are files of {every} too: not used, --timeline {timeline} is of another cluster")
+        other_ids = " and ".join(other.hex() for other in others)
+        notes.append(
+            f"there are files of {other_ids} too: not used, --timeline {timeline} is of another cluster"
+        )
         catalog.keep_only(cluster_id)
     return [snapshot for snapshot in snapshots if snapshot.manifest.history.cluster_id == cluster_id]
 
@@ -554,11 +560,11 @@ def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[s
     if stored is not None:
         snapshots.append(Snapshot(stored, paths.store, "store"))
 
-    own = [
+    matching = [
         snapshot for snapshot in snapshots if not clusters or snapshot.manifest.history.cluster_id in clusters
     ]
-    if len(own) < len(snapshots):
+    if len(matching) < len(snapshots):
         notes.append(
-            f"{len(snapshots) - len(own)} snapshots in {paths.root} are of another cluster: not used"
+            f"{len(snapshots) - len(matching)} snapshots in {paths.root} are of another cluster: not used"
         )
-    return own
+    return matching

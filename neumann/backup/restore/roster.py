@@ -42,8 +42,8 @@ def roster_of(node_id: str, address: str, peers: Mapping[str, str], recorded: Re
     """Build the roster of the node at this address, by comparing `peers` with the recorded membership."""
     configuration = recorded.configuration
     notes = [f"members that are not in `peers` may be overlooked: {error}" for error in recorded.errors]
-    own = configuration.member(node_id)
-    if own is None or own.address != address:
+    member = configuration.member(node_id)
+    if member is None or member.address != address:
         # This is a trial restore or a new site, which may run beside production.
         return Roster(peers, notes=tuple(notes))
 
@@ -55,12 +55,12 @@ def roster_of(node_id: str, address: str, peers: Mapping[str, str], recorded: Re
 
     # Refuse if `peers` is evidently outdated, and the voters that it lacks form a quorum.
     # Without a removed node in it, `peers` may be short on purpose, to continue on fewer or other machines.
-    names_removed = any(other in configuration.removed for other in peers)
-    voters = [voter for voter in configuration.voters if voter in unlisted]
+    lists_removed_node = any(other in configuration.removed for other in peers)
+    unlisted_voters = [voter for voter in configuration.voters if voter in unlisted]
     refusal = None
-    if names_removed and 2 * len(voters) > len(configuration.voters):
+    if lists_removed_node and 2 * len(unlisted_voters) > len(configuration.voters):
         refusal = InUse(
-            f"{difference}; {', '.join(voters)} could elect a leader, and accept writes beside this node",
+            f"{difference}; {', '.join(unlisted_voters)} could elect a leader, and accept writes beside this node",
             remedy=f"{step}, and run this command again",
             detail={"reason": "outdated_peers", "peers": expected},
         )
