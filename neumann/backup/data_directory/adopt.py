@@ -109,6 +109,9 @@ class Adopted(NamedTuple):
         )
 
 
+# --- starting a timeline -------------------------------------------------------------------------
+
+
 def adopt(
     env: Env, paths: Paths, voter: SoleVoter, fork: Fork, snapshot_id: str = "", unpacked: Paths | None = None
 ) -> Adopted:
@@ -139,145 +142,6 @@ def adopt(
     copy_tables(disk, snapshot.directory, staging.store, snapshot.manifest.tables, paths.root)
     also_aside = tarball.TOP_LEVEL if unpacked else ()
     return begin_timeline(env, paths, snapshot.manifest, voter, fork, also_aside=also_aside)
-
-
-def find_data(disk: Disk, paths: Paths) -> list[LocalSnapshot]:
-    """Return every complete snapshot in store/ and raft/snapshots/, newest first.
-
-    Raises WrongHistory unless they belong to one timeline and its ancestors.
-    """
-    snapshots: list[LocalSnapshot] = []
-    with contextlib.suppress(Corrupt):
-        stored = load_newest(disk, paths.store)
-        while stored is not None:
-            snapshots.append(LocalSnapshot(stored, paths.store))
-            stored = load_newest(disk, paths.store, below=stored.point.index)
-
-    for published in list_published(disk, paths.snapshots):
-        if published.complete and published.manifest is not None:
-            snapshots.append(LocalSnapshot(published.manifest, published.path))
-
-    _require_one_lineage(snapshots)
-    return sorted(snapshots, key=lambda snapshot: _recency(snapshot.manifest), reverse=True)
-
-
-def newest_data(disk: Disk, paths: Paths, unpacked: Paths | None = None) -> Manifest | None:
-    """Return the manifest that `adopt` would use, or None if there is no snapshot.
-
-    Raises Corrupt if a newer snapshot is corrupt, because only an operator may decide to go back to an older
-    one.
-    """
-    source = unpacked or paths
-    snapshots = find_data(disk, source)
-    index = snapshots[0].manifest.point.index if snapshots else -1
-
-    # Whatever is named for a higher index than the newest complete snapshot must be unusable.
-    newer = [
-        f"{source.store}/{name}"
-        for name in disk.list(source.store)
-        if (names.parse_manifest(name) or (-1,))[0] > index
-    ]
-    newer += [
-        published.path
-        for published in list_published(disk, source.snapshots)
-        if not published.complete and published.index > index
-    ]
-    if newer:
-        remedy = "restore the missing files from a backup"
-        if snapshots:
-            options = "--data-dir", paths.root, "--snapshot", snapshots[0].manifest.snapshot_id
-            remedy += f"; or go back: {admin_command('init-cluster', '--bootstrap', *options)}"
-        raise Corrupt(f"{newer[-1]} is corrupt or incomplete", remedy=remedy)
-    return snapshots[0].manifest if snapshots else None
-
-
-def has_member_state(disk: Disk, paths: Paths) -> bool:
-    """Return whether the directory has a vote, or must once have had one.
-
-    A new member gets its vote before its first entry, so only a member's log continues past its newest
-    snapshot. For a log without any snapshot, see `has_log`.
-    """
-    if disk.exists(paths.vote):
-        return True
-
-    segments = [(parsed[1], name) for name in disk.list(paths.wal) if (parsed := names.parse_segment(name))]
-    if not segments and not disk.exists(paths.sync_mark):
-        return False
-
-    # The vote is missing. The sync mark or the last segment may show entries after the snapshot.
-    try:
-        if not (snapshots := find_data(disk, paths)):
-            return False
-        index = snapshots[0].manifest.point.index
-        with contextlib.suppress(FileNotFoundError):
-            if node_files.decode_mark(read_file(disk, paths.sync_mark), paths.sync_mark)[1].index > index:
-                return True
-        return bool(segments) and _continues_after(disk, paths, *max(segments), index)
-    except (Corrupt, WrongHistory):
-        return True  # nothing shows that the snapshot has all of this log
-
-
-def _continues_after(disk: Disk, paths: Paths, first_index: int, name: str, index: int) -> bool:
-    """Return whether the log that ends with this segment may have entries after `index`."""
-    data = read_file(disk, path := f"{paths.wal}/{name}")
-    if first_index > index:  # a crash may have torn the header of a new member's first segment
-        return first_index > index + 1 or used_bytes(data) > SEGMENT_HEADER_BYTES
-    scan = scan_segment(data, path, bodies=False, may_be_open=True)
-    return scan.last.index > index or scan.end is End.BROKEN
-
-
-def continue_alone(root: str, node_id: str) -> str:
-    """Return the command that rebuilds a sole voter from its snapshot and log, without a configuration."""
-    options = "--data-dir", root, "--node-id", node_id
-    return admin_command("init-cluster", "--bootstrap", "--new-timeline", *options)
-
-
-def has_log(disk: Disk, paths: Paths) -> bool:
-    """Return whether raft/wal/ has an entry.
-
-    An interrupted bootstrap leaves none, because the vote is written before the first entry.
-    """
-    for name in filter(names.parse_segment, disk.list(paths.wal)):
-        with contextlib.suppress(Corrupt), contextlib.closing(disk.open(f"{paths.wal}/{name}")) as file:
-            decode_header(file.pread(HEADER_BYTES, SEGMENT_HEADER_BYTES))
-            return True
-    return False
-
-
-def leftover_log_error(root: str) -> RefusedByState:
-    """Return the error for a bootstrap in a directory that has a log, but nothing to adopt."""
-    restore = admin_command("restore", "--until", "latest", "--data-dir", root, "--include-tail", root)
-    return RefusedByState(
-        f"{root} has a log, but no snapshot and no vote; an empty cluster would delete that log",
-        remedy=f"restore from a backup: {restore}; or set the log aside: "
-        + admin_command("rejoin", "--data-dir", root),
-    )
-
-
-def _recency(manifest: Manifest) -> tuple[int, int]:
-    """Return a sort key that is greater for a newer snapshot: by number of ancestors, then by index.
-
-    The snapshots may be on different timelines, as long as those descend from one another.
-    """
-    return len(manifest.history.records), manifest.point.index
-
-
-def _require_one_lineage(snapshots: list[LocalSnapshot]) -> None:
-    """Raise WrongHistory unless the snapshots belong to one timeline and its ancestors."""
-    # Empty snapshots do not count: an interrupted start of a new cluster may have left one.
-    snapshots = [snapshot for snapshot in snapshots if snapshot.manifest.point.index]
-    if not snapshots:
-        return
-
-    newest = max(snapshots, key=lambda snapshot: len(snapshot.manifest.history.records))
-    for snapshot in snapshots:
-        if not newest.manifest.history.descends_from(snapshot.manifest.history):
-            raise WrongHistory(
-                f"{newest.directory} is of cluster {newest.manifest.history.cluster_id.hex()} timeline "
-                f"{newest.manifest.history.timeline}, {snapshot.directory} of cluster "
-                f"{snapshot.manifest.history.cluster_id.hex()} timeline {snapshot.manifest.history.timeline}",
-                remedy="move away the one that shall not come back",
-            )
 
 
 def begin_timeline(
@@ -349,14 +213,7 @@ def _stage_member(
     return base
 
 
-def seen_on_disk(disk: Disk, paths: Paths) -> Seen:
-    """Return the highest timeline and index in the segment names of a data directory and its aside/."""
-    seen = Seen()
-    for root in (paths, *(Paths(f"{paths.aside}/{old}") for old in disk.list(paths.aside))):
-        with contextlib.suppress(OSError):  # a corrupt directory must not prevent a restore
-            for timeline, index in filter(None, map(names.parse_segment, disk.list(root.wal))):
-                seen |= Seen(timeline.counter, index)
-    return seen
+# --- computing a timeline's first manifest -------------------------------------------------------
 
 
 def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, random64: int) -> Manifest:
@@ -408,14 +265,6 @@ def index_jump(restored_time_ns: int, now_ns: int) -> int:
     return INDEX_JUMP + INDEX_JUMP_PER_SECOND * (max(0, now_ns - restored_time_ns) // _SECOND_NS)
 
 
-def initial_level(peer_levels: Iterable[int]) -> int:
-    """Return the feature level of a new cluster, given the highest that each configured peer supports.
-
-    Pass 0 for a peer that does not respond, or that reports no level.
-    """
-    return max(AUTOMATIC_LEVEL_MAX, min([FEATURE_LEVEL, *peer_levels]))
-
-
 def empty_base(
     node_id: str,
     address: str,
@@ -441,6 +290,17 @@ def empty_base(
         feature_level=feature_level,
         block_bytes=block_bytes,
     )
+
+
+def initial_level(peer_levels: Iterable[int]) -> int:
+    """Return the feature level of a new cluster, given the highest that each configured peer supports.
+
+    Pass 0 for a peer that does not respond, or that reports no level.
+    """
+    return max(AUTOMATIC_LEVEL_MAX, min([FEATURE_LEVEL, *peer_levels]))
+
+
+# --- writing a member's files --------------------------------------------------------------------
 
 
 def write_member(
@@ -495,6 +355,142 @@ def write_vote(
     disk.sync_dir(paths.raft)
 
 
+# --- finding out what a directory holds ----------------------------------------------------------
+
+
+def newest_data(disk: Disk, paths: Paths, unpacked: Paths | None = None) -> Manifest | None:
+    """Return the manifest that `adopt` would use, or None if there is no snapshot.
+
+    Raises Corrupt if a newer snapshot is corrupt, because only an operator may decide to go back to an older
+    one.
+    """
+    source = unpacked or paths
+    snapshots = find_data(disk, source)
+    index = snapshots[0].manifest.point.index if snapshots else -1
+
+    # Whatever is named for a higher index than the newest complete snapshot must be unusable.
+    newer = [
+        f"{source.store}/{name}"
+        for name in disk.list(source.store)
+        if (names.parse_manifest(name) or (-1,))[0] > index
+    ]
+    newer += [
+        published.path
+        for published in list_published(disk, source.snapshots)
+        if not published.complete and published.index > index
+    ]
+    if newer:
+        remedy = "restore the missing files from a backup"
+        if snapshots:
+            options = "--data-dir", paths.root, "--snapshot", snapshots[0].manifest.snapshot_id
+            remedy += f"; or go back: {admin_command('init-cluster', '--bootstrap', *options)}"
+        raise Corrupt(f"{newer[-1]} is corrupt or incomplete", remedy=remedy)
+    return snapshots[0].manifest if snapshots else None
+
+
+def find_data(disk: Disk, paths: Paths) -> list[LocalSnapshot]:
+    """Return every complete snapshot in store/ and raft/snapshots/, newest first.
+
+    Raises WrongHistory unless they belong to one timeline and its ancestors.
+    """
+    snapshots: list[LocalSnapshot] = []
+    with contextlib.suppress(Corrupt):
+        stored = load_newest(disk, paths.store)
+        while stored is not None:
+            snapshots.append(LocalSnapshot(stored, paths.store))
+            stored = load_newest(disk, paths.store, below=stored.point.index)
+
+    for published in list_published(disk, paths.snapshots):
+        if published.complete and published.manifest is not None:
+            snapshots.append(LocalSnapshot(published.manifest, published.path))
+
+    _require_one_lineage(snapshots)
+    return sorted(snapshots, key=lambda snapshot: _recency(snapshot.manifest), reverse=True)
+
+
+def _recency(manifest: Manifest) -> tuple[int, int]:
+    """Return a sort key that is greater for a newer snapshot: by number of ancestors, then by index.
+
+    The snapshots may be on different timelines, as long as those descend from one another.
+    """
+    return len(manifest.history.records), manifest.point.index
+
+
+def _require_one_lineage(snapshots: list[LocalSnapshot]) -> None:
+    """Raise WrongHistory unless the snapshots belong to one timeline and its ancestors."""
+    # Empty snapshots do not count: an interrupted start of a new cluster may have left one.
+    snapshots = [snapshot for snapshot in snapshots if snapshot.manifest.point.index]
+    if not snapshots:
+        return
+
+    newest = max(snapshots, key=lambda snapshot: len(snapshot.manifest.history.records))
+    for snapshot in snapshots:
+        if not newest.manifest.history.descends_from(snapshot.manifest.history):
+            raise WrongHistory(
+                f"{newest.directory} is of cluster {newest.manifest.history.cluster_id.hex()} timeline "
+                f"{newest.manifest.history.timeline}, {snapshot.directory} of cluster "
+                f"{snapshot.manifest.history.cluster_id.hex()} timeline {snapshot.manifest.history.timeline}",
+                remedy="move away the one that shall not come back",
+            )
+
+
+def has_member_state(disk: Disk, paths: Paths) -> bool:
+    """Return whether the directory has a vote, or must once have had one.
+
+    A new member gets its vote before its first entry, so only a member's log continues past its newest
+    snapshot. For a log without any snapshot, see `has_log`.
+    """
+    if disk.exists(paths.vote):
+        return True
+
+    segments = [(parsed[1], name) for name in disk.list(paths.wal) if (parsed := names.parse_segment(name))]
+    if not segments and not disk.exists(paths.sync_mark):
+        return False
+
+    # The vote is missing. The sync mark or the last segment may show entries after the snapshot.
+    try:
+        if not (snapshots := find_data(disk, paths)):
+            return False
+        index = snapshots[0].manifest.point.index
+        with contextlib.suppress(FileNotFoundError):
+            if node_files.decode_mark(read_file(disk, paths.sync_mark), paths.sync_mark)[1].index > index:
+                return True
+        return bool(segments) and _continues_after(disk, paths, *max(segments), index)
+    except (Corrupt, WrongHistory):
+        return True  # nothing shows that the snapshot has all of this log
+
+
+def _continues_after(disk: Disk, paths: Paths, first_index: int, name: str, index: int) -> bool:
+    """Return whether the log that ends with this segment may have entries after `index`."""
+    data = read_file(disk, path := f"{paths.wal}/{name}")
+    if first_index > index:  # a crash may have torn the header of a new member's first segment
+        return first_index > index + 1 or used_bytes(data) > SEGMENT_HEADER_BYTES
+    scan = scan_segment(data, path, bodies=False, may_be_open=True)
+    return scan.last.index > index or scan.end is End.BROKEN
+
+
+def has_log(disk: Disk, paths: Paths) -> bool:
+    """Return whether raft/wal/ has an entry.
+
+    An interrupted bootstrap leaves none, because the vote is written before the first entry.
+    """
+    for name in filter(names.parse_segment, disk.list(paths.wal)):
+        with contextlib.suppress(Corrupt), contextlib.closing(disk.open(f"{paths.wal}/{name}")) as file:
+            decode_header(file.pread(HEADER_BYTES, SEGMENT_HEADER_BYTES))
+            return True
+    return False
+
+
+def seen_on_disk(disk: Disk, paths: Paths) -> Seen:
+    """Return the highest timeline and index in the segment names of a data directory and its aside/."""
+    seen = Seen()
+    for root in (paths, *(Paths(f"{paths.aside}/{old}") for old in disk.list(paths.aside))):
+        with contextlib.suppress(OSError):  # a corrupt directory must not prevent a restore
+            for timeline, index in filter(None, map(names.parse_segment, disk.list(root.wal))):
+                seen |= Seen(timeline.counter, index)
+    return seen
+
+
 def read_identity(disk: Disk, paths: Paths) -> Identity:
     """Return the identity of the node that owns this directory.
 
@@ -509,3 +505,22 @@ def stored_node_id(disk: Disk, root: str) -> str:
         return read_identity(disk, Paths(root)).node_id
     except FileNotFoundError:
         return ""
+
+
+# --- advice for the operator ---------------------------------------------------------------------
+
+
+def continue_alone(root: str, node_id: str) -> str:
+    """Return the command that rebuilds a sole voter from its snapshot and log, without a configuration."""
+    options = "--data-dir", root, "--node-id", node_id
+    return admin_command("init-cluster", "--bootstrap", "--new-timeline", *options)
+
+
+def leftover_log_error(root: str) -> RefusedByState:
+    """Return the error for a bootstrap in a directory that has a log, but nothing to adopt."""
+    restore = admin_command("restore", "--until", "latest", "--data-dir", root, "--include-tail", root)
+    return RefusedByState(
+        f"{root} has a log, but no snapshot and no vote; an empty cluster would delete that log",
+        remedy=f"restore from a backup: {restore}; or set the log aside: "
+        + admin_command("rejoin", "--data-dir", root),
+    )

@@ -34,6 +34,8 @@ destination.py    the directory and node of a restore, and what it will do to th
 
 Execution:
 
+directory_checks.py  refuses a directory that must not be replaced
+member_state.py   the snapshot and log with which init-cluster lets a member continue alone
 membership.py     the newest membership in a data directory or an archive
 archived_members.py  the same search with a time limit, for init-cluster and rejoin
 roster.py         the nodes to query: `peers`, and the recorded members

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from neumann.backup.archive.catalog import Catalog, log_end
+from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import TargetKind
 from neumann.backup.data_directory import swap
 from neumann.backup.data_directory.adopt import (
@@ -28,14 +28,13 @@ from neumann.backup.data_directory.adopt import (
     SoleVoter,
     begin_timeline,
     begin_uncounted_timeline,
-    has_member_state,
-    read_identity,
 )
 from neumann.backup.replay import downloaded
 from neumann.backup.replay.base_tables import copy_tables
 from neumann.backup.replay.download import Original
 from neumann.backup.replay.replay import Replay
 from neumann.backup.restore.destination import RestorePlan, with_destination
+from neumann.backup.restore.directory_checks import check_directory, check_replaceable
 from neumann.backup.restore.merging import finish_compaction
 from neumann.backup.restore.peers import NO_PEERS, PeerReplies
 from neumann.backup.restore.plan import Plan, plan_without_base
@@ -48,7 +47,6 @@ from neumann.errors import (
     NeumannError,
     RefusedByState,
     Unavailable,
-    WrongHistory,
 )
 from neumann.format import history as history_format
 from neumann.format import names
@@ -60,10 +58,7 @@ from neumann.format.names import Paths
 from neumann.format.restored import Restored
 from neumann.format.times import time_text
 from neumann.progress import Progress, no_progress
-from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
-
-_LEFTOVERS = frozenset({names.LOCK, names.SCRATCH, names.RESTORE_JOURNAL})
 
 
 class RestoreReport(NamedTuple):
@@ -123,41 +118,6 @@ def execute_plan(
     )
 
 
-def earlier_result(env: Env, paths: Paths, plan: RestorePlan) -> RestoreReport | None:
-    """Return a report if the directory already holds the plan's result, or None if the restore must run."""
-    restored = read_restored(env, paths)
-    if restored is None or restored.fingerprint != plan.fingerprint or plan.destination.again:
-        return None
-    end_index = _intact_log_end(env.disk, paths, restored, bool(plan.destination.to))
-    return RestoreReport(plan, restored, None, 0, 0.0, end_index=end_index)
-
-
-def _install(
-    env: Env, paths: Paths, plan: RestorePlan, seen_by_peers: Seen, progress: Progress | None
-) -> tuple[RestorePlan, list[Original], Adopted]:
-    """Build the new state and swap it in. After a failure before the swap, execute the plan's fallback.
-
-    Returns the plan that was executed, the files that were copied, and the installed state.
-    """
-    disk, staging = env.disk, swap.staging(paths)
-    try:
-        used, copied = _stage_base(env, plan, staging.store)
-        reached = replay_into(disk, used, staging.store, progress)
-        voter, fork = _new_timeline(env, used, seen_by_peers)
-        adopted = begin_timeline(
-            env, paths, reached, voter, fork, purpose="restore", fingerprint=used.fingerprint
-        )
-        return used, copied, adopted
-    except (NeumannError, OSError) as error:
-        # A swap that has begun has a journal, and one that has ended has removed the staged files.
-        if plan.fallback is None or disk.exists(paths.journal) or not disk.exists(staging.root):
-            raise
-        notes = (*plan.fallback.notes, f"{plan.path.snapshot.directory} is not used: {error}")
-
-    disk.remove_tree(staging.root)
-    return _install(env, paths, replace(plan.fallback, notes=notes), seen_by_peers, progress)
-
-
 def execute_automatic(
     env: Env, plan: RestorePlan, progress: Progress | None = None, copying: Progress = no_progress
 ) -> RestorePlan:
@@ -179,11 +139,7 @@ def execute_automatic(
     return plan
 
 
-def _remember_downloads(env: Env, paths: Paths, plan: RestorePlan, copied: list[Original]) -> None:
-    """Record the copied table files, so that the next backup's check need not download them again."""
-    if not plan.destination.as_new_cluster:  # a new cluster needs another repository
-        backup = plan.path.snapshot.manifest.snapshot_id
-        downloaded.remember(env.disk, paths, plan.request.repo, backup, copied)
+# --- locking and cleaning up ---------------------------------------------------------------------
 
 
 @contextlib.contextmanager
@@ -195,6 +151,15 @@ def _locked(env: Env, paths: Paths, plan: RestorePlan) -> Iterator[RestorePlan]:
         disk.make_dirs(paths.root)
         cleanup.callback(disk.lock(paths.lock).release)
         yield _plan_again(env, plan) if swap.finish_or_undo(disk, paths.root) else plan
+
+
+def _plan_again(env: Env, plan: RestorePlan) -> RestorePlan:
+    """Plan again, because snapshots of the data directory may be elsewhere after a finished swap."""
+    replanned = plan_with_sibling(env.backends, plan.finder, (plan.fallback or plan).request)
+    again = with_nearer_base(env, with_destination(env, replanned, plan.destination))
+    if again.fingerprint != plan.fingerprint:
+        raise Unavailable("a swap that had been interrupted was finished first", remedy="run it again")
+    return again
 
 
 @contextlib.contextmanager
@@ -234,148 +199,33 @@ def _with_remedy(error: NeumannError | OSError, paths: Paths) -> NeumannError | 
     return error
 
 
-def check_directory(disk: Disk, paths: Paths, plan: RestorePlan) -> None:
-    """Refuse a directory that has another purpose, before the lock file is created in it."""
-    if plan.destination.to:
-        _require_empty(disk, paths, names.OURS)
-    else:
-        _refuse_unknown_files(disk, paths)
+# --- building the new state ----------------------------------------------------------------------
 
 
-def check_replaceable(env: Env, paths: Paths, plan: RestorePlan) -> None:
-    """Refuse to replace a state that the operator cannot have meant."""
-    refuse_changed(env.disk, paths, plan.destination.if_log_end)
-    if plan.destination.to:
-        _require_empty(env.disk, paths, _LEFTOVERS)
-    _check_own_cluster(env, paths, plan)
+def _install(
+    env: Env, paths: Paths, plan: RestorePlan, seen_by_peers: Seen, progress: Progress | None
+) -> tuple[RestorePlan, list[Original], Adopted]:
+    """Build the new state and swap it in. After a failure before the swap, execute the plan's fallback.
 
-
-def _require_empty(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:
-    """Raise RefusedByState if the `--to` directory has entries other than the `allowed` ones."""
-    if set(disk.list(paths.root)) - allowed - names.OF_FILE_SYSTEM:
-        raise RefusedByState(
-            f"--to {paths.root} is not empty", remedy="name a new directory", detail={"reason": "not_empty"}
-        )
-
-
-def _refuse_unknown_files(disk: Disk, paths: Paths) -> None:
-    """Raise RefusedByState for a directory with unknown files and no sign that a node has ever used it."""
-    unknown = [name for name in disk.list(paths.root) if names.is_foreign(name)]
-    if not unknown or any(map(disk.exists, (paths.raft, paths.aside, paths.journal))):
-        return
-    if not any(map(names.parse_manifest, disk.list(paths.store))):
-        raise RefusedByState(
-            f"{paths.root} is not a data directory, and contains unknown files: {', '.join(unknown[:3])}",
-            remedy="name a data directory or an empty one, or move those files elsewhere",
-        )
-
-
-def _intact_log_end(disk: Disk, paths: Paths, restored: Restored, is_to: bool) -> int:
-    """Return the last index in the log of a directory that was restored earlier.
-
-    Raises RefusedByState if some of its state is missing. The rest may have new entries, so it is not
-    replaced without `--again`.
+    Returns the plan that was executed, the files that were copied, and the installed state.
     """
-    catalog = Catalog(disk, paths.wal)
-    if problem := _find_corruption(disk, paths, catalog, restored):
-        remedy = (
-            "name a new directory" if is_to else "--again repeats the restore, and sets aside what is left"
-        )
-        restored_at = time_text(restored.made_ns, 3)
-        raise RefusedByState(
-            f"{paths.root} was restored to this point at {restored_at}, and is not intact: {problem}",
-            remedy=remedy,
-        )
-    return catalog.scan(catalog.segments(restored.timeline)[-1], bodies=False).last.index
-
-
-def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, restored: Restored) -> str:
-    """Describe what a restored directory lacks for a node to start, or return "" if it lacks nothing."""
-    if not disk.exists(paths.vote):
-        return f"{paths.vote} is missing"
-
+    disk, staging = env.disk, swap.staging(paths)
     try:
-        manifest = load_newest(disk, paths.store)
-    except Corrupt as error:
-        return error.message
-    if manifest is None:
-        return f"{paths.store} holds no state"
-    if manifest.history.timeline != restored.timeline:
-        return f"{paths.store} is of timeline {manifest.history.timeline}, and not of {restored.timeline}"
-
-    log = catalog.segments(restored.timeline)
-    if not log or log[0].previous.index > manifest.point.index:
-        return f"{paths.wal} does not hold the log after index {manifest.point.index}"
-    return ""
-
-
-def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
-    """Raise RefusedByState unless the member's log in this directory ends at `index`.
-
-    This guards against recovery instructions that have become outdated since they were printed. An `index` of
-    0 means that there was no log, and None skips the check.
-    """
-    end_index = log_end(disk, paths)[1] if has_member_state(disk, paths) else 0
-    if index not in (None, end_index):
-        raise RefusedByState(
-            f"the log in {paths.root} ends at {end_index}, and ended at {index} when this was advised",
-            remedy="start the node, and check its current status",
-            detail={"log_end": end_index, "expected": index},
+        used, copied = _stage_base(env, plan, staging.store)
+        reached = replay_into(disk, used, staging.store, progress)
+        voter, fork = _new_timeline(env, used, seen_by_peers)
+        adopted = begin_timeline(
+            env, paths, reached, voter, fork, purpose="restore", fingerprint=used.fingerprint
         )
+        return used, copied, adopted
+    except (NeumannError, OSError) as error:
+        # A swap that has begun has a journal, and one that has ended has removed the staged files.
+        if plan.fallback is None or disk.exists(paths.journal) or not disk.exists(staging.root):
+            raise
+        notes = (*plan.fallback.notes, f"{plan.path.snapshot.directory} is not used: {error}")
 
-
-def read_restored(env: Env, paths: Paths) -> Restored | None:
-    """Return the record of the restore that created this state, or None if it is missing or corrupt."""
-    path = paths.restored
-    try:
-        return restored_format.decode(read_file(env.disk, path), path)
-    except (FileNotFoundError, Corrupt):
-        return None
-
-
-def _plan_again(env: Env, plan: RestorePlan) -> RestorePlan:
-    """Plan again, because snapshots of the data directory may be elsewhere after a finished swap."""
-    replanned = plan_with_sibling(env.backends, plan.finder, (plan.fallback or plan).request)
-    again = with_nearer_base(env, with_destination(env, replanned, plan.destination))
-    if again.fingerprint != plan.fingerprint:
-        raise Unavailable("a swap that had been interrupted was finished first", remedy="run it again")
-    return again
-
-
-def _new_timeline(env: Env, plan: RestorePlan, seen_by_peers: Seen) -> tuple[SoleVoter, Fork]:
-    """Return the only member of the new timeline, and how that timeline branches off."""
-    destination = plan.destination
-    fork = Fork(
-        _fork_reason(plan),
-        plan.path.seen | seen_by_peers,
-        destination.index_jump,
-        env.entropy.token(ID_BYTES) if destination.as_new_cluster else None,
-        destination.start_paused,
-    )
-    return SoleVoter(destination.node_id, destination.address, destination.segment_bytes), fork
-
-
-def _fork_reason(plan: RestorePlan) -> str:
-    """Return the reason for the history file, which tells later restores what this one meant to keep."""
-    request = plan.request
-    if request.target.kind is not TargetKind.LATEST or plan.destination.as_new_cluster:
-        return f"restored to {request.target.text}"
-    if request.chosen_timeline:
-        return history_format.LATEST_OF_TIMELINE
-    return history_format.LATEST_IF_MISSING if request.is_automatic else history_format.LATEST_BY_OPERATOR
-
-
-def replay_into(disk: Disk, plan: Plan, directory: str, progress: Progress | None) -> Manifest:
-    """Replay the plan's log onto the table files from `copy_base`, and return the manifest at the cut.
-
-    `progress` counts log entries.
-    """
-    path = plan.path
-    replay = Replay(disk, directory, path.snapshot.manifest, path.stretches)
-    reached = replay.run(plan.catalog, path.parts, path.cut.history, progress)
-    if reached.point.index != path.cut.index:
-        raise Corrupt(f"the replay ended at {reached.point.index} where {path.cut.index} was planned")
-    return reached
+    disk.remove_tree(staging.root)
+    return _install(env, paths, replace(plan.fallback, notes=notes), seen_by_peers, progress)
 
 
 def _stage_base(
@@ -430,21 +280,104 @@ def copy_base(
     return plan, []
 
 
-def _check_own_cluster(env: Env, paths: Paths, plan: RestorePlan) -> None:
-    """Refuse to replace a member of another cluster: either the directory or the archive is the wrong one."""
-    if not has_member_state(env.disk, paths) or not env.disk.exists(paths.identity):
-        return
-    try:
-        identity = read_identity(env.disk, paths)
-    except Corrupt:  # A restore is the remedy for a corrupt identity.
-        return
+def replay_into(disk: Disk, plan: Plan, directory: str, progress: Progress | None) -> Manifest:
+    """Replay the plan's log onto the table files from `copy_base`, and return the manifest at the cut.
 
-    cluster_id = plan.path.cut.history.cluster_id
-    if identity.cluster_id != cluster_id and not plan.destination.as_new_cluster:
-        rejoin = admin_command("rejoin", "--data-dir", paths.root)
-        raise WrongHistory(
-            f"{paths.root} is a member of cluster {identity.cluster_id.hex()}, and the archive is of "
-            f"{cluster_id.hex()}",
-            remedy="find out which of them has your rows, for example by restoring with --to DIR; if it "
-            f"is the archive, {rejoin} sets the state of this directory aside",
+    `progress` counts log entries.
+    """
+    path = plan.path
+    replay = Replay(disk, directory, path.snapshot.manifest, path.stretches)
+    reached = replay.run(plan.catalog, path.parts, path.cut.history, progress)
+    if reached.point.index != path.cut.index:
+        raise Corrupt(f"the replay ended at {reached.point.index} where {path.cut.index} was planned")
+    return reached
+
+
+def _new_timeline(env: Env, plan: RestorePlan, seen_by_peers: Seen) -> tuple[SoleVoter, Fork]:
+    """Return the only member of the new timeline, and how that timeline branches off."""
+    destination = plan.destination
+    fork = Fork(
+        _fork_reason(plan),
+        plan.path.seen | seen_by_peers,
+        destination.index_jump,
+        env.entropy.token(ID_BYTES) if destination.as_new_cluster else None,
+        destination.start_paused,
+    )
+    return SoleVoter(destination.node_id, destination.address, destination.segment_bytes), fork
+
+
+def _fork_reason(plan: RestorePlan) -> str:
+    """Return the reason for the history file, which tells later restores what this one meant to keep."""
+    request = plan.request
+    if request.target.kind is not TargetKind.LATEST or plan.destination.as_new_cluster:
+        return f"restored to {request.target.text}"
+    if request.chosen_timeline:
+        return history_format.LATEST_OF_TIMELINE
+    return history_format.LATEST_IF_MISSING if request.is_automatic else history_format.LATEST_BY_OPERATOR
+
+
+def _remember_downloads(env: Env, paths: Paths, plan: RestorePlan, copied: list[Original]) -> None:
+    """Record the copied table files, so that the next backup's check need not download them again."""
+    if not plan.destination.as_new_cluster:  # a new cluster needs another repository
+        backup = plan.path.snapshot.manifest.snapshot_id
+        downloaded.remember(env.disk, paths, plan.request.repo, backup, copied)
+
+
+# --- recognizing a repeated restore --------------------------------------------------------------
+
+
+def earlier_result(env: Env, paths: Paths, plan: RestorePlan) -> RestoreReport | None:
+    """Return a report if the directory already holds the plan's result, or None if the restore must run."""
+    restored = read_restored(env, paths)
+    if restored is None or restored.fingerprint != plan.fingerprint or plan.destination.again:
+        return None
+    end_index = _intact_log_end(env.disk, paths, restored, bool(plan.destination.to))
+    return RestoreReport(plan, restored, None, 0, 0.0, end_index=end_index)
+
+
+def read_restored(env: Env, paths: Paths) -> Restored | None:
+    """Return the record of the restore that created this state, or None if it is missing or corrupt."""
+    path = paths.restored
+    try:
+        return restored_format.decode(read_file(env.disk, path), path)
+    except (FileNotFoundError, Corrupt):
+        return None
+
+
+def _intact_log_end(disk: Disk, paths: Paths, restored: Restored, is_to: bool) -> int:
+    """Return the last index in the log of a directory that was restored earlier.
+
+    Raises RefusedByState if some of its state is missing. The rest may have new entries, so it is not
+    replaced without `--again`.
+    """
+    catalog = Catalog(disk, paths.wal)
+    if problem := _find_corruption(disk, paths, catalog, restored):
+        remedy = (
+            "name a new directory" if is_to else "--again repeats the restore, and sets aside what is left"
         )
+        restored_at = time_text(restored.made_ns, 3)
+        raise RefusedByState(
+            f"{paths.root} was restored to this point at {restored_at}, and is not intact: {problem}",
+            remedy=remedy,
+        )
+    return catalog.scan(catalog.segments(restored.timeline)[-1], bodies=False).last.index
+
+
+def _find_corruption(disk: Disk, paths: Paths, catalog: Catalog, restored: Restored) -> str:
+    """Describe what a restored directory lacks for a node to start, or return "" if it lacks nothing."""
+    if not disk.exists(paths.vote):
+        return f"{paths.vote} is missing"
+
+    try:
+        manifest = load_newest(disk, paths.store)
+    except Corrupt as error:
+        return error.message
+    if manifest is None:
+        return f"{paths.store} holds no state"
+    if manifest.history.timeline != restored.timeline:
+        return f"{paths.store} is of timeline {manifest.history.timeline}, and not of {restored.timeline}"
+
+    log = catalog.segments(restored.timeline)
+    if not log or log[0].previous.index > manifest.point.index:
+        return f"{paths.wal} does not hold the log after index {manifest.point.index}"
+    return ""

@@ -29,12 +29,11 @@ from enum import Enum
 from typing import NamedTuple
 
 from neumann.backup.archive import timelines
-from neumann.backup.archive.catalog import Catalog, LogPart
+from neumann.backup.archive.catalog import Catalog
 from neumann.backup.data_directory import swap, tarball
 from neumann.backup.data_directory.adopt import (
     Adopted,
     Fork,
-    LocalSnapshot,
     SoleVoter,
     adopt,
     begin_timeline,
@@ -48,17 +47,18 @@ from neumann.backup.data_directory.adopt import (
     newest_data,
     write_member,
 )
-from neumann.backup.replay.base_tables import check_tables, copy_tables
+from neumann.backup.replay.base_tables import copy_tables
 from neumann.backup.replay.replay import Replay
 from neumann.backup.restore.archived_members import find_membership
-from neumann.backup.restore.execute import refuse_changed
+from neumann.backup.restore.directory_checks import refuse_changed
+from neumann.backup.restore.member_state import find_member_state
 from neumann.backup.restore.membership import Membership
 from neumann.backup.restore.peers import access_denied, query_peer, refuse_living_cluster
 from neumann.backup.restore.recorded_peers import refuse_serving_members
 from neumann.backup.restore.roster import Roster, roster_of
 from neumann.config import BackupConfig
 from neumann.env.interfaces import Disk, Env
-from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
+from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState
 from neumann.format import names, node_files
 from neumann.format.counts import entry_count, row_count
 from neumann.format.helper_messages import (
@@ -67,17 +67,15 @@ from neumann.format.helper_messages import (
     HelperJob,
 )
 from neumann.format.history import HistoryRecord, Seen
-from neumann.format.ids import ID_BYTES, LogPoint
+from neumann.format.ids import ID_BYTES
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.format.peer_replies import WhoReply
 from neumann.format.times import time_text
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
-from neumann.storage.wal.segment_file import End
 from neumann.storage.wal.slots import TwoSlotFile
 
-_RESTORE_REMEDY = f"restore from the archive: {admin_command('restore')}"
 CHECK = HelperJob[CheckStateRequest, EmptyResult]("check_state")
 
 
@@ -229,6 +227,22 @@ def _report_already_initialized(disk: Disk, paths: Paths, node_id: str) -> InitR
     return InitReport(InitOutcome.ALREADY, text, manifest)
 
 
+# --- adopting a snapshot -------------------------------------------------------------------------
+
+
+async def _adopt(env: Env, paths: Paths, request: InitRequest, unpacked: Paths | None = None) -> InitReport:
+    """Adopt the requested or the newest snapshot, unless a peer still serves its cluster."""
+    snapshots = find_data(env.disk, unpacked or paths)
+    if not snapshots:
+        raise NotFound(f"{paths.root} holds no snapshot {request.snapshot_id}")
+
+    roster = await _find_roster(env, request, snapshots[0].manifest)
+    seen = await refuse_living_cluster(env.net, roster, snapshots[0].manifest.history.cluster_id)
+
+    adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id, unpacked)
+    return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted, roster.notes)
+
+
 async def _adopt_tarball(env: Env, paths: Paths, request: InitRequest, unpacked: Paths) -> InitReport:
     """Adopt a snapshot of the tarball whose data directory is `unpacked`, and set the tarball aside."""
     if not request.snapshot_id and newest_data(env.disk, paths, unpacked) is None:
@@ -246,24 +260,39 @@ async def _adopt_tarball(env: Env, paths: Paths, request: InitRequest, unpacked:
     return report._replace(notes=(*report.notes, note))
 
 
-async def _adopt(env: Env, paths: Paths, request: InitRequest, unpacked: Paths | None = None) -> InitReport:
-    """Adopt the requested or the newest snapshot, unless a peer still serves its cluster."""
-    snapshots = find_data(env.disk, unpacked or paths)
-    if not snapshots:
-        raise NotFound(f"{paths.root} holds no snapshot {request.snapshot_id}")
-
-    roster = await _find_roster(env, request, snapshots[0].manifest)
-    seen = await refuse_living_cluster(env.net, roster, snapshots[0].manifest.history.cluster_id)
-
-    adopted = adopt(env, paths, request.voter, Fork("init-cluster", seen), request.snapshot_id, unpacked)
-    return InitReport(InitOutcome.ADOPTED, str(adopted), adopted.base, adopted, roster.notes)
-
-
 async def _find_roster(env: Env, request: InitRequest, manifest: Manifest) -> Roster:
     """Return the nodes to query: the configured peers, and the recorded members of the manifest's cluster."""
     paths, cluster_id = Paths(request.data_dir), manifest.history.cluster_id
     recorded = await find_membership(env, request.backup, paths, cluster_id, [Membership.of(manifest)])
     return roster_of(request.node_id, request.address, request.peers, recorded)
+
+
+# --- creating an empty cluster -------------------------------------------------------------------
+
+
+async def _create_empty_cluster(env: Env, paths: Paths, request: InitRequest) -> InitReport:
+    """Create an empty cluster, unless that would replace data here or on a peer."""
+    if has_log(env.disk, paths):
+        raise leftover_log_error(paths.root)
+    reports = await _query_peers(env, request)
+    _refuse_another_cluster(request, reports)
+
+    levels = {node_id: report.get("supported_level", 0) for node_id, report in reports.items()}
+    storage_id = env.entropy.token(ID_BYTES)
+    base = empty_base(
+        request.node_id,
+        request.address,
+        storage_id,
+        env.clock.wall_ns(),
+        env.entropy.token(ID_BYTES),
+        int.from_bytes(env.entropy.token(8), "big"),
+        request.block_bytes,
+        initial_level(levels.get(node_id, 0) for node_id in request.peers),
+    )
+    write_member(env.disk, paths, base, request.node_id, storage_id, request.segment_bytes, 0)
+
+    text = f"created a NEW, EMPTY cluster {base.history.cluster_id.hex()}; there were no data to adopt"
+    return InitReport(InitOutcome.CREATED, text, base)
 
 
 async def _query_peers(env: Env, request: InitRequest) -> dict[str, WhoReply]:
@@ -316,54 +345,7 @@ def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, WhoReply
         )
 
 
-async def _create_empty_cluster(env: Env, paths: Paths, request: InitRequest) -> InitReport:
-    """Create an empty cluster, unless that would replace data here or on a peer."""
-    if has_log(env.disk, paths):
-        raise leftover_log_error(paths.root)
-    reports = await _query_peers(env, request)
-    _refuse_another_cluster(request, reports)
-
-    levels = {node_id: report.get("supported_level", 0) for node_id, report in reports.items()}
-    storage_id = env.entropy.token(ID_BYTES)
-    base = empty_base(
-        request.node_id,
-        request.address,
-        storage_id,
-        env.clock.wall_ns(),
-        env.entropy.token(ID_BYTES),
-        int.from_bytes(env.entropy.token(8), "big"),
-        request.block_bytes,
-        initial_level(levels.get(node_id, 0) for node_id in request.peers),
-    )
-    write_member(env.disk, paths, base, request.node_id, storage_id, request.segment_bytes, 0)
-
-    text = f"created a NEW, EMPTY cluster {base.history.cluster_id.hex()}; there were no data to adopt"
-    return InitReport(InitOutcome.CREATED, text, base)
-
-
-def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
-    """Return the history record of the restore that abandoned the member's state in `old`.
-
-    Returns None if that state can be put back as it is: the node has not advanced since the restore, or
-    continues from that very state. Also returns None if the two states cannot be compared.
-    """
-    try:
-        current, former = load_newest(disk, paths.store), load_newest(disk, old.store)
-    except Corrupt:
-        return None
-    if current is None or former is None or not disk.exists(old.vote):
-        return None
-
-    later = [
-        record for record in current.history.records if former.history.record_of(record.timeline) is None
-    ]
-    if not later or current.history.cluster_id != former.history.cluster_id:
-        return None
-
-    catalog = Catalog(disk, paths.wal)
-    log = catalog.segments(current.history.timeline)
-    has_advanced = bool(log) and catalog.scan(log[-1], bodies=False).last.index > current.history.base.index
-    return later[0] if has_advanced else None
+# --- continuing with a member's state ------------------------------------------------------------
 
 
 async def _continue_on_new_timeline(
@@ -411,79 +393,26 @@ def check_state(disk: Disk, params: CheckStateRequest) -> EmptyResult:
     return {}
 
 
-def find_member_state(disk: Disk, old: Paths, catalog: Catalog) -> tuple[LocalSnapshot, list[LogPart]]:
-    """Return the member's newest intact snapshot, and the ranges of its log after that snapshot.
+def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
+    """Return the history record of the restore that abandoned the member's state in `old`.
 
-    `catalog` lists the member's log. Raises Corrupt if the two do not add up to its whole state.
+    Returns None if that state can be put back as it is: the node has not advanced since the restore, or
+    continues from that very state. Also returns None if the two states cannot be compared.
     """
-    snapshot, corruption = _newest_intact_snapshot(disk, old)
     try:
-        return snapshot, _intact_log_after(disk, old, catalog, snapshot.manifest)
-    except Corrupt as error:  # the log does not reach back to an older snapshot
-        raise Corrupt(corruption or error.message, remedy=error.remedy) from error
+        current, former = load_newest(disk, paths.store), load_newest(disk, old.store)
+    except Corrupt:
+        return None
+    if current is None or former is None or not disk.exists(old.vote):
+        return None
 
+    later = [
+        record for record in current.history.records if former.history.record_of(record.timeline) is None
+    ]
+    if not later or current.history.cluster_id != former.history.cluster_id:
+        return None
 
-def _newest_intact_snapshot(disk: Disk, old: Paths) -> tuple[LocalSnapshot, str]:
-    """Return the newest snapshot, in store/ or published, whose table files are all intact.
-
-    An older snapshot is as good as the newest if the log continues from it. The second result describes the
-    corruption of the newest one, or is "".
-    """
-    corruption = ""
-    try:
-        snapshots = find_data(disk, old)
-    except WrongHistory:  # a copy of another snapshot is there too
-        stored = load_newest(disk, old.store)
-        snapshots = [LocalSnapshot(stored, old.store)] if stored is not None else []
-
-    for snapshot in snapshots:
-        try:
-            check_tables(disk, snapshot.directory, snapshot.manifest)
-            return snapshot, corruption
-        except (Corrupt, FileNotFoundError) as error:
-            corruption = corruption or f"{error}"
-    raise Corrupt(corruption or f"{old.store} has no manifest", remedy=_RESTORE_REMEDY)
-
-
-def _intact_log_after(disk: Disk, paths: Paths, catalog: Catalog, manifest: Manifest) -> list[LogPart]:
-    """Return the intact ranges of the member's log after the manifest.
-
-    Raises Corrupt if they end before the sync mark. Without a readable sync mark, the log must be intact up
-    to its open segment.
-    """
-    cursor: LogPoint = manifest.point
-    parts = []
-    corruption, is_complete, timeline = "", False, manifest.history.timeline
-
-    for segment in catalog.segments(timeline):
-        scan = catalog.scan(segment, bodies=True)
-        is_last = segment.first_index == catalog.first_indexes(timeline)[-1]
-        is_complete = is_last and scan.end is End.OPEN and segment.first_index <= cursor.index + 1
-        if scan.last.index <= cursor.index:
-            continue
-        if segment.first_index > cursor.index + 1:
-            corruption = f"{segment.path} does not continue the log at {cursor.index}"
-            break
-
-        parts.append(LogPart(segment, len(manifest.history.records) - 1, cursor.index, scan.last.index))
-        cursor = scan.last
-        if scan.end is not End.SEALED:
-            corruption = scan.corruption
-            break
-
-    # The sync mark tells an unfinished write from the loss of entries that were durable.
-    mark_file = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark)
-    try:
-        _, mark = mark_file.read()
-    except Corrupt as error:
-        if is_complete:
-            return parts
-        text = f"{error.message}, and the log may have continued after entry {cursor.index}"
-        raise Corrupt(text, remedy=_RESTORE_REMEDY) from error
-    if cursor.index < mark.index:
-        raise Corrupt(
-            f"the log of this node is good up to {cursor.index} and was synced up to {mark.index}: "
-            f"{corruption}",
-            remedy=_RESTORE_REMEDY,
-        )
-    return parts
+    catalog = Catalog(disk, paths.wal)
+    log = catalog.segments(current.history.timeline)
+    has_advanced = bool(log) and catalog.scan(log[-1], bodies=False).last.index > current.history.base.index
+    return later[0] if has_advanced else None

@@ -312,33 +312,6 @@ class PathFinder:
             self._check(files, snapshot)
 
 
-def _refusal_for_loss(
-    request: Request,
-    catalog: Catalog,
-    path: RecoveryPath,
-    evidence: lost_end.Evidence | None,
-    lost: list[LostTimeline],
-) -> ArchiveGap | None:
-    """Return the error to raise if the path's end, or a timeline that supersedes it, has been lost."""
-    if evidence is not None and evidence.shows_loss(catalog, path):
-        return lost_end.refusal(catalog, path, evidence)
-    if request.target.kind is TargetKind.LATEST and not request.timeline:
-        for lost_timeline in lost:
-            if lost_timeline.supersedes(catalog, path.cut.history):
-                return lost_end.superseded(catalog, path, lost_timeline)
-    return None
-
-
-def locate_base(files: Files, snapshot: Snapshot) -> None:
-    """Check only that the table files are present: the `BaseCheck` for files that a copy verifies later."""
-    require_listed_tables(files, snapshot.directory, snapshot.manifest.tables)
-
-
-def verify_base(files: Files, snapshot: Snapshot) -> None:
-    """Read every byte of the table files: the thorough `BaseCheck`."""
-    check_tables(files, snapshot.directory, snapshot.manifest)
-
-
 def plan_without_base(plan: Plan, error: Corrupt) -> Plan:
     """Plan again without the plan's corrupt snapshot. Raises Corrupt if no other leads to the target."""
     corrupt = {**plan.corrupt, plan.path.snapshot.directory: str(error)}
@@ -370,9 +343,15 @@ def check_repository_alone(plan: Plan) -> None:
         raise
 
 
-def _means_newest_backup(request: Request, catalog: Catalog) -> bool:
-    """Return whether the target is `latest` in a repository that keeps only backups, and no log."""
-    return request.target.kind is TargetKind.LATEST and not catalog.tail and backups_only.is_on(catalog.names)
+def _source(files: Files, request: Request, *, may_be_empty: bool) -> sources.Source:
+    if may_be_empty:
+        return sources.Source(f"{request.repo}/{WAL}", f"{request.repo}/{SNAPSHOTS}")
+    return sources.source(
+        files, repo=request.repo, wal_dir=request.wal_dir, snapshot_dir=request.snapshot_dir
+    )
+
+
+# --- choosing the base snapshot ------------------------------------------------------------------
 
 
 def guess_base(
@@ -481,6 +460,56 @@ def _candidates(
     return snapshots, divergence
 
 
+def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[str]) -> list[Snapshot]:
+    """Return the data directory's snapshots, published or in store/, that belong to the archive's cluster."""
+    snapshots, unused = snapshots_in(env.disk, paths.snapshots)
+    notes += unused
+    try:
+        stored = load_newest(env.disk, paths.store)
+    except NeumannError as error:
+        notes.append(f"{paths.store} is not used: {error}")
+        stored = None
+    if stored is not None:
+        snapshots.append(Snapshot(stored, paths.store, "store"))
+
+    matching = [
+        snapshot for snapshot in snapshots if not clusters or snapshot.manifest.history.cluster_id in clusters
+    ]
+    if len(matching) < len(snapshots):
+        notes.append(
+            f"{len(snapshots) - len(matching)} snapshots in {paths.root} are of another cluster: not used"
+        )
+    return matching
+
+
+def _select_cluster(
+    catalog: Catalog, snapshots: list[Snapshot], timeline: str, notes: list[str]
+) -> list[Snapshot]:
+    """Narrow the catalog to the cluster that has this timeline, and return that cluster's snapshots."""
+    cluster_id = timelines.find_timeline(catalog.histories, timeline).cluster_id
+    others = sorted(catalog.cluster_ids() - {cluster_id})
+    if others:
+        other_ids = " and ".join(other.hex() for other in others)
+        notes.append(
+            f"there are files of {other_ids} too: not used, --timeline {timeline} is of another cluster"
+        )
+        catalog.keep_only(cluster_id)
+    return [snapshot for snapshot in snapshots if snapshot.manifest.history.cluster_id == cluster_id]
+
+
+def locate_base(files: Files, snapshot: Snapshot) -> None:
+    """Check only that the table files are present: the `BaseCheck` for files that a copy verifies later."""
+    require_listed_tables(files, snapshot.directory, snapshot.manifest.tables)
+
+
+def verify_base(files: Files, snapshot: Snapshot) -> None:
+    """Read every byte of the table files: the thorough `BaseCheck`."""
+    check_tables(files, snapshot.directory, snapshot.manifest)
+
+
+# --- checking where the path ends ----------------------------------------------------------------
+
+
 def _check_target(request: Request, archive: Archive, choice: Choice) -> list[str]:
     """Refuse a path that may not end where the operator means. Returns notes on what `latest` means here."""
     catalog, path = archive.catalog, choice.path
@@ -496,6 +525,11 @@ def _check_target(request: Request, archive: Archive, choice: Choice) -> list[st
     if catalog.is_empty and not archive.is_unused:
         return notes_on_missing_log(catalog.directory or f"{request.repo}/{WAL}", path, choice.has_backups)
     return []
+
+
+def _means_newest_backup(request: Request, catalog: Catalog) -> bool:
+    """Return whether the target is `latest` in a repository that keeps only backups, and no log."""
+    return request.target.kind is TargetKind.LATEST and not catalog.tail and backups_only.is_on(catalog.names)
 
 
 def _may_need_compressed(request: Request, catalog: Catalog, path: RecoveryPath) -> bool:
@@ -525,46 +559,18 @@ def _refuse_compressed(catalog: Catalog) -> None:
         raise error
 
 
-def _source(files: Files, request: Request, *, may_be_empty: bool) -> sources.Source:
-    if may_be_empty:
-        return sources.Source(f"{request.repo}/{WAL}", f"{request.repo}/{SNAPSHOTS}")
-    return sources.source(
-        files, repo=request.repo, wal_dir=request.wal_dir, snapshot_dir=request.snapshot_dir
-    )
-
-
-def _select_cluster(
-    catalog: Catalog, snapshots: list[Snapshot], timeline: str, notes: list[str]
-) -> list[Snapshot]:
-    """Narrow the catalog to the cluster that has this timeline, and return that cluster's snapshots."""
-    cluster_id = timelines.find_timeline(catalog.histories, timeline).cluster_id
-    others = sorted(catalog.cluster_ids() - {cluster_id})
-    if others:
-        other_ids = " and ".join(other.hex() for other in others)
-        notes.append(
-            f"there are files of {other_ids} too: not used, --timeline {timeline} is of another cluster"
-        )
-        catalog.keep_only(cluster_id)
-    return [snapshot for snapshot in snapshots if snapshot.manifest.history.cluster_id == cluster_id]
-
-
-def _local_snapshots(env: Env, paths: Paths, clusters: set[bytes], notes: list[str]) -> list[Snapshot]:
-    """Return the data directory's snapshots, published or in store/, that belong to the archive's cluster."""
-    snapshots, unused = snapshots_in(env.disk, paths.snapshots)
-    notes += unused
-    try:
-        stored = load_newest(env.disk, paths.store)
-    except NeumannError as error:
-        notes.append(f"{paths.store} is not used: {error}")
-        stored = None
-    if stored is not None:
-        snapshots.append(Snapshot(stored, paths.store, "store"))
-
-    matching = [
-        snapshot for snapshot in snapshots if not clusters or snapshot.manifest.history.cluster_id in clusters
-    ]
-    if len(matching) < len(snapshots):
-        notes.append(
-            f"{len(snapshots) - len(matching)} snapshots in {paths.root} are of another cluster: not used"
-        )
-    return matching
+def _refusal_for_loss(
+    request: Request,
+    catalog: Catalog,
+    path: RecoveryPath,
+    evidence: lost_end.Evidence | None,
+    lost: list[LostTimeline],
+) -> ArchiveGap | None:
+    """Return the error to raise if the path's end, or a timeline that supersedes it, has been lost."""
+    if evidence is not None and evidence.shows_loss(catalog, path):
+        return lost_end.refusal(catalog, path, evidence)
+    if request.target.kind is TargetKind.LATEST and not request.timeline:
+        for lost_timeline in lost:
+            if lost_timeline.supersedes(catalog, path.cut.history):
+                return lost_end.superseded(catalog, path, lost_timeline)
+    return None

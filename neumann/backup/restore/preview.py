@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.destination import RestorePlan
-from neumann.backup.restore.execute import check_directory, check_replaceable, earlier_result
+from neumann.backup.restore.directory_checks import check_directory, check_replaceable
+from neumann.backup.restore.execute import earlier_result
 from neumann.backup.restore.make_latest import history_to_upload
 from neumann.env.interfaces import Env
 from neumann.env.owner import check_writable
