@@ -162,21 +162,22 @@ def begin_timeline(
         fingerprint: Identifies what was restored. The default is the digest of the manifest's layout.
         also_aside: Other entries of the data directory that move to aside/ with the old state.
     """
-    disk, staging = env.disk, swap.staging(paths)
+    disk = env.disk
+    staging = swap.staging(paths)
     content = read_content(disk, staging.store, manifest)
     now_ns = env.clock.wall_ns()
     base = _stage_member(env, paths, manifest, voter, fork, now_ns)
 
     record = Restored(
-        purpose,
-        fingerprint or layout_digest(manifest),
-        base.history.timeline,
-        manifest.point.index,
-        manifest.time_ns,
-        base.point.index,
-        content.rows,
-        content.digest,
-        now_ns,
+        purpose=purpose,
+        fingerprint=fingerprint or layout_digest(manifest),
+        timeline=base.history.timeline,
+        reached_index=manifest.point.index,
+        reached_time_ns=manifest.time_ns,
+        base_index=base.point.index,
+        rows=content.rows,
+        digest=content.digest,
+        made_ns=now_ns,
     )
     write_new(disk, staging.restored, restored_format.encode(record))
     disk.sync_dir(staging.raft)
@@ -226,7 +227,8 @@ def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, rando
     - Client sessions end. Their replies may belong to entries after the restored point, and no client follows
       to another timeline automatically.
     """
-    old, cluster_id = manifest.history, fork.new_cluster_id
+    old = manifest.history
+    cluster_id = fork.new_cluster_id
     counter = max(old.timeline.counter, fork.seen.number)
     if manifest.ended is not None:  # to override the fencing, the timeline must outrank its successor
         counter = max(counter, manifest.ended.successor.counter)
@@ -235,14 +237,14 @@ def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, rando
     state_ns = fork_time_ns or old.records[-1].time_ns  # the empty initial state has no time of its own
     jump = index_jump(state_ns, now_ns) if fork.index_jump is None else fork.index_jump
     record = HistoryRecord(
-        Timeline(counter + 1, random64) if cluster_id is None else Timeline(1, random64),
-        old.timeline if cluster_id is None else None,
-        fork_index,
-        fork_time_ns,
-        max(fork_index, fork.seen.index) + jump,
-        max(fork.seen.term, manifest.point.term) + 1,
-        max(now_ns, fork.seen.time_ns),
-        fork.reason,
+        timeline=Timeline(counter + 1, random64) if cluster_id is None else Timeline(1, random64),
+        parent=old.timeline if cluster_id is None else None,
+        fork_index=fork_index,
+        fork_time_ns=fork_time_ns,
+        base_index=max(fork_index, fork.seen.index) + jump,
+        base_term=max(fork.seen.term, manifest.point.term) + 1,
+        time_ns=max(now_ns, fork.seen.time_ns),
+        reason=fork.reason,
     )
     history = old.child(record) if cluster_id is None else History(cluster_id, (record,))
 
@@ -253,7 +255,7 @@ def rebase(manifest: Manifest, fork: Fork, member: Member, *, now_ns: int, rando
         point=history.base,
         configuration=Configuration((member,)),
         pause=Pause("wal-replay", pause_end_ns, fork.reason) if fork.start_paused else None,
-        archiving=Archiving(True, history.base.index) if keeps_archiving else Archiving(),
+        archiving=Archiving(on=True, through=history.base.index) if keeps_archiving else Archiving(),
         compaction=None,
         sessions=(),
         ended=None,
@@ -276,7 +278,16 @@ def empty_base(
     feature_level: int = AUTOMATIC_LEVEL_MAX,
 ) -> Manifest:
     """Return the manifest of a new cluster: no rows, index 0, and this node as the only voter. No I/O."""
-    first = HistoryRecord(Timeline(1, random64), None, 0, 0, 0, 0, now_ns, "bootstrap")
+    first = HistoryRecord(
+        timeline=Timeline(1, random64),
+        parent=None,
+        fork_index=0,
+        fork_time_ns=0,
+        base_index=0,
+        base_term=0,
+        time_ns=now_ns,
+        reason="bootstrap",
+    )
     history = History(cluster_id, (first,))
     return Manifest(
         history=history,
@@ -372,7 +383,7 @@ def newest_data(disk: Disk, paths: Paths, unpacked: Paths | None = None) -> Mani
     newer = [
         f"{source.store}/{name}"
         for name in disk.list(source.store)
-        if (names.parse_manifest(name) or (-1,))[0] > index
+        if (point := names.parse_manifest(name)) and point[0] > index
     ]
     newer += [
         published.path
@@ -453,16 +464,21 @@ def has_member_state(disk: Disk, paths: Paths) -> bool:
             return False
         index = snapshots[0].manifest.point.index
         with contextlib.suppress(FileNotFoundError):
-            if node_files.decode_mark(read_file(disk, paths.sync_mark), paths.sync_mark)[1].index > index:
+            _, mark = node_files.decode_mark(read_file(disk, paths.sync_mark), paths.sync_mark)
+            if mark.index > index:
                 return True
-        return bool(segments) and _continues_after(disk, paths, *max(segments), index)
+        if not segments:
+            return False
+        first_index, last_segment = max(segments)
+        return _continues_after(disk, paths, first_index, last_segment, index)
     except (Corrupt, WrongHistory):
         return True  # nothing shows that the snapshot has all of this log
 
 
 def _continues_after(disk: Disk, paths: Paths, first_index: int, name: str, index: int) -> bool:
     """Return whether the log that ends with this segment may have entries after `index`."""
-    data = read_file(disk, path := f"{paths.wal}/{name}")
+    path = f"{paths.wal}/{name}"
+    data = read_file(disk, path)
     if first_index > index:  # a crash may have torn the header of a new member's first segment
         return first_index > index + 1 or used_bytes(data) > SEGMENT_HEADER_BYTES
     scan = scan_segment(data, path, bodies=False, may_be_open=True)

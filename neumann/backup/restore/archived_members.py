@@ -75,7 +75,8 @@ def search_members(env: Env, params: SearchMembersRequest) -> SearchMembersResul
 
     with contextlib.closing(backends_of(env)) as files:
         repository = open_repository(env, resolve(params["repo"]), params["key_file"])
-        catalog, directory = open_log(repository), repository.snapshots
+        catalog = open_log(repository)
+        directory = repository.snapshots
 
         # Read only the manifests of the backups that a restore of `latest` is likely to need.
         listed = files.list(directory)

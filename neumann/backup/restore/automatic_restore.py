@@ -88,7 +88,8 @@ def restore_latest(
         report: Receives a line on the progress, from any thread, while bytes arrive or entries are applied.
         refuses_cluster: Raise RefusedByState if the state has several members, because they may still run.
     """
-    location, key_file = resolve(config.backup.protect), config.backup.encryption_key_file
+    location = resolve(config.backup.protect)
+    key_file = config.backup.encryption_key_file
     # No `data_dir`: the snapshots of an outdated one would add its timeline to the candidates for `latest`.
     request = Request(LATEST, block_bytes=config.store.block_bytes, is_automatic=True)
     reporter = _Reporter(env.clock, location, report)

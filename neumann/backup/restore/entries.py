@@ -17,6 +17,7 @@ from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.storage.wal.segment_file import headers_of
 
 _OPERATIONS = {PUT: "put", DELETE: "delete"}
+_COMMAND_FIELDS = 7
 _NO_EFFECT = "an entry that changes nothing"
 
 
@@ -37,9 +38,11 @@ def entries_around(catalog: Catalog, cut: CutPoint) -> tuple[EntrySummary | None
     """Return the last entry that is restored and the first that is not, or None where the log has none."""
     last = first = None
     if cut.last_frame is not None:
-        last = _summarize(catalog, *cut.last_frame, min(cut.index, cut.last_frame[1].last_index))
+        segment, header = cut.last_frame
+        last = _summarize(catalog, segment, header, min(cut.index, header.last_index))
     if cut.next_frame is not None:
-        first = _summarize(catalog, *cut.next_frame, max(cut.index + 1, cut.next_frame[1].first_index))
+        segment, header = cut.next_frame
+        first = _summarize(catalog, segment, header, max(cut.index + 1, header.first_index))
     return last, first
 
 
@@ -50,7 +53,7 @@ def describe_command(command: object) -> str:
     """
     if naming := read_naming(command):
         return f"a client session is named {naming[1]}"
-    if not isinstance(command, tuple) or len(command) != 7:
+    if not isinstance(command, tuple) or len(command) != _COMMAND_FIELDS:
         return _NO_EFFECT
 
     op, table, key, *_ = command
@@ -78,13 +81,9 @@ def _summarize(catalog: Catalog, segment: SegmentFile, header: FrameHeader, inde
     what = header.kind.name.lower()
     if header.kind is Kind.DATA:
         try:
-            commands, position = (
-                decode_body(_read_frame(catalog, segment, header).body),
-                index - header.first_index,
-            )
-            what = (
-                describe_command(commands[position]) if commands and position < len(commands) else _NO_EFFECT
-            )
+            commands = decode_body(_read_frame(catalog, segment, header).body) or ()
+            position = index - header.first_index
+            what = describe_command(commands[position]) if position < len(commands) else _NO_EFFECT
         except CorruptFrame:  # an entry after the target may be corrupt
             what = f"unreadable: its frame in {segment.path} is corrupt"
     return EntrySummary(index, header.time_ns, what)

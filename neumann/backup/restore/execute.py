@@ -209,7 +209,8 @@ def _install(
 
     Returns the plan that was executed, the files that were copied, and the installed state.
     """
-    disk, staging = env.disk, swap.staging(paths)
+    disk = env.disk
+    staging = swap.staging(paths)
     try:
         used, copied = _stage_base(env, plan, staging.store)
         reached = replay_into(disk, used, staging.store, progress)
@@ -297,11 +298,11 @@ def _new_timeline(env: Env, plan: RestorePlan, seen_by_peers: Seen) -> tuple[Sol
     """Return the only member of the new timeline, and how that timeline branches off."""
     destination = plan.destination
     fork = Fork(
-        _fork_reason(plan),
-        plan.path.seen | seen_by_peers,
-        destination.index_jump,
-        env.entropy.token(ID_BYTES) if destination.as_new_cluster else None,
-        destination.start_paused,
+        reason=_fork_reason(plan),
+        seen=plan.path.seen | seen_by_peers,
+        index_jump=destination.index_jump,
+        new_cluster_id=env.entropy.token(ID_BYTES) if destination.as_new_cluster else None,
+        start_paused=destination.start_paused,
     )
     return SoleVoter(destination.node_id, destination.address, destination.segment_bytes), fork
 
@@ -331,8 +332,8 @@ def earlier_result(env: Env, paths: Paths, plan: RestorePlan) -> RestoreReport |
     restored = read_restored(env, paths)
     if restored is None or restored.fingerprint != plan.fingerprint or plan.destination.again:
         return None
-    end_index = _intact_log_end(env.disk, paths, restored, bool(plan.destination.to))
-    return RestoreReport(plan, restored, None, 0, 0.0, end_index=end_index)
+    end_index = _intact_log_end(env.disk, paths, restored, is_new_directory=bool(plan.destination.to))
+    return RestoreReport(plan, restored, adopted=None, entries=0, seconds=0.0, end_index=end_index)
 
 
 def read_restored(env: Env, paths: Paths) -> Restored | None:
@@ -344,7 +345,7 @@ def read_restored(env: Env, paths: Paths) -> Restored | None:
         return None
 
 
-def _intact_log_end(disk: Disk, paths: Paths, restored: Restored, is_to: bool) -> int:
+def _intact_log_end(disk: Disk, paths: Paths, restored: Restored, *, is_new_directory: bool) -> int:
     """Return the last index in the log of a directory that was restored earlier.
 
     Raises RefusedByState if some of its state is missing. The rest may have new entries, so it is not
@@ -353,7 +354,9 @@ def _intact_log_end(disk: Disk, paths: Paths, restored: Restored, is_to: bool) -
     catalog = Catalog(disk, paths.wal)
     if problem := _find_corruption(disk, paths, catalog, restored):
         remedy = (
-            "name a new directory" if is_to else "--again repeats the restore, and sets aside what is left"
+            "name a new directory"
+            if is_new_directory
+            else "--again repeats the restore, and sets aside what is left"
         )
         restored_at = time_text(restored.made_ns, 3)
         raise RefusedByState(

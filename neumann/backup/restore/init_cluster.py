@@ -139,7 +139,8 @@ class InitReport(NamedTuple):
 
 async def init_cluster(env: Env, request: InitRequest) -> InitReport:
     """Start a cluster as the module's table says, under the directory's lock. A refusal changes nothing."""
-    disk, paths = env.disk, Paths(request.data_dir)
+    disk = env.disk
+    paths = Paths(request.data_dir)
     if not disk.exists(paths.journal):  # An interrupted adoption may have moved half of a tarball.
         _check_directory(disk, paths, request)  # before the lock creates a file there
 
@@ -149,36 +150,42 @@ async def init_cluster(env: Env, request: InitRequest) -> InitReport:
     try:
         swap.finish_or_undo(disk, paths.root)
         refuse_changed(disk, paths, request.if_log_end)
-        if unpacked := _check_directory(disk, paths, request):
-            return await _adopt_tarball(env, paths, request, unpacked)
-        if request.aside:
-            return await _continue_on_new_timeline(env, paths, Paths(request.aside), request, "aside-return")
-
-        # The directory is a member, or was one and has lost its vote.
-        if disk.exists(paths.vote) and not request.new_timeline:
-            return _report_already_initialized(disk, paths, request.node_id)
-        if has_member_state(disk, paths):
-            if request.snapshot_id:
-                return await _adopt(env, paths, request)
-            if not request.new_timeline:
-                raise RefusedByState(
-                    f"{paths.vote} is missing, and the log here continues past the newest snapshot",
-                    remedy="if its cluster has a leader, start the node; otherwise, to keep every row: "
-                    + continue_alone(paths.root, request.node_id),
-                )
-            return await _continue_on_new_timeline(env, paths, paths, request, "init-cluster --new-timeline")
-
-        # The directory is not a member.
-        if request.new_timeline:
-            raise RefusedByState(f"{paths.root} is not a member of a cluster", remedy="omit --new-timeline")
-        if request.snapshot_id or newest_data(disk, paths) is not None:
-            return await _adopt(env, paths, request)
-        return await _create_empty_cluster(env, paths, request)
+        return await _initialize(env, paths, request)
     except NeumannError:
         tarball.remove_leftovers(disk, paths, entries_before)
         raise
     finally:
         lock.release()
+
+
+async def _initialize(env: Env, paths: Paths, request: InitRequest) -> InitReport:
+    """Choose the action for what the locked directory holds, and run it."""
+    disk = env.disk
+    if unpacked := _check_directory(disk, paths, request):
+        return await _adopt_tarball(env, paths, request, unpacked)
+    if request.aside:
+        return await _continue_on_new_timeline(env, paths, Paths(request.aside), request, "aside-return")
+
+    # The directory is a member, or was one and has lost its vote.
+    if disk.exists(paths.vote) and not request.new_timeline:
+        return _report_already_initialized(disk, paths, request.node_id)
+    if has_member_state(disk, paths):
+        if request.snapshot_id:
+            return await _adopt(env, paths, request)
+        if not request.new_timeline:
+            raise RefusedByState(
+                f"{paths.vote} is missing, and the log here continues past the newest snapshot",
+                remedy="if its cluster has a leader, start the node; otherwise, to keep every row: "
+                + continue_alone(paths.root, request.node_id),
+            )
+        return await _continue_on_new_timeline(env, paths, paths, request, "init-cluster --new-timeline")
+
+    # The directory is not a member.
+    if request.new_timeline:
+        raise RefusedByState(f"{paths.root} is not a member of a cluster", remedy="omit --new-timeline")
+    if request.snapshot_id or newest_data(disk, paths) is not None:
+        return await _adopt(env, paths, request)
+    return await _create_empty_cluster(env, paths, request)
 
 
 def _check_directory(disk: Disk, paths: Paths, request: InitRequest) -> Paths | None:
@@ -197,12 +204,14 @@ def _check_directory(disk: Disk, paths: Paths, request: InitRequest) -> Paths | 
         )
 
     if not tarball.is_alone(disk, paths):
-        problem, remedy = "beside other files", "unpack it into an empty data directory, or move it away"
+        problem = "beside other files"
+        remedy = "unpack it into an empty data directory, or move it away"
     elif has_member_state(disk, nested) or has_log(disk, nested):
         problem = "with a member's vote or log, which may have later writes than its snapshots"
         remedy = f"move {nested.root}/* to {paths.root}/, and then move these away: {unknown}"
     elif request.new_timeline or request.aside:
-        problem, remedy = "and has not been adopted", admin_command("init-cluster", "--bootstrap")
+        problem = "and has not been adopted"
+        remedy = admin_command("init-cluster", "--bootstrap")
     else:
         return nested
     raise RefusedByState(
@@ -262,7 +271,8 @@ async def _adopt_tarball(env: Env, paths: Paths, request: InitRequest, unpacked:
 
 async def _find_roster(env: Env, request: InitRequest, manifest: Manifest) -> Roster:
     """Return the nodes to query: the configured peers, and the recorded members of the manifest's cluster."""
-    paths, cluster_id = Paths(request.data_dir), manifest.history.cluster_id
+    paths = Paths(request.data_dir)
+    cluster_id = manifest.history.cluster_id
     recorded = await find_membership(env, request.backup, paths, cluster_id, [Membership.of(manifest)])
     return roster_of(request.node_id, request.address, request.peers, recorded)
 
@@ -280,16 +290,16 @@ async def _create_empty_cluster(env: Env, paths: Paths, request: InitRequest) ->
     levels = {node_id: report.get("supported_level", 0) for node_id, report in reports.items()}
     storage_id = env.entropy.token(ID_BYTES)
     base = empty_base(
-        request.node_id,
-        request.address,
-        storage_id,
-        env.clock.wall_ns(),
-        env.entropy.token(ID_BYTES),
-        int.from_bytes(env.entropy.token(8), "big"),
-        request.block_bytes,
-        initial_level(levels.get(node_id, 0) for node_id in request.peers),
+        node_id=request.node_id,
+        address=request.address,
+        storage_id=storage_id,
+        now_ns=env.clock.wall_ns(),
+        cluster_id=env.entropy.token(ID_BYTES),
+        random64=int.from_bytes(env.entropy.token(8), "big"),
+        block_bytes=request.block_bytes,
+        feature_level=initial_level(levels.get(node_id, 0) for node_id in request.peers),
     )
-    write_member(env.disk, paths, base, request.node_id, storage_id, request.segment_bytes, 0)
+    write_member(env.disk, paths, base, request.node_id, storage_id, request.segment_bytes, term=0)
 
     text = f"created a NEW, EMPTY cluster {base.history.cluster_id.hex()}; there were no data to adopt"
     return InitReport(InitOutcome.CREATED, text, base)
@@ -319,7 +329,8 @@ def _refuse_another_cluster(request: InitRequest, reports: Mapping[str, WhoReply
     A peer that does not respond is no obstacle: on the first machine of a new cluster, the others have not
     started yet.
     """
-    voting, holding_data = [], []
+    voting = []
+    holding_data = []
     for node_id, report in reports.items():
         if report["serves"]:
             raise InUse(
@@ -400,7 +411,8 @@ def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
     continues from that very state. Also returns None if the two states cannot be compared.
     """
     try:
-        current, former = load_newest(disk, paths.store), load_newest(disk, old.store)
+        current = load_newest(disk, paths.store)
+        former = load_newest(disk, old.store)
     except Corrupt:
         return None
     if current is None or former is None or not disk.exists(old.vote):

@@ -68,7 +68,9 @@ def _intact_log_after(disk: Disk, paths: Paths, catalog: Catalog, manifest: Mani
     """
     cursor: LogPoint = manifest.point
     parts = []
-    corruption, is_complete, timeline = "", False, manifest.history.timeline
+    corruption = ""
+    is_complete = False  # whether the log leads without a gap to its last, open segment
+    timeline = manifest.history.timeline
 
     for segment in catalog.segments(timeline):
         scan = catalog.scan(segment, bodies=True)
@@ -80,7 +82,14 @@ def _intact_log_after(disk: Disk, paths: Paths, catalog: Catalog, manifest: Mani
             corruption = f"{segment.path} does not continue the log at {cursor.index}"
             break
 
-        parts.append(LogPart(segment, len(manifest.history.records) - 1, cursor.index, scan.last.index))
+        parts.append(
+            LogPart(
+                segment,
+                number=len(manifest.history.records) - 1,
+                after_index=cursor.index,
+                through_index=scan.last.index,
+            )
+        )
         cursor = scan.last
         if scan.end is not End.SEALED:
             corruption = scan.corruption

@@ -45,7 +45,8 @@ def notes_on_missing_log(directory: str, path: RecoveryPath, has_snapshots: bool
     A log is expected if the cluster archived it, or if the source has no snapshots either. `latest` means the
     end of that log, so this raises NotFound, unless a node's own log supplies entries.
     """
-    manifest, is_empty_state = path.snapshot.manifest, not path.snapshot.directory
+    manifest = path.snapshot.manifest
+    is_empty_state = not path.snapshot.directory
     if path.target.kind is not TargetKind.LATEST:
         return []
     if has_snapshots and not (manifest.archiving.on or is_empty_state):
@@ -68,7 +69,8 @@ def _notes_on_tail(catalog: Catalog, path: RecoveryPath) -> list[str]:
     tail = [part for part in path.parts if catalog.reader.is_tail(part.segment)]
     if not tail:
         return []
-    first, last = tail[0].after_index + 1, tail[-1].through_index
+    first = tail[0].after_index + 1
+    last = tail[-1].through_index
     return [f"entries {first}..{last} are from {catalog.tail}: they may never have been committed"]
 
 

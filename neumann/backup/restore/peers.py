@@ -100,7 +100,10 @@ async def query_peers(net: Net, roster: Roster, cluster_id: bytes) -> PeerReplie
         return NO_PEERS
     import asyncio  # loading it takes as long as a small restore
 
-    seen, serving, silent, denying = Seen(), list[str](), list[str](), list[str]()
+    seen = Seen()
+    serving: list[str] = []
+    silent: list[str] = []
+    denying: list[str] = []
 
     async def query(node_id: str, address: str) -> None:
         nonlocal seen
@@ -123,5 +126,9 @@ async def query_peers(net: Net, roster: Roster, cluster_id: bytes) -> PeerReplie
 
     await asyncio.gather(*(query(*peer) for peer in sorted(peers.items())))
     return PeerReplies(
-        seen, tuple(sorted(serving)), tuple(sorted(silent)), tuple(sorted(denying)), roster.refusal
+        seen,
+        serving=tuple(sorted(serving)),
+        silent=tuple(sorted(silent)),
+        denying=tuple(sorted(denying)),
+        outdated=roster.refusal,
     )

@@ -212,19 +212,9 @@ class PathFinder:
             evidence: For this method's own retry: what the first attempt has found of later log.
             lost: Likewise, the lost timelines that it has found.
         """
-        env, corrupt = self._env, corrupt or {}
+        corrupt = corrupt or {}
         archive = self._list_archive(request, catalog)
-        check = partial(self._check_base, corrupt)
-        try:
-            choice = guess_base(env, request, archive, check) or choose_base(env, request, archive, check)
-        except MISSING_LOG:
-            _refuse_compressed(archive.catalog)
-            raise
-        except ColdObject:  # It may be the manifest of an older backup, which the target does not need.
-            if (nearest := guess_base(env, request, archive, check, count=1)) is None:
-                raise
-            choice = nearest
-        choice = self._avoid_suspects(request, archive, check, choice)
+        choice = self._choose(request, archive, partial(self._check_base, corrupt))
 
         catalog, path = archive.catalog, choice.path
         notes = choice.notes + _check_target(request, archive, choice)
@@ -235,7 +225,7 @@ class PathFinder:
             evidence, lost = self._read_evidence(request, archive, path, choice.divergence)
         if (refusal := _refusal_for_loss(request, catalog, path, evidence, lost)) is not None:
             if is_first_attempt:  # A running cluster may have written the records after the log was listed.
-                return self.plan(request, None, corrupt, evidence, lost)
+                return self.plan(request, corrupt=corrupt, evidence=evidence, lost=lost)
             _refuse_compressed(catalog)
             raise refusal
 
@@ -245,18 +235,34 @@ class PathFinder:
             )
         return Plan(request, catalog, path, tuple(notes), self, corrupt, choice.memberships)
 
+    def _choose(self, request: Request, archive: Archive, check: BaseCheck) -> Choice:
+        """Choose the base snapshot among the likely backups, or else among all of them."""
+        env = self._env
+        try:
+            choice = guess_base(env, request, archive, check) or choose_base(env, request, archive, check)
+        except MISSING_LOG:
+            _refuse_compressed(archive.catalog)
+            raise
+        except ColdObject:  # It may be the manifest of an older backup, which the target does not need.
+            if (nearest := guess_base(env, request, archive, check, count=1)) is None:
+                raise
+            choice = nearest
+        return self._avoid_suspects(request, archive, check, choice)
+
     def _read_evidence(
         self, request: Request, archive: Archive, path: RecoveryPath, divergence: Divergence
     ) -> tuple[lost_end.Evidence | None, list[LostTimeline]]:
         """Return the evidence of log after the cut, which only `latest` needs, and the lost timelines."""
-        evidence, after_index = None, path.seen.index
+        evidence = None
+        after_index = path.seen.index
         if request.target.kind is TargetKind.LATEST:
             diverged = [one.manifest.snapshot_id for one in divergence.snapshots]
             evidence = lost_end.evidence_beyond(
                 archive.catalog, path, archive.backups, self._recorded, diverged
             )
             after_index = path.cut.index
-        return evidence, self._lost_timelines(archive.catalog, after_index) if self._lost_timelines else []
+        lost = self._lost_timelines(archive.catalog, after_index) if self._lost_timelines else []
+        return evidence, lost
 
     def _list_archive(self, request: Request, catalog: Catalog | None) -> Archive:
         """List the backups, and also the log unless the caller has a catalog of it."""
@@ -278,7 +284,9 @@ class PathFinder:
             catalog.add_history(first_start)
 
         backups = source.snapshot_directory
-        return Archive(catalog, backups, files.list(backups) if backups else [], first_start is not None)
+        return Archive(
+            catalog, backups, listed=files.list(backups) if backups else [], is_unused=first_start is not None
+        )
 
     def _avoid_suspects(self, request: Request, archive: Archive, check: BaseCheck, choice: Choice) -> Choice:
         """Replace a backup that is recorded as corrupt, if another snapshot leads to the same state.
@@ -366,7 +374,8 @@ def guess_base(
     if not (skipped := unlikely_backups(catalog, archive.listed, request.target, count)):
         return None
 
-    known, likely = set(catalog.histories), [name for name in archive.listed if name not in skipped]
+    known = set(catalog.histories)
+    likely = [name for name in archive.listed if name not in skipped]
     try:
         choice = choose_base(env, request, archive._replace(listed=likely), check)
     except _REFUSALS:
@@ -409,7 +418,9 @@ def choose_base(env: Env, request: Request, archive: Archive, check: BaseCheck) 
             if snapshot.directory:
                 check(env.backends, snapshot)
             notes += divergence.warnings_for(path.cut)
-            return Choice(path, notes, bool(backups), memberships, divergence)
+            return Choice(
+                path, notes, has_backups=bool(backups), memberships=memberships, divergence=divergence
+            )
         except (Corrupt, FileNotFoundError) as error:
             notes.append(f"snapshot {snapshot.manifest.snapshot_id} is corrupt and not used: {error}")
             corruption = corruption or Corrupt(f"{snapshot.kind} {snapshot.directory} is corrupt: {error}")
@@ -442,7 +453,8 @@ def _candidates(
 
     Adds the snapshots' timelines to the catalog, and appends to `notes` why snapshots are not used.
     """
-    snapshots, divergence = list(backups), Divergence()
+    snapshots = list(backups)
+    divergence = Divergence()
     clusters = catalog.cluster_ids() | {snapshot.manifest.history.cluster_id for snapshot in snapshots}
     if request.data_dir and not _means_newest_backup(request, catalog):
         paths = Paths(request.data_dir)

@@ -49,7 +49,8 @@ def roster_of(node_id: str, address: str, peers: Mapping[str, str], recorded: Re
 
     expected = expected_peers(configuration, peers)
     unlisted = {other: expected[other] for other in sorted(expected.keys() - {node_id, *peers})}
-    difference, step = describe_difference(node_id, peers, expected), update_step(configuration, expected)
+    difference = describe_difference(node_id, peers, expected)
+    step = update_step(configuration, expected)
     if difference:
         notes.append(f"{difference}; to match the recorded membership, {step}")
 
@@ -91,6 +92,7 @@ def roster_of_restore(disk: Disk, plan: RestorePlan) -> Roster:
 
 def _recorded_roster(disk: Disk, plan: RestorePlan) -> Roster:
     destination = plan.destination
-    paths, cluster_id = Paths(destination.data_dir), plan.path.cut.history.cluster_id
+    paths = Paths(destination.data_dir)
+    cluster_id = plan.path.cut.history.cluster_id
     recorded = newest_membership(disk, paths, cluster_id, plan.memberships, plan.catalog)
     return roster_of(destination.node_id, destination.address, destination.peers, recorded)
