@@ -408,7 +408,8 @@ def left_by(disk: Disk, paths: Paths, old: Paths) -> HistoryRecord | None:
     """Return the history record of the restore that abandoned the member's state in `old`.
 
     Returns None if that state can be put back as it is: the node has not advanced since the restore, or
-    continues from that very state. Also returns None if the two states cannot be compared.
+    continues from that very state. Also returns None if `old` has no vote, or the two states cannot be
+    compared.
     """
     try:
         current = load_newest(disk, paths.store)

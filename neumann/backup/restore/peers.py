@@ -26,7 +26,7 @@ class PeerReplies(NamedTuple):
     Attributes:
         seen: The highest timeline that they know, which a new timeline must exceed.
         serving: The nodes that serve the cluster.
-        silent: The nodes that did not respond.
+        silent: The nodes that did not respond, and those outside `peers` whose query failed.
         denying: The configured peers that are running, but did not report their state.
         outdated: The error to raise because the `peers` setting is out of date (`Roster.refusal`).
     """
