@@ -53,7 +53,7 @@ def owners(data):
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), OSError(errno.EIO, "Input/output error")])
 @pytest.mark.parametrize(
-    ("module", "step"), [(execute, "replay_into"), (renames, "_swap"), (execute, "_remember")]
+    ("module", "step"), [(execute, "replay_into"), (renames, "_swap"), (execute, "_remember_downloads")]
 )
 def test_the_service_owns_what_is_left(data, restore_in_vain, monkeypatch, module, step, error):
     def fail(*arguments):
