@@ -65,7 +65,8 @@ class RestoreReport(NamedTuple):
     """The outcome of a restore.
 
     Attributes:
-        plan: The plan that was executed. It has another base snapshot if the first choice was corrupt.
+        plan: The plan that was executed. It has another base snapshot if the first choice was corrupt, or if
+            the restore had to use `RestorePlan.fallback`.
         restored: The record in raft/restored.
         adopted: The new timeline and its content, or None if the directory already held this result.
         entries: The number of log entries that were replayed.

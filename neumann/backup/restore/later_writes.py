@@ -104,7 +104,8 @@ class LaterWrites:
                 for op, table, key, _condition, *_ in rows
                 if op in (PUT, DELETE) and str(table) not in _BOOKKEEPING_TABLES
             ]
-        except (ValueError, TypeError):  # An entry that cannot be decoded has changed nothing.
+        except (ValueError, TypeError):
+            # An entry that cannot be decoded has changed nothing (R3 in docs/internals/architecture.md).
             return
         if not written or is_expiry(command):  # The restored timeline expires its rows again.
             return

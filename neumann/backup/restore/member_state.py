@@ -1,7 +1,8 @@
 """Finds the snapshot and the log from which a stopped member can continue alone.
 
-init_cluster.py replays them to start a new timeline, for example after a lost quorum. It must keep every
-entry that the member has synced to disk, so a log that has lost some is refused rather than used in part.
+init_cluster.py replays them to start a new timeline, for example after a lost quorum. The member's *sync
+mark* records how far its log is known to have been durable. A log that now ends before that mark is refused
+rather than used in part.
 """
 
 from __future__ import annotations

@@ -65,7 +65,10 @@ def notes_on_missing_log(directory: str, path: RecoveryPath, has_snapshots: bool
 
 
 def _notes_on_tail(catalog: Catalog, path: RecoveryPath) -> list[str]:
-    """Point out entries from a node's own log. Unlike archived entries, they may not be committed."""
+    """Point out entries from a node's own log, which may not be committed.
+
+    Only committed entries are archived (R6 in docs/internals/architecture.md).
+    """
     tail = [part for part in path.parts if catalog.reader.is_tail(part.segment)]
     if not tail:
         return []

@@ -5,8 +5,7 @@ entry that is restored. `PathFinder.plan` finds it in these steps:
     1. List the archived log and the backups.
     2. Try one base snapshot after another (`choose_base`). For each, `find_path` follows the log.
     3. Check that the path ends where the operator intends, and collect notes for the operator.
-    4. Refuse `latest` if there is *evidence* of lost log: a record or backup which shows that it went
-        further.
+    4. Refuse `latest` if there is *evidence* of lost log: a record or backup from beyond its end.
 
 A plan is enough to read a past state. A restore also needs a destination (destination.py).
 """
@@ -236,7 +235,10 @@ class PathFinder:
         return Plan(request, catalog, path, tuple(notes), self, corrupt, choice.memberships)
 
     def _choose(self, request: Request, archive: Archive, check: BaseCheck) -> Choice:
-        """Choose the base snapshot among the likely backups, or else among all of them."""
+        """Choose the base snapshot among the likely backups, or else among all of them.
+
+        A backup that is recorded as corrupt is chosen only as a last resort.
+        """
         env = self._env
         try:
             choice = guess_base(env, request, archive, check) or choose_base(env, request, archive, check)
