@@ -1,6 +1,15 @@
-"""The files of a repository.
+"""Reads and writes the files of a repository.
 
-repository.py     its layout; access.py opens one
+Terms:
+    record               A checksummed JSON file under records/, which no restore needs.
+    check                A verification or a drill (restore test). Its result is a check record.
+    verdict              Whether a backup is good, according to the records.
+    marked for deletion  Listed in a `condemned` record.
+    marked as corrupt    Listed in a `condemned` record that has the flag `corrupt`.
+    extent               The recorded first and last segment of each timeline.
+    probe                The leader's periodic check of its repository (node/protection/probe.py).
+
+repository.py     the layout of a repository; access.py opens one
 header_cache.py   caches the headers of log files
 check_records.py  the records of verifications and drills
 copy_records.py   the records of copies to other repositories

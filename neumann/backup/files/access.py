@@ -19,15 +19,19 @@ _TOKEN_BYTES = 8
 
 
 def backends_of(env: Env) -> Backends:
-    """`Env` is below backends/, so it knows them only as readable files."""
+    """Return `env.backends` with its full type.
+
+    `Env` is in a layer below backends/, so it declares them only as readable files.
+    """
     assert isinstance(env.backends, Backends)
     return env.backends
 
 
 def open_repository(env: Env, location: str, key_file: str, *, may_be_new: bool = False) -> RepositoryFiles:
-    """The repository at `location`. Its connections belong to the backends of `env`.
+    """Open the repository at `location`. Its connections belong to the backends of `env`.
 
-    With `may_be_new`, the error for a missing directory says how to create it."""
+    With `may_be_new`, the error for a missing directory says how to create it.
+    """
     backends = backends_of(env)
     try:
         return RepositoryFiles(backends, location, env.entropy.token(_TOKEN_BYTES), key_file)
@@ -38,10 +42,11 @@ def open_repository(env: Env, location: str, key_file: str, *, may_be_new: bool 
 
 
 def _creation_step(backends: Backends, location: str) -> str:
-    """How to create a missing directory, or "" if it may be on a volume that is not mounted: its parent is
-    empty or unreadable, or it is a dangling link.
+    """Return advice on how to create a missing directory.
 
-    The step is not `backup --init`, which would stay in a script and hide a lost mount."""
+    Returns "" if the directory may be on a volume that is not mounted: its parent is empty or unreadable, or
+    it is a dangling link.
+    """
     _, root, key = parse(location)
     parent_key, name = posixpath.split(key)
     try:
@@ -51,6 +56,8 @@ def _creation_step(backends: Backends, location: str) -> str:
         return ""
     if not siblings or name in siblings:
         return ""
+
+    # Do not suggest `backup --init`, which would stay in a script and hide a lost mount.
     if root == "/":
         return f"create it first: mkdir {shlex.quote(location)}"
     return "create it first with mkdir on that host"
@@ -60,7 +67,7 @@ def _creation_step(backends: Backends, location: str) -> str:
 def opened(
     location: str, key_file: str = "", profile: str = "", *, may_be_new: bool = False
 ) -> Iterator[tuple[Env, RepositoryFiles]]:
-    """The repository with an Env of its own, for one call of the library. OSError becomes StorageFailed."""
+    """Open the repository with a new Env, for one call of the library. OSError becomes StorageFailed."""
     env = file_env(Backends(RealDisk(), profile=profile))
     with opened_in(env, location, key_file, may_be_new=may_be_new) as repository:
         yield env, repository
@@ -70,7 +77,10 @@ def opened(
 def opened_in(
     env: Env, location: str, key_file: str, *, may_be_new: bool = False
 ) -> Iterator[RepositoryFiles]:
-    """Like `opened`, with an Env that nothing else uses meanwhile: its connections end with the block."""
+    """Open the repository as `opened` does, but in an existing Env.
+
+    Nothing else may use `env` meanwhile, because its connections are closed when the block ends.
+    """
     backends_of(env).outlast_outages()
     try:
         yield open_repository(env, location, key_file, may_be_new=may_be_new)

@@ -14,8 +14,14 @@ from neumann.storage.snapshot.publish import table_path
 
 
 class BackupRecords:
-    """`checks` are newest first, `lost` has the ids in `log/losses`, and `marked` the paths of the table
-    files that are marked as corrupt."""
+    """Gives the verdict on each backup (see verdict.py), from records that the caller has read.
+
+    Args:
+        repository: The repository that has the backups.
+        checks: The results of verifications and drills, newest first.
+        lost: The ids of the backups that the record `log/losses` names.
+        marked: The paths of the table files that are marked as corrupt.
+    """
 
     def __init__(
         self,
@@ -32,11 +38,15 @@ class BackupRecords:
             self._checks[check.backup].append(check)
 
     def has_failed(self, backup_id: str) -> bool:
-        """Whether the records would still count against this backup if its files were copied here again."""
+        """Return whether the records would still count against this backup if it were copied here again."""
         return verdict_of(self._checks[backup_id], is_lost=backup_id in self._lost).has_failed
 
     def verdict(self, backup: Backup, *, contradiction: str = "", is_repaired: bool = False) -> Verdict:
-        """`is_repaired`: one of its corrupt files has just been replaced, and is no longer in `marked`."""
+        """Return whether the backup is good, and if not, why.
+
+        `contradiction` is how the archived log contradicts it, or "". `is_repaired` means that one of its
+        corrupt files has just been replaced, and is no longer in `marked`.
+        """
         return verdict_of(
             self._checks[backup.id],
             incomplete="" if backup.is_complete else backup.published.corruption or "it is incomplete",
@@ -48,9 +58,14 @@ class BackupRecords:
 
 
 def files_among(repository: RepositoryFiles, backup: Backup, paths: Collection[str]) -> set[str]:
-    """Those of these table files that a restore of the backup reads. Paths are relative to the repository."""
+    """Return the table files in `paths` that a restore of the backup reads.
+
+    Paths are relative to the repository.
+    """
     if backup.manifest is None or not paths:
         return set()
+
+    # A file of the same name can exist in several directories, so the name only selects candidates.
     wanted = set(map(posixpath.basename, paths))
     digests = (ref.digest for ref in backup.manifest.tables if names.table_name(ref.digest) in wanted)
     own = (table_path(repository.files, backup.published.path, digest) for digest in digests)

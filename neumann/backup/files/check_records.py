@@ -21,18 +21,24 @@ from neumann.format.times import time_text
 READ, RESTORE, DRILL = "read", "restore", "drill"
 """READ: every byte was read. RESTORE: the backup was also restored and compared. DRILL: so was the log."""
 
-_NAME = re.compile(r"(.+Z)-(\d+-\d+)")
+_NAME = re.compile(r"(.+Z)-(\d+-\d+)")  # <time>-<backup id>
 _TABLE_NAME = re.compile(r"[0-9a-f]+\.table")
 _ERROR_CHARS_MAX = 1000
 _NAME_PRECISION_NS = 1_000_000
 
 
 class Check(NamedTuple):
-    """One check of the backup with the id `backup`. `error` is one line, or "" if the check passed.
+    """The result of one verification or drill of a backup.
 
-    `timeline`, `index` and `time_ns` identify the state that was read or restored. `rto_s` is the duration of
-    the restore and `rpo_s` the age of the restored state, in seconds, or None if they were not measured.
-    Older releases reject a record with any other field.
+    Do not add a field: older releases would reject the record.
+
+    Attributes:
+        backup: The id of the backup.
+        kind: READ, RESTORE or DRILL.
+        error: Why the check failed, in one line, or "" if it passed.
+        timeline, index, time_ns: The state that was read or restored.
+        rto_s: The duration of the restore in seconds, or None if it was not measured.
+        rpo_s: The age of the restored state in seconds, or None if it was not measured.
     """
 
     backup: str
@@ -47,32 +53,37 @@ class Check(NamedTuple):
 
 
 def write_check(repository: RepositoryFiles, check: Check) -> None:
-    """The record's name has no colons, which exFAT, NTFS and SMB refuse or change.
+    """Store a check as the record `<time>-<backup id>`.
 
-    Releases up to 0.10.0 write colons, and their leaders take the name that sorts last for the newest. Within
-    an hour, a colon sorts after every digit, so an hour that has such a name continues with them.
+    The name normally has no colons, which exFAT, NTFS and SMB refuse or change. But releases up to 0.10.0
+    write colons, and their leaders take the name that sorts last for the newest. Within an hour, a colon
+    sorts after every digit, so an hour that already has a name with colons continues with them.
     """
     time = time_text(check.ended_ns, 3)
     hour = time[: time.index(":") + 1]
     following = repository.backend.list(f"{RECORDS}/{CHECK}", after=hour, limit=1)
     if not any(name.startswith(hour) for name in following):
         time = time.replace(":", "")
+
     repository.write_record(CHECK, f"{time}-{check.backup}", check._asdict())
 
 
 def time_of_next_check(repository: RepositoryFiles, backup_id: str, now_ns: int) -> int:
-    """`now_ns`, or just after the backup's last check. One by a fast clock must not hide all later ones."""
+    """Return the time to record for a new check: `now_ns`, or just after the backup's last check.
+
+    A check that was recorded by a fast clock must not hide all later ones.
+    """
     last = next((name for name, backup in check_names(repository) if backup == backup_id), None)
     return now_ns if last is None else max(now_ns, _latest_time_of(last) + 1)
 
 
 def read_checks(repository: RepositoryFiles) -> list[Check]:
-    """All checks, newest first."""
+    """Read all checks, newest first."""
     return checks_in(repository.records(CHECK))
 
 
 def checks_in(records: Records) -> list[Check]:
-    """The same for records that have been read."""
+    """Convert check records to checks, newest first."""
     good, corrupt = records
     checks = [Check(**{key: one[key] for key in Check._fields if key in one}) for one in good.values()]
     checks += [_failed(name, error.message) for name, error in corrupt.items()]
@@ -80,7 +91,7 @@ def checks_in(records: Records) -> list[Check]:
 
 
 def check_names(repository: RepositoryFiles) -> list[tuple[str, str]]:
-    """(record name, backup id) of all checks, newest first. Reads none of them."""
+    """List the (record name, backup id) of all checks, newest first, without reading them."""
     newest_first = sorted(
         repository.record_names(CHECK), key=lambda name: name.replace(":", ""), reverse=True
     )
@@ -89,7 +100,7 @@ def check_names(repository: RepositoryFiles) -> list[tuple[str, str]]:
 
 
 def read_check(repository: RepositoryFiles, name: str) -> Check | None:
-    """The check with this record name; None if it was deleted."""
+    """Read the check with this record name. Returns None if it was deleted."""
     try:
         one = repository.read_record(CHECK, name)
     except Corrupt as error:
@@ -105,27 +116,32 @@ def remove_checks(repository: RepositoryFiles, backup_ids: set[str]) -> None:
 
 
 def error_field(failures: Sequence[NeumannError]) -> str:
-    """The `error` of a check. However the messages are worded, it names a table file if one is at fault."""
+    """Join failures into the `error` of a check."""
     text = "; ".join(error.message for error in failures)[:_ERROR_CHARS_MAX]
+
+    # However the messages are worded, name a table file if one is at fault: see `blamed_tables`.
     files = (posixpath.basename(str(error.detail.get("path", ""))) for error in failures)
     table = next(filter(names.parse_table, files), "")
     return text if table in text else f"{table}: {text}"
 
 
 def blamed_tables(check: Check) -> frozenset[str]:
-    """The names of the table files because of which a check failed. The released format of the record has
-    no field for them, and cannot get one, so this reader takes them from `error`."""
+    """Return the names of the table files because of which a check failed.
+
+    The released format of the record has no field for them, and cannot get one, so they are parsed from
+    `error`.
+    """
     return frozenset(_TABLE_NAME.findall(check.error))
 
 
 def _failed(name: str, error: str) -> Check:
-    """The check that a corrupt record stands for. Its name still gives the backup and the time."""
+    """Return the failed check that a corrupt record stands for. Its name gives the backup and the time."""
     parsed = _NAME.fullmatch(name)
     return Check(parsed[2] if parsed else "", READ, _latest_time_of(name), error, "", 0, 0)
 
 
 def _latest_time_of(name: str) -> int:
-    """The last time at which a record gets this name, or 0 for an invalid one."""
+    """Return the last nanosecond of the millisecond in a record's name, or 0 for an invalid name."""
     parsed = _NAME.fullmatch(name)
     try:
         return parse_time(parsed[1]) + _NAME_PRECISION_NS - 1 if parsed else 0

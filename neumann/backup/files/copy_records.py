@@ -1,7 +1,8 @@
-"""The records of copies to other repositories: one for each target, in `records/copy/` at the source.
+"""Records the results of `backup-copy`, which copies a source repository to a target repository.
 
-A record describes the last run, as in earlier releases. Its field `success` describes the last run without a
-problem. A copy writes nothing else at the source.
+The source has one record for each target, in `records/copy/`. A copy writes nothing else at the source. As in
+earlier releases, the record describes the last run: `place` is the target, and `wrong` the number of
+problems. Its field `success` describes the last run without a problem.
 """
 
 from __future__ import annotations
@@ -16,8 +17,14 @@ from neumann.format.times import time_text
 
 
 class CopyRun(NamedTuple):
-    """A copy that ended at `time_ns`. `backup` is the newest one that both repositories then had.
-    `data_time_ns` is the time of the newest data at the target, or 0 if that is unknown."""
+    """One run of a copy.
+
+    Attributes:
+        target: The location of the target repository.
+        time_ns: When the run ended.
+        backup: The newest backup that both repositories then had.
+        data_time_ns: The time of the newest data at the target, or 0 if that is unknown.
+    """
 
     target: str
     time_ns: int
@@ -26,12 +33,16 @@ class CopyRun(NamedTuple):
 
 
 def record_copy(source: RepositoryFiles, run: CopyRun, problems: int, *, was_empty: bool) -> None:
-    """Store the result of a run. After a run with problems, the record still names the previous success,
-    unless the target `was_empty`, which shows that the earlier copy is gone."""
+    """Store the result of a run.
+
+    After a run with problems, the record still names the previous success, unless the target `was_empty`,
+    which shows that the earlier copy is gone.
+    """
     name = _record_name(run.target)
     success: CopyRun | None = run
     if problems:
         success = None if was_empty else _success_in(source.read_unless_corrupt(COPY, name))
+
     record = {
         "place": run.target,
         "time": time_text(run.time_ns, 3),
@@ -43,8 +54,11 @@ def record_copy(source: RepositoryFiles, run: CopyRun, problems: int, *, was_emp
 
 
 def successful_copies(source: RepositoryFiles) -> list[CopyRun]:
-    """The last successful copy to each target. Raises Corrupt if none is found and a record is corrupt: that
-    record may describe a success, so "never copied" could be wrong."""
+    """Return the last successful copy to each target.
+
+    Raises Corrupt if none is found and a record is corrupt: that record may describe a success, so "never
+    copied" could be wrong.
+    """
     good, corrupt = source.records(COPY)
     successes = list(filter(None, map(_success_in, good.values())))
     if corrupt and not successes:
@@ -53,11 +67,14 @@ def successful_copies(source: RepositoryFiles) -> list[CopyRun]:
 
 
 def last_success(source: RepositoryFiles, target: str, resolve: Callable[[str], str]) -> CopyRun | None:
-    """The last successful copy to this target, under any name that resolves to it. Raises Corrupt if the
-    target's record is corrupt."""
+    """Return the last successful copy to this target, under any name that resolves to it.
+
+    Raises Corrupt if the target's record is corrupt.
+    """
     good, corrupt = source.records(COPY)
     if error := corrupt.get(_record_name(target)):
         raise error
+
     successes = filter(None, map(_success_in, good.values()))
     own = (run for run in successes if resolve(run.target) == resolve(target))
     return max(own, key=lambda run: run.time_ns, default=None)
@@ -68,6 +85,7 @@ def _record_name(target: str) -> str:
 
 
 def _success_in(record: Mapping[str, Any]) -> CopyRun | None:
+    """Return the last successful run that a record describes, if any."""
     if success := record.get("success"):
         return CopyRun(*(success[field] for field in CopyRun._fields))
     if record and not record["wrong"]:  # written by 0.4.0 or earlier

@@ -19,7 +19,12 @@ _ENTRIES_MAX = 20_000
 
 
 class Expired(NamedTuple):
-    """The ids of deleted backups, and the first and last name of each run of deleted log files."""
+    """What `expire` has deleted.
+
+    Attributes:
+        backups: The ids of the deleted backups.
+        log: The first and last name of each range of consecutive deleted log files.
+    """
 
     backups: Collection[str]
     log: Sequence[Sequence[str]]
@@ -29,7 +34,10 @@ class Expired(NamedTuple):
 
 
 def track_expired(target: RepositoryFiles) -> Expired:
-    """What has expired in the target of a copy. The first call makes `expire` record that from now on."""
+    """Return what has expired in the target of a copy.
+
+    The first call creates the record, which makes `expire` maintain it from then on.
+    """
     record = target.read_unless_corrupt(LOG, _RECORD)
     if not record:
         record = {"backups": [], "log": []}
@@ -38,15 +46,21 @@ def track_expired(target: RepositoryFiles) -> Expired:
 
 
 def note_expired(repository: RepositoryFiles, listed: Collection[str], going: Sequence[str]) -> None:
-    """The paths in `going` are about to be deleted. `listed` has the sorted names in wal/."""
+    """Add the paths that are about to be deleted to the record, if the repository has one.
+
+    `listed` has the sorted names in wal/. The `expiring` paths are relative to the repository.
+    """
     if not (record := repository.read_unless_corrupt(LOG, _RECORD)):
         return
+
     folder = f"{names.SNAPSHOTS}/"
     backups = record["backups"] + [path.removeprefix(folder) for path in going if path.startswith(folder)]
+
     log = record["log"]
     paths = set(going)
     for is_going, files in groupby(listed, lambda name: f"{names.WAL}/{name}" in paths):
         if is_going:
             run = list(files)
             log.append([run[0], run[-1]])
+
     repository.write_record(LOG, _RECORD, {"backups": backups[-_ENTRIES_MAX:], "log": log[-_ENTRIES_MAX:]})

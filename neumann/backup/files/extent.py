@@ -1,7 +1,8 @@
 """Records the first and last segment of each timeline, so that a check notices when they are lost.
 
-A missing file between two others leaves a visible gap, but one at either end of a log does not. The record is
-rewritten after log files were added or deleted on purpose, and after a check that found them all intact.
+A missing file between two others leaves a visible gap, but one at either end of a log does not. So the record
+`log/extent` names both ends. It is rewritten after log files were added or deleted on purpose, and after a
+check (a verification or a drill) that found them all intact.
 """
 
 from __future__ import annotations
@@ -16,17 +17,22 @@ from neumann.format.ids import Timeline
 
 EXTENT = "extent"
 _Extents = dict[str, list[str]]
+"""The names of the [first, last] segment, by timeline id. Within a timeline, names sort in log order."""
 _REMEDY = "copy it back from a node or another repository; `wal-list` shows what can be restored without it"
 
 
 def note_log(repository: RepositoryFiles, *, is_checked: bool = False) -> None:
-    """Remember the log that is there now. An end that was lost stays recorded until a check has reported it,
-    and the log `is_checked`."""
+    """Record the ends of the log that the repository has now.
+
+    Normally the extent only widens, so that a lost end stays recorded until a check has reported it. With
+    `is_checked`, the present ends replace the recorded ones.
+    """
     ends = _extents(repository.files.list(f"{repository.location}/{names.WAL}"))
     try:
         known: _Extents = {} if is_checked else repository.read_unless_corrupt(LOG, EXTENT)
-    except Corrupt:  # it may name a lost end, so it stays. Checks and copies report it, and backups go on.
-        return
+    except Corrupt:  # The record may name a lost end, so keep it. Checks and copies report it.
+        return  # Backups continue.
+
     for timeline, recorded in known.items():
         both = [*recorded, *ends.get(timeline, ())]
         ends[timeline] = [min(both), max(both)]
@@ -34,19 +40,21 @@ def note_log(repository: RepositoryFiles, *, is_checked: bool = False) -> None:
 
 
 def had_log(repository: RepositoryFiles, timeline: Timeline) -> bool:
-    """Whether the repository is known to have had log of this timeline."""
+    """Return whether the repository is known to have had log of this timeline."""
     return str(timeline) in repository.read_unless_corrupt(LOG, EXTENT)
 
 
 def last_segment(repository: RepositoryFiles, timeline: Timeline) -> str:
-    """The name of the last segment that this timeline is known to have had, or ""."""
+    """Return the name of the last segment that this timeline is known to have had, or ""."""
     recorded: _Extents = repository.read_record(LOG, EXTENT)
     return recorded.get(str(timeline), [""])[-1]
 
 
 def forget_log(repository: RepositoryFiles, listed: Collection[str], going: Collection[str]) -> None:
-    """These segments are about to be deleted on purpose, and a check must not miss them. One that was gone
-    before is still missing."""
+    """Narrow the extent before the `expiring` segments are deleted, so that no check reports their loss.
+
+    `listed` has the sorted names in wal/. An end that was already lost is still reported.
+    """
     known: _Extents = repository.read_unless_corrupt(LOG, EXTENT)
     left, ends = _extents(listed, going), {}
     for timeline, (first, last) in known.items():
@@ -55,25 +63,31 @@ def forget_log(repository: RepositoryFiles, listed: Collection[str], going: Coll
             ends[timeline] = [new_first if first in going else first, new_last if last in going else last]
         elif first not in going:
             ends[timeline] = [first, last]
+
     if ends != known:
         repository.write_record(LOG, EXTENT, ends)
 
 
 def missing_log(repository: RepositoryFiles, listed: Collection[str]) -> list[ArchiveGap | Corrupt]:
-    """An error for each end of a log that was lost since `note_log`, or one for an unreadable record.
-    `listed` has the names in wal/."""
+    """Return an error for each end of a log that was lost since `note_log`, or for an unreadable record.
+
+    `listed` has the names in wal/.
+    """
     try:
         recorded = repository.read_unless_corrupt(LOG, EXTENT)
     except Corrupt as error:
         return [error]
+
     where = f"{repository.location}/{names.WAL}"
     if not any(_lost_ends(where, recorded, _extents(listed))):
         return []
+
     listed = repository.files.list(where)  # the record may be newer than the caller's listing
     return list(_lost_ends(where, recorded, _extents(listed)))
 
 
 def _lost_ends(where: str, recorded: _Extents, present: _Extents) -> Iterator[ArchiveGap]:
+    """Yield an error for each recorded end that the `present` log does not reach."""
     for timeline, (first, last) in recorded.items():
         there, own = present.get(timeline), dict[str, object](timeline=timeline)
         end = own | {END_OF: timeline}
@@ -88,7 +102,7 @@ def _lost_ends(where: str, recorded: _Extents, present: _Extents) -> Iterator[Ar
 
 
 def _extents(listed: Collection[str], without: Collection[str] = ()) -> _Extents:
-    """The names of the first and the last segment of each timeline in a sorted listing."""
+    """Return the names of the first and the last segment of each timeline in a sorted listing."""
     extents: _Extents = {}
     for name in listed:
         if name not in without and (parsed := names.parse_segment(name)) is not None:

@@ -1,12 +1,12 @@
-"""A cache of what the headers of log files say, so that commands read only the newer files.
+"""Caches the headers of log files in the record `log/headers`, so that commands read only newer files.
 
 A sealed segment never changes and a part only grows, so an entry counts as long as the listing shows the same
 size. A file that was uploaded late is therefore always read. An automatic restore adds what it has read,
 and `expire` adds all segments. If the record is missing or corrupt, commands are slower and have the same
 result. A restore reads the files that it replays, and a full verification reads all.
 
-A copy keeps the headers that it has checked at a remote target in a second record, which only later copies
-read. In the first record, they would hide corruption from a quick verification.
+`backup-copy` keeps the headers that it has checked at a remote target in `log/copy-headers`, which only later
+copies read. In `log/headers`, they would hide corruption from a quick verification.
 
 A month of log has 43,200 segments, so the record is packed: msgpack, then base64.
 """
@@ -36,7 +36,7 @@ _PACKED_BYTES_MAX = 23 * 1024 * 1024
 
 
 def known_files(repository: RepositoryFiles) -> dict[str, KnownSegment]:
-    """The content of the cache, by file name. The caller compares each size with a listing."""
+    """Return the content of the cache, by file name. The caller compares each size with a listing."""
     return _read(repository, _NAME)
 
 
@@ -64,12 +64,16 @@ def open_log(
     downloads: Spool | None = None,
     also_known: Mapping[str, KnownSegment] | None = None,
 ) -> Catalog:
-    """The log of the repository, with what the cache knows about it. `written` has the scans of sealed
-    segments that the caller has just stored there, which are then not read either. `also_known` supplements
-    the cache."""
+    """Return a catalog of the repository's log, preloaded with the cached headers.
+
+    `written` has the scans of sealed segments that the caller has just stored there, so that they need not be
+    read either. `also_known` supplements the cache.
+    """
     files, directory = repository.files, f"{repository.location}/{names.WAL}"
     known = dict(also_known or {}) | known_files(repository)
-    listed = set(files.list(directory)) if written else set()  # It also saves a request for each size.
+
+    # The listing also saves a request for the size of each file.
+    listed = set(files.list(directory)) if written else set()
     for scan in written:
         if (name := names.segment_name(scan.header.timeline, scan.header.first_index)) in listed:
             with contextlib.suppress(FileNotFoundError):  # It has just expired.
@@ -86,7 +90,7 @@ def with_histories(catalog: Catalog, backups: Iterable[Backup]) -> Catalog:
 
 
 def remember_log(repository: RepositoryFiles, catalog: Catalog | None = None) -> None:
-    """Read the headers that are not known yet, and write all of them down."""
+    """Read the headers that are not known yet, and store all headers in the cache."""
     catalog = catalog or open_log(repository)
     for segment in catalog.files:
         catalog.scan(segment, bodies=False)
@@ -94,7 +98,7 @@ def remember_log(repository: RepositoryFiles, catalog: Catalog | None = None) ->
 
 
 def remember_read(repository: RepositoryFiles, catalog: Catalog) -> None:
-    """Write down what the catalog knows by now."""
+    """Store the headers that the catalog knows so far in the cache."""
     _write(repository, _NAME, catalog.known_files())
 
 
@@ -108,6 +112,8 @@ def _write(repository: RepositoryFiles, record_name: str, files: Mapping[str, Kn
     segments = bytearray()
     parts = bytearray()
     packer = msgpack.Packer()
+
+    # Write the newest files first, so that the size limit drops the oldest.
     for name, known in sorted(files.items(), reverse=True):
         if name.endswith(names.PART):
             parts += packer.pack((name, known.scan.last_time_ns, _row(known)))
@@ -115,6 +121,7 @@ def _write(repository: RepositoryFiles, record_name: str, files: Mapping[str, Kn
             segments += packer.pack(_row(known))
         if len(segments) + len(parts) > _PACKED_BYTES_MAX:
             break
+
     record = {"segments": base64.b64encode(segments).decode(), "parts": base64.b64encode(parts).decode()}
     repository.write_record(LOG, record_name, record)
 
@@ -126,6 +133,7 @@ def _unpack(text: str) -> Iterable[tuple[Any, ...]]:
 
 
 def _row(known: KnownSegment) -> tuple[Any, ...]:
+    """Return the stored form of a cache entry."""
     size, scan = known
     return (
         size,
@@ -140,12 +148,14 @@ def _row(known: KnownSegment) -> tuple[Any, ...]:
 
 
 def _known(row: tuple[Any, ...], last_ns: int = 0) -> KnownSegment:
-    """`last_ns` is the time of the last frame in a file that has no seal."""
+    """Decode a result of `_to_row`. `last_ns` is the time of the last frame in a file that has no seal."""
     size, (cluster_id, timeline, *begin), last, first_ns, entries, points, ended_ns, sealed = row
     header = SegmentHeader(cluster_id, Timeline(*timeline), *begin)
+
     seal = Seal(*sealed) if sealed else None
     end = End.SEALED if seal else End.OPEN
     last_ns = seal.time_ns if seal else last_ns
+
     named = tuple(RestorePoint(*point) for point in points)
     scan = SegmentScan(header, LogPoint(*last), first_ns, last_ns, entries, end, "", named, ended_ns, seal)
     return KnownSegment(size, scan)

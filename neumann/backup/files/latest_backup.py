@@ -31,11 +31,15 @@ def latest_backup(
     *,
     is_check: bool = False,
 ) -> Latest:
-    """The newest backup on the lineage that a restore follows. One that a restore has abandoned may have a
-    higher index. If that lineage has no backup, or the log is unreadable, it is the newest of all.
+    """Return the newest backup on the lineage that a restore of `latest` follows.
 
-    In a conflict that no `running` cluster decides, no side counts as abandoned. Time then orders the
-    backups, because a restore makes the indexes jump: a rehearsal's backup would stay the newest forever."""
+    A lineage is a timeline with its ancestors. A backup outside it, which a restore has abandoned, may have a
+    higher index. If the lineage has no backup, or the log is unreadable, the newest of all `backups` is
+    chosen.
+
+    If timelines conflict and no `running` cluster decides between them, none of these sides counts as
+    abandoned, and the result has a warning.
+    """
     try:
         catalog = catalog or with_histories(open_log(repository), backups)
         timeline = running.checked_timeline(catalog) if is_check else running.serving_timeline
@@ -44,13 +48,18 @@ def latest_backup(
     except (NeumannError, OSError) as error:
         on_unreadable_log(error)
         sides, warnings = [], []
+
     is_conflict = len(sides) > 1
     if is_conflict:
+        # Order by time. A restore makes the indexes jump, so by index, the backup of a trial restore would
+        # stay the newest forever.
         backups = sorted(backups, key=lambda backup: backup.published.time_ns, reverse=True)
+
     own = {backup.id for side in sides for backup in complete_on(side, backups)}
     chosen = repository.find("latest", sorted(backups, key=lambda backup: backup.id not in own))
     if not is_conflict:
         return Latest(chosen, tuple(warnings))
+
     named = " and ".join(str(side.timeline) for side in sides)
     listing = admin_command("backup-list", *repository_options(repository.location, repository.key_file))
     warning = (

@@ -1,7 +1,9 @@
 """Finds timelines that records or incomplete backups name, but whose history file is missing.
 
-Records and manifests sort before table files and the log, so an interrupted copy leaves just that of the
-newest run. Without this check, `latest` would silently mean the run before it.
+Records and manifests sort before table files and the log, so an interrupted copy of a repository can leave
+only those traces of the newest timeline. Without this check, `latest` would silently resolve to the timeline
+before it. Each `_from_*` function searches one kind of trace. The `Catalog`, a view of the archived log, has
+the timelines that are not lost.
 
 An operator accepts the loss by retiring the timeline, or by a restore, which numbers its own timeline above
 the lost one. No restore needs a record, so one that cannot be read is skipped with a warning.
@@ -32,18 +34,19 @@ _UNREADABLE = (AccessDenied, BadInput, Corrupt, OSError, RefusedByState)
 
 
 class LostTimeline(NamedTuple):
-    """`source` shows that this timeline existed, and that it reached at least this index."""
+    """A trace of a timeline: `source` shows that it existed, and reached at least `reached_index`."""
 
     timeline: Timeline
     reached_index: int
     source: str
 
     def supersedes(self, catalog: Catalog, latest: History) -> bool:
-        """Whether `latest` might mean this timeline if its files were there. Among equal numbers, an
-        operator's choice ranks higher, as in archive/timelines.py."""
+        """Return whether `latest` might resolve to this timeline if its files were present."""
         if self.timeline in catalog.histories or self.timeline in catalog.retired:
             return False
         if self.timeline.counter == latest.timeline.counter:
+            # Among equal numbers, an operator's choice ranks above a restore of `latest`, as in
+            # archive/timelines.py.
             return latest.records[-1].follows_latest and self.timeline != latest.timeline
         return self.timeline.counter > latest.timeline.counter
 
@@ -52,8 +55,10 @@ class LostTimeline(NamedTuple):
 
 
 def lost_timelines(repository: RepositoryFiles, catalog: Catalog, after_index: int = 0) -> list[LostTimeline]:
-    """The timelines that the catalog lacks, the highest one first. Backups up to `after_index` are not read,
-    because a later timeline has higher indexes."""
+    """Return the timelines that have left traces but that the catalog lacks, the highest one first.
+
+    Backups up to `after_index` are not read, because a later timeline has higher indexes.
+    """
     traces: list[LostTimeline] = []
     for source in (
         _from_headers(catalog),
@@ -63,6 +68,8 @@ def lost_timelines(repository: RepositoryFiles, catalog: Catalog, after_index: i
     ):
         with skip_if_unreadable():
             traces.extend(trace for trace in source if trace.timeline not in catalog.histories)
+
+    # For each timeline, keep the trace with the highest index.
     furthest = {trace.timeline: trace for trace in sorted(traces)}
     return sorted(furthest.values(), reverse=True)
 
@@ -77,12 +84,17 @@ def skip_if_unreadable() -> Iterator[None]:
 
 
 def are_all_known(catalog: Catalog, backups: Iterable[Backup], records: Mapping[str, Records]) -> bool:
-    """Whether the catalog has every timeline that these backups and records name. A check that has read them
-    all can then save the requests of `lost_timelines`."""
+    """Return whether the catalog has every timeline that these backups and records name.
+
+    If so, a check that has read them all can save the requests of `lost_timelines`. `records` is keyed by
+    kind.
+    """
     log = records[LOG]
     timelines = {trace.timeline for trace in _from_headers(catalog)}
     timelines.update(probed_timelines([*log.good, *log.corrupt]))
     timelines.update(backup.manifest.history.timeline for backup in backups if backup.manifest is not None)
+
+    # Records name a timeline as text. "" stands for a record that names none.
     named = {*map(str, timelines), *log.good.get(EXTENT, ())}
     named.update(
         record.get("timeline", "") for kind in (BACKUP, CHECK) for record in records[kind].good.values()
@@ -93,7 +105,7 @@ def are_all_known(catalog: Catalog, backups: Iterable[Backup], records: Mapping[
 def lost_successors(
     repository: RepositoryFiles, catalog: Catalog, latest: History, last_index: int
 ) -> ArchiveGap | None:
-    """The error if lost timelines supersede `latest`, which is known to reach `last_index`."""
+    """Return an error if lost timelines supersede `latest`, which is known to reach `last_index`."""
     directory = f"{repository.location}/{names.WAL}"
     lost = [
         trace
@@ -102,6 +114,7 @@ def lost_successors(
     ]
     if not lost:
         return None
+
     options = repository_options(repository.location, repository.key_file)
     retire = admin_command("timeline-retire", *options, *(trace.timeline for trace in lost))
     return ArchiveGap(
@@ -112,7 +125,7 @@ def lost_successors(
 
 
 def _has_just_begun(repository: RepositoryFiles, catalog: Catalog, timeline: Timeline) -> bool:
-    """Whether its history file has arrived since the log was listed."""
+    """Return whether the timeline's history file has arrived since the log was listed."""
     name = names.history_name(timeline)
     return name not in catalog.names and repository.backend.exists(f"{names.WAL}/{name}")
 
@@ -129,6 +142,7 @@ def _from_extent(repository: RepositoryFiles) -> Iterator[LostTimeline]:
 
 
 def _from_probes(repository: RepositoryFiles, catalog: Catalog) -> Iterator[LostTimeline]:
+    """Yield the unknown timelines for which a leader has stored a cache (see probe_cache.py)."""
     for timeline in probed_timelines(repository.record_names(LOG)):
         if timeline not in catalog.histories:
             index = 0  # The record's name alone shows that the timeline existed.
@@ -139,7 +153,11 @@ def _from_probes(repository: RepositoryFiles, catalog: Catalog) -> Iterator[Lost
 
 
 def _from_backups(repository: RepositoryFiles, catalog: Catalog, after_index: int) -> Iterator[LostTimeline]:
-    """The manifest of a backup names its timeline, and so do its record and its checks."""
+    """Yield the timelines of which only incomplete backups, or their records, exist after `after_index`.
+
+    The manifest of a backup names its timeline, and so do its record and its checks. Backups that are known
+    to be of another cluster are ignored.
+    """
     listed: set[str] = set()
     with skip_if_unreadable():
         listed.update(repository.files.list(repository.snapshots))
@@ -151,10 +169,12 @@ def _from_backups(repository: RepositoryFiles, catalog: Catalog, after_index: in
     }
     if not later:
         return
+
     published = _readable_backups(repository, sorted(listed & later.keys()))
     histories = {backup.id: backup.manifest.history for backup in published if backup.manifest is not None}
     restorable = {histories[backup.id].timeline for backup in published if backup.complete}
     own_clusters = {history.cluster_id.hex() for history in catalog.histories.values()}
+
     for backup_id, index in later.items():
         if (history := histories.get(backup_id)) is None:
             timeline, cluster = _recorded_origin(repository, records.get(backup_id, []))
@@ -165,7 +185,7 @@ def _from_backups(repository: RepositoryFiles, catalog: Catalog, after_index: in
 
 
 def _records_by_backup(repository: RepositoryFiles) -> dict[str, list[tuple[str, str]]]:
-    """For the id of each backup, the kind and name of its own record, and then those of its checks."""
+    """Return the (kind, name) of each backup's own record and then of its checks, by backup id."""
     records: dict[str, list[tuple[str, str]]] = {}
     with skip_if_unreadable():
         records = {name: [(BACKUP, name)] for name in repository.record_names(BACKUP)}
@@ -176,9 +196,11 @@ def _records_by_backup(repository: RepositoryFiles) -> dict[str, list[tuple[str,
 
 
 def _readable_backups(repository: RepositoryFiles, backup_ids: list[str]) -> list[Published]:
-    """Reading them together takes fewer requests, so they are read one by one only if that fails."""
+    """Read these backups, and skip the unreadable ones."""
+    # Reading them together takes fewer requests, so read them one by one only if that fails.
     with contextlib.suppress(*_UNREADABLE):
         return list_published(repository.files, repository.snapshots, backup_ids)
+
     published: list[Published] = []
     for backup_id in backup_ids:
         with skip_if_unreadable():
@@ -189,7 +211,7 @@ def _readable_backups(repository: RepositoryFiles, backup_ids: list[str]) -> lis
 def _recorded_origin(
     repository: RepositoryFiles, records: Iterable[tuple[str, str]]
 ) -> tuple[Timeline | None, str]:
-    """The timeline and the cluster id of a backup, as far as these records of it name them."""
+    """Return the timeline and the cluster id of a backup, as far as its `records` name them."""
     cluster = ""
     for kind, name in records:
         with skip_if_unreadable():

@@ -1,4 +1,6 @@
-"""What the leader's probe has read, as the record `log/seals-<timeline>` keeps it for the next leader.
+"""Stores what the leader's probe has read in the record `log/seals-<timeline>`, for the next leader.
+
+The probe is the leader's periodic check of its repository (node/protection/probe.py).
 
 The record's "files" is one map with three kinds of keys:
 
@@ -38,8 +40,14 @@ class Stamp(NamedTuple):
 
 
 class FileEnd(NamedTuple):
-    """The end of the last frame of a segment or part, and its time. `point` is None if it is corrupt.
-    `plain_bytes` is the size of a segment without compression, or 0 if only its stamp tells a size."""
+    """Where a segment or part ends.
+
+    Attributes:
+        point: The end of its last frame, or None if the file is corrupt.
+        time_ns: The time of that frame.
+        plain_bytes: The size of a segment without compression, or 0 if the size in `stamp` is the only one
+            known.
+    """
 
     stamp: Stamp
     point: LogPoint | None = None
@@ -57,9 +65,11 @@ class FileEnd(NamedTuple):
 class ProbeCache:
     """The files that one probe has looked at.
 
-    ends       by the name of a segment or part
-    tables     by a backup and the record name of its last check: its table files, as first listed after that
-    reported   log files that a check has reported as lost, and that have been read again since
+    Attributes:
+        ends: The end of each segment or part, by file name.
+        tables: The stamps of a backup's table files, as first listed after its last check (a verification or
+            a drill). The key is the backup and the record name of that check.
+        reported: The log files that a check has reported as lost, and that have been read again since.
     """
 
     ends: dict[str, FileEnd] = field(default_factory=dict)
@@ -68,10 +78,11 @@ class ProbeCache:
 
     @classmethod
     def read(cls, repository: RepositoryFiles, timeline: Timeline) -> ProbeCache:
-        """The stored cache. It is empty if the record is missing or corrupt."""
+        """Read the stored cache. The result is empty if the record is missing or corrupt."""
         cache = cls()
         record = repository.read_cache(LOG, _record_name(timeline))
         plain_bytes = record.get("plain_bytes", {})
+
         for key, value in record.get("files", {}).items():
             match key.split(" ", 1), value:
                 case [name], [size, version]:
@@ -94,12 +105,13 @@ class ProbeCache:
             files[f"{_REPORTED} {name}"] = []
         for name, end in self.ends.items():
             files[name] = [*end.stamp] if end.point is None else [*end.stamp, *end.point, end.time_ns]
+
         plain_bytes = {name: end.plain_bytes for name, end in self.ends.items() if end.plain_bytes}
         repository.write_record(LOG, _record_name(timeline), {"files": files, "plain_bytes": plain_bytes})
 
 
 def probed_timelines(record_names: Iterable[str]) -> Iterator[Timeline]:
-    """The timelines that have a cache among these records of the kind `log`."""
+    """Yield the timelines that have a cache among these records of the kind `log`."""
     for name in record_names:
         if name.startswith(_PREFIX):
             with contextlib.suppress(BadInput):  # a stray file, which checks report
@@ -107,7 +119,7 @@ def probed_timelines(record_names: Iterable[str]) -> Iterator[Timeline]:
 
 
 def is_cache_listed(repository: RepositoryFiles, timeline: Timeline) -> bool:
-    """Whether an earlier listing showed this timeline's cache. If not, it may still exist."""
+    """Return whether an earlier listing showed this timeline's cache. If not, it may still exist."""
     return repository.files.is_listed(f"{repository.location}/{RECORDS}/{LOG}/{_record_name(timeline)}.json")
 
 

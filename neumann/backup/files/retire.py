@@ -1,8 +1,12 @@
 """Retires a timeline that a second cluster wrote into the repository, such as a staging copy.
 
-The marker is the file `wal/<timeline>.retired`, so it reaches every reader of the log, and every copy. A
-retired timeline is restored only if `--timeline` names it. It no longer makes a target ambiguous or suspends
-retention, and its backups and log expire by age. Retiring deletes nothing and can be undone.
+Retiring writes the marker file `wal/<timeline>.retired`, which reaches every reader of the log, and every
+copy. A retired timeline is restored only if `--timeline` names it. It no longer makes a recovery target
+ambiguous or suspends retention, and its backups and log expire by age. Retiring deletes nothing and can be
+undone.
+
+Conflicting timelines, the "sides", can share writes from before they diverged. An operator who retires one
+side relies on the other to keep those writes, so `retire` guards against dropping them with a later command.
 """
 
 from __future__ import annotations
@@ -42,8 +46,10 @@ def retire(
             f"the running cluster is on timeline {running}",
             remedy="to keep its writes, retire the other timeline; to discard them, stop the cluster first",
         )
+
     added = set(named) - catalog.retired
     _check_retirement(repository, catalog, named, added)
+
     with contextlib.ExitStack() as rollback:
         for timeline in sorted(added):
             rollback.callback(repository.remove, _marker(timeline))
@@ -64,7 +70,7 @@ def reinstate(repository: RepositoryFiles, wanted: Sequence[str]) -> list[Timeli
 
 
 def _find(repository: RepositoryFiles, catalog: Catalog, text: str) -> Timeline:
-    """A timeline whose files are lost must be named in full."""
+    """Resolve an id or a prefix to a timeline. One whose files are lost must be named in full."""
     try:
         return timelines.find_timeline(catalog.histories, text).timeline
     except WrongHistory:
@@ -77,10 +83,14 @@ def _find(repository: RepositoryFiles, catalog: Catalog, text: str) -> Timeline:
 def _check_retirement(
     repository: RepositoryFiles, catalog: Catalog, named: list[Timeline], added: set[Timeline]
 ) -> None:
-    """An operator who retires one side of a conflict relies on the other to keep their shared writes."""
+    """Raise RefusedByState if no timeline would be left, or if `latest` might lose shared writes.
+
+    `named` has the timelines of this command, and `added` those of them that were not retired before it.
+    """
     earlier = catalog.retired - added
     names_text = " and ".join(map(str, named))
     command = ["timeline-retire", *repository_options(repository.location, repository.key_file)]
+
     if not catalog.histories.keys() - earlier - added:
         unnamed = sorted(earlier.intersection(catalog.histories) - {*named})
         undo = admin_command(*command, "--undo", *unnamed)
@@ -88,9 +98,11 @@ def _check_retirement(
             f"no timeline in {repository.location} would be left after retiring {names_text}",
             remedy=f"to change sides, first run: {undo}" if unnamed else "name only those to discard",
         )
+
     found = shared_writes(catalog, earlier, set(named))
     if not (sharing := list(found)):
         return
+
     sharing_text = " and ".join(map(str, sharing))
     what = f"drop writes from `latest` that the retired timeline {sharing_text} has too"
     if Writes.SOME in found.values():
@@ -108,17 +120,21 @@ def _check_retirement(
 
 
 def shared_writes(catalog: Catalog, earlier: set[Timeline], named: set[Timeline]) -> dict[Timeline, Writes]:
-    """The timelines that were retired `earlier` and are not `named`, of whose writes `latest` would or might
-    lose some if the named ones were retired too."""
+    """Return the retired timelines of whose writes `latest` would or might lose some by retiring `named`.
+
+    The candidates are those that were retired `earlier` and are not `named` again. Each maps to SOME if the
+    loss is certain, and otherwise to UNKNOWN.
+    """
     if not (unnamed := sorted(earlier.intersection(catalog.histories) - named)):
         return {}
+
     before, after = _latest_sides(catalog, earlier), _latest_sides(catalog, earlier | named)
     found = {one: _dropped_writes(catalog, catalog.histories[one], before, after) for one in unnamed}
     return {timeline: writes for timeline, writes in found.items() if writes is not Writes.NONE}
 
 
 def _latest_sides(catalog: Catalog, retired: set[Timeline]) -> list[History]:
-    """What `latest` would mean with these timelines retired: one lineage, or the sides of a conflict."""
+    """Return what `latest` would resolve to with these timelines retired: one lineage, or several sides."""
     supposed = copy.copy(catalog)  # it shares what has been read
     supposed.retired = retired
     try:
@@ -130,9 +146,12 @@ def _latest_sides(catalog: Catalog, retired: set[Timeline]) -> list[History]:
 def _dropped_writes(
     catalog: Catalog, retired: History, before: list[History], after: list[History]
 ) -> Writes:
-    """The writes of a retired lineage that `latest` has before the command, and lacks after it."""
+    """Return whether `latest` loses writes of a retired lineage by changing from `before` to `after`."""
     shared_index = max(map(retired.shared_index, before), default=0)
     kept_index = max(map(retired.shared_index, after), default=0)
+
+    # The entries between those indexes are dropped. Each timeline of the lineage contributes one stretch of
+    # its log, so look for writes in each.
     spans = (
         Span(one.timeline, max(kept_index, one.base.index), min(shared_index, one.fork_index))
         for one in timelines.stretches(retired)
@@ -142,7 +161,7 @@ def _dropped_writes(
 
 
 def open_timelines(repository: RepositoryFiles) -> Catalog:
-    """The log of the repository, and the timeline of its highest backup."""
+    """Return a catalog of the repository's log that also has the timeline of its highest backup."""
     catalog = open_log(repository)
     for history in _highest_history(repository):
         catalog.add_history(history)
@@ -150,7 +169,7 @@ def open_timelines(repository: RepositoryFiles) -> Catalog:
 
 
 def retired_error(repository: RepositoryFiles, timeline: Timeline) -> WrongHistory:
-    """The error for a cluster that runs on a retired timeline."""
+    """Return the error for a cluster that runs on a retired timeline."""
     options = repository_options(repository.location, repository.key_file)
     undo = admin_command("timeline-retire", *options, "--undo", timeline)
     return WrongHistory(
@@ -160,8 +179,11 @@ def retired_error(repository: RepositoryFiles, timeline: Timeline) -> WrongHisto
 
 
 def _highest_history(repository: RepositoryFiles) -> list[History]:
-    """The history of the backup with the highest index, if it is readable. A restored cluster continues above
-    all indexes in the repository, so this finds one that stores backups there but no log."""
+    """Return the history in the readable manifest with the highest index, as a list of at most one.
+
+    A restored cluster continues above all indexes in the repository, so this finds a cluster that stores
+    backups there but no log.
+    """
     ids = filter(None, map(names.parse_snapshot, repository.files.list(repository.snapshots)))
     for highest in sorted(ids, reverse=True):
         path = f"{names.SNAPSHOTS}/{names.snapshot_name(*highest)}/{names.MANIFEST}"

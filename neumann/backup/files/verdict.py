@@ -38,7 +38,12 @@ class State(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """`problem` explains any state but UNCHECKED and VERIFIED. `check` is the backup's last check."""
+    """The state of a backup, with its reason.
+
+    Attributes:
+        problem: The explanation of any state but UNCHECKED and VERIFIED.
+        check: The backup's last verification or drill, if any.
+    """
 
     state: State
     problem: str
@@ -68,7 +73,7 @@ def verdict_of(
     corrupt_files: Collection[str] = (),
     repaired_tables: Collection[str] = (),
 ) -> Verdict:
-    """The verdict on one backup.
+    """Return the verdict on one backup.
 
     Args:
         checks: Its checks, newest first.
@@ -82,12 +87,15 @@ def verdict_of(
     last = checks[0] if checks else None
     failures = list(takewhile(lambda check: check.error, checks))
     error = failures[0].error if failures else ""
+
     if incomplete:
         return Verdict(State.INCOMPLETE, incomplete, last)
     if contradiction:
         return Verdict(State.FOREIGN, contradiction, last)
     if corrupt_files:
         return Verdict(State.CORRUPT, error or f"{min(corrupt_files)} is corrupt", last)
+
+    # A repair overrides the older records if it settles every failure since the last passed check.
     is_healed = repaired_tables and all(blamed_tables(one).intersection(repaired_tables) for one in failures)
     if is_lost and not is_healed:
         return Verdict(State.CORRUPT, error or "a check of the repository found it corrupt", last)

@@ -1,4 +1,8 @@
-"""Collects the input of the retention policy from manifests, records, and the end of each timeline's log.
+"""Takes the inventory of a repository, which is the input of the retention policy (policy.py).
+
+`take` reads manifests, records, and the end of each timeline's log. It describes each timeline, backup and
+log file as a plain item, and looks for reasons to suspend retention. backup/archive/__init__.py defines
+catalog, lineage and fork.
 
 I/O errors propagate, so a failed listing never looks like a repository without backups.
 """
@@ -44,14 +48,21 @@ FOREVER_NS = 1 << 64
 
 
 class Inventory(NamedTuple):
-    """`backups` and `checks` are in order, the newest first. `contents` names each file by its path in the
-    repository."""
+    """The input of the policy, with the backups and checks from which it was derived.
+
+    Attributes:
+        backups: All backups, newest first.
+        checks: The results of verifications and drills, newest first.
+        contents: What the policy sees. It names each file by its path in the repository.
+        foreign: An error for each backup that the log contradicts, by id. The policy treats these as
+            incomplete.
+        verdicts: Whether each backup is good, by id.
+    """
 
     backups: list[Backup]
     checks: list[Check]
     contents: Contents
     foreign: dict[str, WrongHistory]
-    """An error for each backup that the log contradicts, by id. The policy treats these as incomplete."""
     verdicts: dict[str, Verdict]
 
 
@@ -62,7 +73,7 @@ def take(
     backups: list[Backup] | None = None,
     checks: list[Check] | None = None,
 ) -> Inventory:
-    """Take the inventory.
+    """Take the inventory. `catalog`, `backups` and `checks` are read unless the caller passes them.
 
     Raises NotFound for an empty repository, and WrongHistory if it has files of two clusters.
     """
@@ -74,6 +85,7 @@ def take(
             f"{repository.location} has files of {len(clusters)} clusters: {every}",
             remedy="give each cluster its own repository",
         )
+
     checks = read_checks(repository) if checks is None else checks
     losses = read_losses(repository)
     by_timeline = _timeline_items(catalog, backups)
@@ -82,6 +94,7 @@ def take(
     known = {str(timeline): timeline for timeline, item in by_timeline.items() if not item.ended}
     highest = (list(known.values()) or list(by_timeline))[-1]
     own = known.get(running.checked_timeline(catalog)) or _latest(catalog) or highest
+
     foreign = {
         backup.id: error
         for backup in backups
@@ -113,16 +126,20 @@ def take(
 
 
 def name_of(repository: RepositoryFiles, backup: Backup) -> str:
-    """The backup's directory in the repository, which the policy takes for its name."""
+    """Return the backup's directory in the repository, which the policy uses as its name."""
     return backup.published.path.removeprefix(f"{repository.location}/")
 
 
 def unfinished(repository: RepositoryFiles, backups: Sequence[Backup]) -> set[str]:
-    """The ids of the incomplete backups that are not corruption: they are being written or deleted, or the
-    command that did so was killed."""
+    """Return the ids of the backups that are incomplete for another reason than corruption.
+
+    They are being written or deleted, or the command that did so was killed.
+    """
     incomplete = [backup for backup in backups if not backup.is_complete]
     if not incomplete:
         return set()
+
+    # A `begun` record is named <backup id>.<token>.
     begun = {name.rpartition(".")[0] for name in repository.record_names(BEGUN)}
     begun -= set(repository.record_names(BACKUP))
     marked = repository.marked().paths
@@ -130,8 +147,11 @@ def unfinished(repository: RepositoryFiles, backups: Sequence[Backup]) -> set[st
 
 
 def state_ns(backup: Backup) -> int:
-    """When the cluster was in this state. The first backup after a restore has rows of an earlier time, but
-    the cluster was in that state from the restore on."""
+    """Return when the cluster was in the backup's state, or 0 if the backup has no readable manifest.
+
+    The first backup after a restore has rows of an earlier time, but the cluster was in that state from the
+    restore on.
+    """
     manifest = backup.manifest
     if manifest is None:
         return 0
@@ -140,7 +160,7 @@ def state_ns(backup: Backup) -> int:
 
 
 def _latest(catalog: Catalog) -> Timeline | None:
-    """The timeline that `latest` means, or None if only an operator can decide."""
+    """Return the timeline that `latest` resolves to, or None if only an operator can decide."""
     try:
         return timelines.lineage_of(catalog, LATEST).timeline
     except WrongHistory:
@@ -148,11 +168,15 @@ def _latest(catalog: Catalog) -> Timeline | None:
 
 
 def _suspension(catalog: Catalog, running: Running) -> str:
-    """Why nothing may expire beside this node, or "". The repository may belong to another timeline."""
+    """Return why the running node's timeline suspends retention, or "".
+
+    The repository may belong to another timeline than the node's.
+    """
     if running.timeline in map(str, catalog.retired):
         return f"the running timeline {running.timeline} is retired"
     if not running.is_disputed(catalog):
         return ""
+
     sides = " or ".join(str(side.timeline) for side in timelines.latest_sides(catalog)) or "none"
     return (
         f"this node does not serve, and is on timeline {running.timeline}, but in the repository `latest` "
@@ -161,11 +185,15 @@ def _suspension(catalog: Catalog, running: Running) -> str:
 
 
 def _conflict(repository: RepositoryFiles, catalog: Catalog, own: Timeline) -> str:
-    """Why an operator must choose a timeline before anything expires, or "". If no fork is marked, no restore
-    has promised to keep every write, and the policy lets a rival age."""
+    """Return why an operator must choose a timeline before anything expires, or "".
+
+    That requires a restore which promised to keep every write of its parent (`is_marked`). Without one, the
+    policy lets a conflicting timeline expire by age.
+    """
     others = timelines.competitors(catalog, own)
     if not others or not any(history.records[-1].is_marked for history in catalog.histories.values()):
         return ""
+
     options = repository_options(repository.location, repository.key_file)
     cause = (
         f"timeline {own} conflicts with {' and '.join(map(str, others))}, and each may have writes that the "
@@ -175,7 +203,10 @@ def _conflict(repository: RepositoryFiles, catalog: Catalog, own: Timeline) -> s
 
 
 def _fences(catalog: Catalog, ranked: list[Timeline], own: Timeline) -> list[str]:
-    """See `Contents`. `ranked` has all timelines, the highest one last."""
+    """Return the paths of the segments which show that a timeline above the cluster's was fenced.
+
+    `ranked` has all timelines, the highest one last.
+    """
     return [
         f"{names.WAL}/{segment.path.rpartition('/')[2]}"
         for timeline in ranked[ranked.index(own) + 1 :]
@@ -186,15 +217,18 @@ def _fences(catalog: Catalog, ranked: list[Timeline], own: Timeline) -> list[str
 
 
 def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timeline, TimelineItem]:
-    """All timelines, the highest one last."""
+    """Describe all timelines for the policy, the highest one last."""
+    # Collect the times at which each timeline counts as active, in addition to those in its log.
     times = defaultdict(list)
     for backup in backups:
         if backup.manifest is not None:
             times[backup.manifest.history.timeline].append(state_ns(backup))
+
     items = {}
     lineages = timelines.lineages_in(catalog)
     for lineage, successor in pairwise(lineages):
-        # Its last readable frame may be much older than its end, and an I/O error may pass.
+        # The last readable frame may be much older than the real end, and an I/O error may be transient.
+        # So assume that such a timeline was active until the next one was created.
         if _has_unusable_end(catalog, lineage.timeline):
             times[lineage.timeline].append(successor.made_ns)
     for lineage in lineages:
@@ -213,7 +247,7 @@ def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timelin
 
 
 def _has_unusable_end(catalog: Catalog, timeline: Timeline) -> bool:
-    """Whether the last file of this timeline's log is corrupt or cannot be read."""
+    """Return whether the last file of this timeline's log is corrupt or cannot be read."""
     if not (starts := catalog.first_indexes(timeline)):
         return False
     segment = catalog.last_to_begin(timeline)
@@ -223,15 +257,21 @@ def _has_unusable_end(catalog: Catalog, timeline: Timeline) -> bool:
 
 
 def _has_fork(catalog: Catalog, record: HistoryRecord) -> bool:
-    """Whether the archive has the entry that this timeline forked from. A node's own log, which
-    `--include-tail` and `init-cluster` use, may have had another entry at that index, with another time."""
+    """Return whether the archive has the entry that this timeline forked from.
+
+    The time must match as well as the index. A node's own log, which `--include-tail` and `init-cluster` use,
+    may have had another entry at that index, with another time.
+    """
     if record.parent is None or record.fork_index == catalog.histories[record.parent].records[-1].base_index:
         return True
     if (segment := catalog.last_to_begin(record.parent, record.fork_index)) is None:
         return False
+
     scan = catalog.scan(segment, bodies=False)
     if scan.last.index <= record.fork_index:
         return (scan.last.index, scan.last_time_ns) == (record.fork_index, record.fork_time_ns)
+
+    # The fork is before the end of the segment, so its time is in the header of a frame.
     try:
         frames = catalog.reader.headers(segment)
     except ColdObject:  # in doubt, retention keeps one more backup
@@ -245,6 +285,7 @@ def _has_fork(catalog: Catalog, record: HistoryRecord) -> bool:
 def _backup_items(
     repository: RepositoryFiles, backups: Sequence[Backup], verdicts: Mapping[str, Verdict], own: Timeline
 ) -> list[BackupItem]:
+    """Describe the backups for the policy. One without a manifest is assigned to the cluster's timeline."""
     pins = read_pins(repository)
     items = []
     for backup in backups:
@@ -267,34 +308,36 @@ def _backup_items(
 
 
 def _latest_ns(rest: Backup, backups: Iterable[Backup]) -> int:
-    """An upper bound for the time of a backup without a manifest: that of the next complete one."""
+    """Return an upper bound for the time of a backup without a manifest: the next complete one's, or 0."""
     times = [state_ns(b) for b in backups if b.is_complete and b.published.index >= rest.published.index]
     return min(times, default=0)
 
 
 def read_pins(repository: RepositoryFiles) -> dict[str, int]:
-    """When each pin ends, by backup id."""
+    """Read when each pin ends, by backup id."""
     return pin_ends(repository.records(PIN))
 
 
 def pin_ends(records: Records) -> dict[str, int]:
-    """The same for these records. A corrupt pin holds forever."""
+    """Return when the pin in each record ends, by backup id. A corrupt pin holds forever."""
     good, corrupt = records
     pins = {name: parse_time(until) if (until := pin["until"]) else FOREVER_NS for name, pin in good.items()}
     return pins | dict.fromkeys(corrupt, FOREVER_NS)
 
 
 def _segment_items(catalog: Catalog, losses: Losses) -> list[SegmentItem]:
-    """The log files according to their names, including corrupt ones. A file has at most the entries up to
-    the next sealed segment."""
+    """Describe the log files for the policy according to their names, including corrupt files."""
     listed = catalog.names
     intact = _intact_indexes(catalog, set(losses.segments))
     wholes = sorted(parsed for name in listed if (parsed := names.parse_segment(name)) is not None)
+
     items = []
     for name in listed:
         parsed = names.parse_segment(name) or names.parse_part(name)
         if parsed is not None:
             timeline, first_index = parsed
+
+            # A file has at most the entries before the next sealed segment of its timeline.
             after = bisect_right(wholes, parsed)
             ends = [index - 1 for other, index in wholes[after : after + 1] if other == timeline]
             last_index = min(ends, default=NO_END)
@@ -305,8 +348,10 @@ def _segment_items(catalog: Catalog, losses: Losses) -> list[SegmentItem]:
 
 
 def _intact_indexes(catalog: Catalog, lost: Container[str]) -> dict[str, int]:
-    """The last intact entry of each log file that a restore can use, by name. A check has found the `lost`
-    segments corrupt, although their headers may be intact."""
+    """Return the index of the last intact entry of each log file that a restore can use, by name.
+
+    A check has found the `lost` segments corrupt, although their headers may be intact.
+    """
     intact = {}
     for timeline in catalog.timelines:
         end: LogPoint | None = None

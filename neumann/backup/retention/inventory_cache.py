@@ -1,11 +1,12 @@
-"""A cache of manifests and passed checks, so that automatic expiry does not read those of all recent backups.
+"""Caches manifests and passed checks, so that automatic expiry need not read those of all recent backups.
 
-A job that runs every ten minutes without a volume has a thousand backups in a week, and only seconds for
-expiry. An entry counts while the listing shows the same record of that backup or check.
+An application without a volume that runs every ten minutes takes a thousand backups in a week, and has only
+seconds for expiry. The cache is the record `log/inventory`. An entry is valid while the listing shows the
+same version of the record of that backup or check (a verification or a drill).
 
-The cache cannot tell that a backup has lost files. So every backup that a deletion may rely on is read, and
-if one of those is incomplete, all are. That leaves out the verified backups of the cluster's own history that
-are kept only because they are recent.
+The cache cannot tell that a backup has lost files. So every backup that a deletion may rely on is still read,
+and if one of those is incomplete, all backups are read. The saving is in the verified backups of the
+cluster's lineage that are kept only because they are recent.
 """
 
 from __future__ import annotations
@@ -47,21 +48,26 @@ class InventoryCache:
         self._checks: dict[str, list[Any]] = record.get("checks", {})
 
     def take(self, catalog: Catalog) -> Inventory:
-        """See `inventory.take`. The backups lack the fields of their records."""
+        """Take the inventory as `inventory.take` does, except that backups lack the fields of their
+        records."""
         repository = self._repository
         if not self._is_used:
             self._manifests.clear()
             self._checks.clear()
+
         versions = repository.record_versions(BACKUP)
         listed = repository.files.list(repository.snapshots)
         checks = self._read_checks()
         cached = self._cached_backups(catalog, listed, versions)
         backups = cached | self._read_backups([name for name in listed if name not in cached])
         current = self._inventory(catalog, backups, checks)
+
+        # Confirm that the cached backups on which a deletion may rely are still complete.
         if needed := sorted(_relied_on(current.contents, self._keep) & cached.keys()):
             read = self._read_backups(needed)
             if not all(name in read and read[name].is_complete for name in needed):
                 current = self._inventory(catalog, self._read_backups(listed), checks)
+
         self._manifests = {
             versions[backup.id]: _encode(backup.manifest)
             for backup in current.backups[:_ENTRIES_MAX]
@@ -70,7 +76,7 @@ class InventoryCache:
         return current
 
     def save(self) -> None:
-        """Write down the last inventory."""
+        """Store the manifests and passed checks of the last inventory in the repository."""
         self._repository.write_record(LOG, _NAME, {"manifests": self._manifests, "checks": self._checks})
 
     def _inventory(self, catalog: Catalog, backups: Mapping[str, Backup], checks: list[Check]) -> Inventory:
@@ -81,12 +87,15 @@ class InventoryCache:
         return {published.id: Backup(published) for published in self._repository.published(listed)}
 
     def _read_checks(self) -> list[Check]:
+        """Return all checks, newest first. Reads those that are not cached, and caches those that passed."""
         repository = self._repository
         versions = repository.record_versions(CHECK)
         checks = {name: Check(*self._checks[key]) for name, key in versions.items() if key in self._checks}
+
         unknown = [name for name in versions if name not in checks]
         read = read_each(repository.files, repository.location, partial(read_check, repository), unknown)
         checks |= {name: check for name, check in zip(unknown, read, strict=True) if check is not None}
+
         passed = sorted(name for name, check in checks.items() if not check.error)
         self._checks = {versions[name]: list(checks[name]) for name in passed[-_ENTRIES_MAX:]}
         return sorted(checks.values(), key=lambda check: check.ended_ns, reverse=True)
@@ -94,6 +103,7 @@ class InventoryCache:
     def _cached_backups(
         self, catalog: Catalog, listed: list[str], versions: Mapping[str, str]
     ) -> dict[str, Backup]:
+        """Return the `listed` backups that have a valid cache entry and a timeline in the catalog, by id."""
         backups = {}
         for name in listed:
             if (text := self._manifests.get(versions.get(name, ""))) is None:
@@ -106,10 +116,11 @@ class InventoryCache:
 
 
 def _relied_on(contents: Contents, keep: Keep) -> set[str]:
-    """The ids of the backups that may be the reason why another backup, or some log, is deleted."""
+    """Return the ids of the backups that may be the reason why another backup, or some log, is deleted."""
     verified = own_verified(contents)
     if not verified:  # nothing is deleted
         return set()
+
     recent_ns = verified[0].time_ns - keep.snapshot_days * DAY_NS
     older = [backup for backup in contents.backups if backup.time_ns <= recent_ns]
     newest_of_day = {backup.time_ns // DAY_NS: backup for backup in reversed(verified)}
@@ -119,7 +130,10 @@ def _relied_on(contents: Contents, keep: Keep) -> set[str]:
 
 
 def _encode(manifest: Manifest) -> str:
-    """Without what is large and of no use to expiry. The catalog has the rest of the history."""
+    """Encode a manifest without the large fields that expiry does not use.
+
+    Only the last history record is kept, because the catalog has the others.
+    """
     history = manifest.history._replace(records=manifest.history.records[-1:])
     tables = tuple(ref._replace(first_key="", last_key="") for ref in manifest.tables)
     short = manifest._replace(history=history, tables=tables, sessions=(), term_gaps=())
@@ -127,6 +141,7 @@ def _encode(manifest: Manifest) -> str:
 
 
 def _backup(path: str, manifest: Manifest) -> Backup:
+    """Build a backup from a cached manifest, assuming that it is still complete."""
     point = manifest.point
     published = Published(
         manifest.snapshot_id,

@@ -1,11 +1,16 @@
-"""Decides which retention limits apply to a repository, and records those of its store there.
+"""Decides which retention limits apply to a repository, and records the store's limits in it.
 
-`expire` often runs on a machine without the store's configuration. So a limit that the caller does not set is
-the longer of the default and the one in the record `cluster/config`. Only the leader lowers a recorded limit:
-any other writer may have another configuration, or an outdated copy of the record. It does so only for a key
-that the user has set, because the configuration of a replacement machine may lack the others. And it
-waits while another voter reports a longer limit, because the mistake may be in its own configuration.
-For the same reason, a sole voter waits for the reports of the nodes that have yet to join it.
+**Reading** (the `for_*` functions). `expire` often runs on a machine without the store's configuration. So a
+limit that the caller does not set is the longer of the default and the one in the record `cluster/config`.
+
+**Recording** (the `record_*` functions). A lower limit lets backups expire, so lowering is restricted:
+
+- Only the leader lowers a recorded limit. Any other writer may have another configuration, or an outdated
+  copy of the record.
+- It does so only for a key that the user has set, because the configuration of a replacement machine may lack
+  the others.
+- It waits while another voter reports a longer limit, because the mistake may be in its own configuration.
+  For the same reason, a sole voter waits for the reports of the nodes that have yet to join it.
 """
 
 from __future__ import annotations
@@ -38,19 +43,22 @@ class Limit(NamedTuple):
 
 
 def options(days: int | None, weekly_days: int | None, least: int | None) -> dict[str, Limit]:
-    """The limits among the flags or arguments of `expire`."""
+    """Return the limits that the flags or arguments of `expire` set."""
     values = {"keep_full_days": days, "keep_weekly_days": weekly_days, "keep_min": least}
     return {key: Limit(value, "option") for key, value in values.items() if value is not None}
 
 
 def configured(config: Config) -> dict[str, Limit]:
-    """The limits that the user has set in this configuration."""
+    """Return the limits that the user has set in this configuration."""
     keys = (key for key in KEYS if config.is_set("backup", key))
     return {key: Limit(getattr(config.backup, key), "configuration") for key in keys}
 
 
 def for_expiry(repository: RepositoryFiles, explicit: Mapping[str, Limit]) -> dict[str, Limit]:
-    """All limits, by key. Raises Corrupt for a corrupt or unreadable record, which may hide longer ones."""
+    """Return all limits by key: the `explicit` ones, and otherwise the longer of default and record.
+
+    Raises Corrupt if the record is needed but corrupt or unreadable, because it may hide longer limits.
+    """
     try:
         record = {} if explicit.keys() >= set(KEYS) else repository.read_record(CLUSTER, CONFIG)
     except Corrupt as error:
@@ -63,18 +71,24 @@ def for_expiry(repository: RepositoryFiles, explicit: Mapping[str, Limit]) -> di
 
 
 def for_listing(repository: RepositoryFiles, explicit: Mapping[str, Limit]) -> Keep:
-    """A listing deletes nothing, and reports a corrupt record itself, so it continues with the defaults."""
+    """Return the limits that `for_expiry` would, but use the defaults if the record is corrupt.
+
+    That is safe because a listing deletes nothing, and reports a corrupt record itself.
+    """
     return as_keep(_complete(explicit, repository.read_cache(CLUSTER, CONFIG)))
 
 
 def for_leader_expiry(repository: RepositoryFiles, config: BackupConfig) -> Keep:
-    """The longer of each configured and recorded limit. A limit that the user has lowered takes effect
-    through the record. Raises Corrupt for a corrupt or unreadable record."""
+    """Return the longer of each configured and recorded limit.
+
+    A limit that the user has lowered takes effect once `record_as_leader` has recorded it. Raises Corrupt for
+    a corrupt or unreadable record.
+    """
     return _longer_of(config, repository.read_record(CLUSTER, CONFIG))
 
 
 def for_leader_listing(repository: RepositoryFiles, config: BackupConfig) -> Keep:
-    """The same for a listing, which continues without a corrupt record."""
+    """Return the limits that `for_leader_expiry` would, but ignore a corrupt record."""
     return _longer_of(config, repository.read_cache(CLUSTER, CONFIG))
 
 
@@ -83,17 +97,18 @@ def _longer_of(config: BackupConfig, record: Mapping[str, Any]) -> Keep:
 
 
 def _longer_in(record: Mapping[str, Any], limits: Mapping[str, float]) -> dict[str, Any]:
-    """The recorded limits that exceed these. A missing record has none."""
+    """Return the recorded limits that exceed `limits`. A missing record has none."""
     return {key: value for key, value in _limits_in(record).items() if record and value > limits[key]}
 
 
 def as_keep(limits: Mapping[str, Limit]) -> Keep:
-    """The input of the policy."""
+    """Convert limits to the form that the policy takes."""
     values: dict[str, Any] = {key: limit.value for key, limit in limits.items()}
     return Keep.of(BackupConfig(**values))
 
 
 def _complete(explicit: Mapping[str, Limit], record: Mapping[str, Any]) -> dict[str, Limit]:
+    """Return the `explicit` limits, and for each other key the longer of default and record."""
     defaults = _limits_in({})
     inherited = {
         key: Limit(value, "repository") if value > defaults[key] else Limit(defaults[key], "default")
@@ -103,13 +118,13 @@ def _complete(explicit: Mapping[str, Limit], record: Mapping[str, Any]) -> dict[
 
 
 def _limits_in(record: Mapping[str, Any]) -> dict[str, float]:
-    """A key that the record lacks has its default."""
+    """Return the limits in a record, with the default for each key that it lacks."""
     section = asdict(BackupConfig()) | record.get("backup", {})
     return {key: section[key] for key in KEYS}
 
 
 def config_record(cluster_id: str, config: Config) -> dict[str, Any]:
-    """The body of `cluster/config`: the configuration without secrets."""
+    """Return the body of `cluster/config`: the configuration without secrets."""
     sections = {section: asdict(getattr(config, section)) for section in SECTIONS if section != "security"}
     sections["wal"]["archive_command"] = hide(sections["wal"]["archive_command"])
     return {"cluster_id": cluster_id, **sections}
@@ -118,12 +133,16 @@ def config_record(cluster_id: str, config: Config) -> dict[str, Any]:
 def record_as_leader(
     repository: RepositoryFiles, cluster_id: str, config: Config, voters: VoterLimits | None
 ) -> bool:
-    """Record the limits that the user has set, and for the others the longer of default and record. Returns
-    whether the result may change with `voters`, which is None until the other voters have been polled.
+    """Record the limits that the user has set, and for the others the longer of default and record.
 
-    Replaces a corrupt record. Raises Corrupt if a default would replace one that is only unreadable."""
+    `voters` is None until the other voters have been polled. Returns whether the outcome may change with
+    their reports.
+
+    Replaces a corrupt record. Raises Corrupt if a default would replace a record that is only unreadable.
+    """
     record, explicit = config_record(cluster_id, config), configured(config)
     defaults = {key: record["backup"][key] for key in _KEEP_KEYS if key not in explicit}
+
     stored: Mapping[str, Any] = {}
     corruption = ""
     try:
@@ -132,22 +151,27 @@ def record_as_leader(
         if defaults and is_unreadable(error):  # It may be intact, and have longer limits.
             raise
         corruption = error.message
+
+    # Decide which limits to record: those that this node wants, as far as the other voters allow.
     wanted = {key: limit.value for key, limit in _complete(explicit, stored).items()}
     before = _limits_in(stored)
     if stored:
         after = wanted | _held_back(_longer_in(stored, wanted), wanted, voters)
     elif voters is None:
         return True
-    elif corruption and _unreported(voters):  # It may have had longer limits, and it stops every expiry.
+    elif corruption and _unreported(voters):
+        # The corrupt record may have had longer limits. While it is in place, it stops every expiry.
         _warn_of_waiting("the corrupt record of the retention limits is not replaced", voters)
         return True
     else:  # A lost record may have had the limits of any voter.
         reports = [wanted, *filter(None, voters.values())]
         after = {key: max(limits.get(key, 0) for limits in reports) for key in KEYS}
+
     # Without a record the leader applies its own limits, so even defaults are recorded if they are longer.
     if after != before or corruption or (not stored and after != wanted):
         record["backup"] |= after
         repository.write_record(CLUSTER, CONFIG, record)
+
     if stored:
         _warn_of_changes(repository, before, after, defaults)
     elif corruption and defaults:
@@ -163,7 +187,7 @@ def record_as_leader(
 def _held_back(
     longer: dict[str, float], wanted: Mapping[str, float], voters: VoterLimits | None
 ) -> dict[str, float]:
-    """Those of the `longer` recorded limits that must not be lowered yet."""
+    """Return those of the `longer` recorded limits that must not be lowered yet, and log who delays that."""
     if voters is None:
         return longer
     if _unreported(voters):
@@ -207,6 +231,7 @@ def _warn_of_changes(
     after: Mapping[str, float],
     defaults: Mapping[str, float],
 ) -> None:
+    """Warn of each limit that was lowered, and of each that a default has raised."""
     for key in _KEEP_KEYS:
         if after[key] < before[key]:
             _log.warning(
@@ -216,6 +241,7 @@ def _warn_of_changes(
                 before[key],
                 after[key],
             )
+
     for key, default in defaults.items():
         if default > before[key]:
             _log.warning(
@@ -234,6 +260,7 @@ def record_without_lowering(repository: RepositoryFiles, record: Mapping[str, An
         stored = repository.read_record(CLUSTER, CONFIG)
     except Corrupt:  # Its limits may be longer, so it stays. Checks and `expire` report it.
         return
+
     if longer := _longer_in(stored, _limits_in(record)):
         record = {**record, "backup": record.get("backup", {}) | longer}
     if record != stored:

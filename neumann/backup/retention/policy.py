@@ -1,24 +1,27 @@
-"""The retention policy: decides what a repository keeps, from an inventory of its contents. PURE.
+"""The retention policy: decides what a repository keeps, from an inventory of its contents. No I/O.
+
+`plan` is the entry point. A *lineage* is a timeline with its ancestors, each up to the entry at which its
+child forked. An *abandoned branch* is what a restore has left behind outside the cluster's lineage.
 
 With the defaults of [backup]:
 
 - Every point in time of the last 30 days can be restored (`full_days`), including what a restore has undone.
 - Every backup is kept for 7 days (`snapshot_days`), one a day for 30 days, and one a week for a year
   (`weekly_days`). This applies to the cluster's lineage as a whole, and separately to each abandoned branch.
-- Pinned backups are kept, and so are the newest `least` verified backups of the cluster's own history.
+- Pinned backups are kept, and so are the newest `least` verified backups of the cluster's lineage.
 
 The log for a point in time is kept from the newest verified backup before it. Older backups need no log,
 because each is self-contained. A later backup stays too if that log does not lead to it from a verified one,
 as after a restore that included entries which were never archived.
 
-Ages count from the newest verified backup of the cluster's own history, not from a clock, so nothing expires
+Ages count from the newest verified backup of the cluster's lineage, not from a clock, so nothing expires
 once backups stop. The time between two backups counts for at most `Keep.gap_ns`: a longer gap may come from a
 wrong clock, which must not delete recent backups.
 
-Nothing is deleted (`RetentionPlan.held`) while that history has no verified backup, or while another timeline
-may be alive: it has neither ended nor been retired, and has frames newer than the start of this one. It
-counts as dead once its newest frame is old enough to expire. A conflict over `latest` never ages: both
-sides stay until an operator retires one.
+Retention is suspended (`RetentionPlan.held`) while that lineage has no verified backup, or while another
+timeline may still be running: it is neither fenced nor retired, and has frames newer than the start of the
+cluster's timeline. It counts as stopped once its newest frame is old enough to expire. A conflict over
+`latest` never expires: both timelines are kept until an operator retires one.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ class Keep(NamedTuple):
 
     @classmethod
     def of(cls, config: BackupConfig) -> Keep:
-        """The limits in [backup]."""
+        """Return the limits that [backup] configures."""
         return cls(
             min(config.keep_snapshot_days, config.keep_full_days),
             config.keep_full_days,
@@ -65,11 +68,15 @@ class Keep(NamedTuple):
 
 
 class TimelineItem(NamedTuple):
-    """A timeline. Its own log begins after `base_index`. It has the parent's entries up to `fork_index`.
+    """A timeline in the inventory.
 
-    `ended`: it was fenced or retired. `made_ns` is when the restore created it, `last_time_ns` the time of
-    its newest frame; 0 for none. `is_detached`: the parent's archived log is not known to have the entry
-    that this timeline forked from.
+    Attributes:
+        fork_index: The last entry of the parent that this timeline includes.
+        base_index: The index after which its own log begins.
+        made_ns: When a restore created it, or 0.
+        ended: Whether it was fenced or retired.
+        last_time_ns: When it was last active, normally the time of its newest frame; 0 for none.
+        is_detached: Whether the parent's archived log is not known to have the entry at the fork.
     """
 
     timeline: Timeline
@@ -83,11 +90,15 @@ class TimelineItem(NamedTuple):
 
 
 class BackupItem(NamedTuple):
-    """A backup. `name` is its directory in the repository.
+    """A backup in the inventory.
 
-    `time_ns` is when the cluster was in this state: for the first backup after a restore, the time of the
-    restore. 0 if it is unknown; then the backup stays. `complete`: nothing is missing. `verified`: every byte
-    was read, and was good. `pinned_until_ns`: 0 for no pin.
+    Attributes:
+        name: Its directory in the repository.
+        time_ns: When the cluster was in this state. For the first backup after a restore, that is the time of
+            the restore. If it is unknown, it is 0, and the backup is kept.
+        complete: Whether nothing is missing.
+        verified: Whether every byte was read, and was good.
+        pinned_until_ns: When its pin ends, or 0 for no pin.
     """
 
     name: str
@@ -100,8 +111,10 @@ class BackupItem(NamedTuple):
 
 
 class SegmentItem(NamedTuple):
-    """A file of the log, with at most the entries first_index .. last_index. Those after `intact_index` are
-    missing or corrupt, or do not continue the previous file."""
+    """A log file in the inventory, with at most the entries `first_index` to `last_index`.
+
+    The entries after `intact_index` are missing or corrupt, or do not continue the previous file.
+    """
 
     name: str
     timeline: Timeline
@@ -111,10 +124,16 @@ class SegmentItem(NamedTuple):
 
 
 class Contents(NamedTuple):
-    """A repository of one cluster. `own` is the cluster's timeline. `suspended` is a reason to delete
-    nothing, or "". `conflict` is a reason to keep all backups and log, or "". `fences` are the segments
-    that show the end of a timeline above `own`, which would otherwise be `latest`. `options` name the
-    repository in a command."""
+    """The inventory of one cluster's repository.
+
+    Attributes:
+        own: The cluster's timeline.
+        suspended: A reason to delete nothing, or "".
+        conflict: A reason to keep all backups and log, or "".
+        fences: The segments which show that a timeline above `own` was fenced. Without them, it would be
+            `latest`.
+        options: The options that name the repository in a suggested command.
+    """
 
     timelines: Mapping[Timeline, TimelineItem]
     own: Timeline
@@ -127,10 +146,13 @@ class Contents(NamedTuple):
 
 
 class RetentionPlan(NamedTuple):
-    """Why each backup and each segment stays, by name. `going` has the others, in the order to delete them.
+    """What to keep and what to delete.
 
-    Every point in time from `since_ns` on can be restored, as far as the repository had it. `held` is why
-    nothing is deleted.
+    Attributes:
+        stays: The reason for each backup and segment that is kept, by name.
+        going: The names of the others, in the order in which to delete them.
+        since_ns: Every point in time from this one on can be restored, as far as the repository had it.
+        held: Why retention is suspended, so that nothing is deleted, or "".
     """
 
     stays: dict[str, str]
@@ -140,12 +162,15 @@ class RetentionPlan(NamedTuple):
 
 
 def plan(contents: Contents, keep: Keep) -> RetentionPlan:
+    """Decide which backups and log files to keep, and why."""
     newest_first = sorted(contents.backups, key=_age, reverse=True)
     verified = own_verified(contents)
     if not verified:
         # In a conflict, `backup-verify` may check the other side, so that advice would not help.
         reason = contents.suspended or contents.conflict or _lack_of_verified_backup(contents)
         return _keep_all(contents, 0, reason)
+
+    # Turn each limit into a cutoff time, counted back from the newest verified backup.
     newest_ns = verified[0].time_ns
     times = [backup.time_ns for backup in newest_first if backup.complete and backup.time_ns <= newest_ns]
     limits = keep.snapshot_days, keep.full_days, keep.weekly_days
@@ -153,6 +178,8 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
     since_ns = min(snapshots_ns, days_ns)
     if reason := contents.suspended or _rival(contents, since_ns) or contents.conflict:
         return _keep_all(contents, since_ns, reason)
+
+    # Apply the rules. Each can only add to what is kept.
     stays = _needed_log(contents, since_ns)
     for backup in contents.backups:
         if backup.pinned_until_ns > newest_ns:
@@ -161,6 +188,7 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
             stays[backup.name] = "its age is unknown"
         elif backup.time_ns >= snapshots_ns:
             stays.setdefault(backup.name, f"younger than {keep.snapshot_days} days")
+
     branches = _branches(contents)
     for name in _newest_of_each(branches, DAY_NS, days_ns):
         stays.setdefault(name, "the newest of its day")
@@ -168,29 +196,34 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
         stays.setdefault(name, "the newest of its week")
     for backup in verified[: max(1, keep.least)]:
         stays.setdefault(backup.name, f"one of the newest {max(1, keep.least)} that are verified")
+
+    # This rule depends on what the rules above have kept.
     for name in _unreached(contents, stays, since_ns):
         stays.setdefault(name, "no log leads to it from a verified backup")
     for name in contents.fences:
         stays.setdefault(name, "it shows that a higher timeline was fenced")
-    # The oldest go first: if this ends early, the log that is left has no gap.
+
+    # Delete the oldest first, so that an interrupted deletion leaves no gap in the log.
     going = [backup.name for backup in reversed(newest_first) if backup.name not in stays]
     going += [item.name for item in sorted(contents.segments, key=_position) if item.name not in stays]
     return RetentionPlan(stays, tuple(going), since_ns)
 
 
 def own_verified(contents: Contents) -> list[BackupItem]:
-    """The verified backups of the cluster's own history, newest first."""
+    """Return the verified backups of the cluster's lineage, newest first."""
     own = dict(_ancestry(contents, contents.own))
     verified = (backup for backup in contents.backups if backup.verified and _is_on(backup, own))
     return sorted(verified, key=_age, reverse=True)
 
 
 def _lack_of_verified_backup(contents: Contents) -> str:
-    """The reason and its remedy. An archive whose snapshots are stored elsewhere has nothing to verify."""
+    """Explain that the cluster's lineage has no verified backup, and what to run."""
     own = dict(_ancestry(contents, contents.own))
     verify = admin_command("backup-verify", *contents.options)
     if any(backup.complete and _is_on(backup, own) for backup in contents.backups):
         return f"no backup of timeline {contents.own} is verified: {verify}"
+
+    # An archive whose snapshots are stored elsewhere has nothing to verify.
     take = admin_command("backup", *contents.options)
     return (
         f"timeline {contents.own} has no backup here, and log expires only before a verified backup in the "
@@ -204,7 +237,7 @@ def _keep_all(contents: Contents, since_ns: int, why: str) -> RetentionPlan:
 
 
 def _rival(contents: Contents, since_ns: int) -> str:
-    """Which other lineage may be alive, or ""."""
+    """Return a reason to suspend retention if another timeline may still be running, or ""."""
     made_ns = contents.timelines[contents.own].made_ns
     for other in contents.timelines.values():
         if other.timeline == contents.own or other.ended or other.last_time_ns < since_ns:
@@ -223,18 +256,21 @@ def _rival(contents: Contents, since_ns: int) -> str:
 
 
 def _fork_index(contents: Contents, one: Timeline, other: Timeline) -> int:
-    """The last index that the lineages of two different timelines share."""
+    """Return the last index that the lineages of two different timelines share."""
     unshared: set[TimelineItem] = set()
     for timeline in (one, other):
         item = contents.timelines.get(timeline)
         while item is not None:
-            unshared ^= {item}
+            unshared ^= {item}  # A common ancestor is visited twice, and cancels out.
             item = contents.timelines.get(item.parent) if item.parent else None
     return min(item.fork_index for item in unshared)
 
 
 def _days_before(times: Sequence[int], days: int, gap_ns: int) -> int:
-    """The time `days` before the newest backup. `times` are those of all backups, newest first."""
+    """Return the time `days` before the newest backup, counting at most `gap_ns` between two backups.
+
+    `times` are those of the backups, newest first.
+    """
     left_ns = days * DAY_NS
     for later_ns, earlier_ns in pairwise(times):
         counted_ns = min(later_ns - earlier_ns, gap_ns)
@@ -245,8 +281,11 @@ def _days_before(times: Sequence[int], days: int, gap_ns: int) -> int:
 
 
 def _branches(contents: Contents) -> dict[BackupItem, Timeline]:
-    """Each complete backup, with the last timeline of its branch. The cluster's lineage is one branch. Each
-    other lineage, newest first, gets the backups that are left on it."""
+    """Map each complete backup to the tip of its branch, which is the branch's last timeline.
+
+    The cluster's lineage is one branch. Each other lineage, newest first, gets those of its backups that are
+    not assigned yet.
+    """
     left = _complete_backups(contents)
     branches: dict[BackupItem, Timeline] = {}
     visited: set[Timeline] = set()
@@ -261,7 +300,10 @@ def _branches(contents: Contents) -> dict[BackupItem, Timeline]:
 
 
 def _newest_of_each(branches: Mapping[BackupItem, Timeline], period_ns: int, since_ns: int) -> list[str]:
-    """The newest backup of each period, on each branch: a verified one, if there is any."""
+    """Return the name of the newest backup of each period on each branch, from `since_ns` on.
+
+    A verified backup is preferred to a newer unverified one.
+    """
     best: dict[tuple[Timeline, int], BackupItem] = {}
     for backup, branch in branches.items():
         period = branch, (backup.time_ns - _MONDAY_NS) // period_ns
@@ -271,10 +313,17 @@ def _newest_of_each(branches: Mapping[BackupItem, Timeline], period_ns: int, sin
 
 
 def _needed_log(contents: Contents, since_ns: int) -> dict[str, str]:
-    """The log from since_ns on, and the backup that a restore to that time begins with, on every lineage."""
+    """Return the files that restores to `since_ns` or later need on any lineage, each with its reason.
+
+    These are the backup from which a restore to `since_ns` starts, and the log after it. If that backup is
+    not verified, the log before it is needed too.
+    """
     reasons: dict[str, str] = {}
     since = time_text(max(0, since_ns), 0)
     backups = _complete_backups(contents)
+
+    # Walk up each lineage until a verified backup is old enough. Collect the (after_index, last_index) ranges
+    # of log on the way.
     needed: dict[Timeline, list[tuple[int, int]]] = defaultdict(list)
     visited: set[tuple[Timeline, int]] = set()
     for tip in _recent_timelines(contents, since_ns):
@@ -282,6 +331,7 @@ def _needed_log(contents: Contents, since_ns: int) -> dict[str, str]:
             if (timeline, last_index) in visited:
                 break
             visited.add((timeline, last_index))
+
             begins = (one for one in backups[timeline] if one.index <= last_index and one.time_ns <= since_ns)
             first = max(begins, key=_worth, default=None)
             after_index = first.index if first is not None and first.verified else 0
@@ -290,9 +340,12 @@ def _needed_log(contents: Contents, since_ns: int) -> dict[str, str]:
                 reasons[first.name] = f"restores to {since} begin with it"
                 if first.verified:
                     break
+
+    # Keep the segments that overlap those ranges.
     for segment in contents.segments:
         for after_index, last_index in needed[segment.timeline]:
-            # Only the end of its log shows that a timeline was fenced. Without it, the rest would be a rival.
+            # Only the end of its log shows that a timeline was fenced. Without that end, the timeline
+            # would seem to conflict with the cluster's.
             is_wanted = segment.first_index <= last_index or contents.timelines[segment.timeline].ended
             if after_index < segment.last_index and is_wanted:
                 reasons[segment.name] = f"log since {since}"
@@ -300,31 +353,43 @@ def _needed_log(contents: Contents, since_ns: int) -> dict[str, str]:
 
 
 def _unreached(contents: Contents, kept: Container[str], since_ns: int) -> list[str]:
-    """The backups at which a restorable window begins, because no verified backup and unbroken log that are
-    `kept` lead to them."""
+    """Return the names of the backups that must be kept because a restorable window begins at them.
+
+    An index is *reached* if unbroken log leads to it from a verified backup, and both are `kept`. A backup at
+    such an index is redundant. Any other backup begins a window if log continues from it, on its own timeline
+    or on a descendant, or if it is the recent first backup of a restored timeline.
+    """
     backups = _complete_backups(contents)
     log = _unbroken_log(segment for segment in contents.segments if segment.name in kept)
+
+    # The entries from which the kept log of a descendant continues.
     origins = {
         _origin(contents, item)
         for item in contents.timelines.values()
         if item.base_index + 1 in _window(log.get(item.timeline, []), item.base_index)
     }
+
     reached: dict[Timeline | None, list[range]] = defaultdict(list)
     unreached = []
     for timeline, item in sorted(contents.timelines.items()):  # a parent comes before its children
         runs = log.get(timeline, [])
+
+        # A window that reaches the fork continues on this timeline.
         if not item.is_detached and any(item.fork_index in window for window in reached[item.parent]):
             reached[timeline].append(_window(runs, item.base_index))
+
         # A cluster's first log needs no backup, because it begins with the empty state.
         from_empty = _window(runs, 0)
         for position, backup in enumerate(backups[timeline]):
             if any(backup.index in window for window in reached[timeline]):
                 continue
+
             window = _window(runs, backup.index)
             is_first = position == 0 and item.parent is not None and backup.time_ns >= since_ns
             is_base = is_first and (bool(runs) or backup.index == item.base_index)
             begins_window = is_base or backup.index + 1 in window or (timeline, backup.index) in origins
             is_needed = begins_window and backup.index not in from_empty
+
             if is_needed:
                 unreached.append(backup.name)
             if backup.verified and (is_needed or backup.name in kept):
@@ -333,14 +398,15 @@ def _unreached(contents: Contents, kept: Container[str], since_ns: int) -> list[
 
 
 def _origin(contents: Contents, item: TimelineItem) -> tuple[Timeline | None, int]:
-    """The entry that this timeline continues. Its parent may have been left before it had any."""
+    """Return the timeline and index of the entry that this timeline continues."""
+    # Skip each ancestor that contributes no entry of its own.
     while item.parent is not None and item.fork_index == contents.timelines[item.parent].base_index:
         item = contents.timelines[item.parent]
     return item.parent, item.fork_index
 
 
 def _unbroken_log(segments: Iterable[SegmentItem]) -> dict[Timeline, list[range]]:
-    """The indexes of each timeline's intact entries, as runs without a gap."""
+    """Return the indexes of each timeline's intact entries, as ranges without a gap."""
     log: dict[Timeline, list[range]] = {}
     for segment in sorted(segments, key=_position):
         runs = log.setdefault(segment.timeline, [])
@@ -353,18 +419,18 @@ def _unbroken_log(segments: Iterable[SegmentItem]) -> dict[Timeline, list[range]
 
 
 def _window(runs: Iterable[range], index: int) -> range:
-    """The indexes that these runs of log can restore from the state at `index`."""
+    """Return the indexes that these ranges of log can restore from the state at `index`, including itself."""
     return range(index, next((run.stop for run in runs if index + 1 in run), index + 1))
 
 
 def _recent_timelines(contents: Contents, since_ns: int) -> list[Timeline]:
-    """The timelines that have points in time which must stay restorable."""
+    """Return the timelines that have points in time which must stay restorable."""
     items = contents.timelines.values()
     return [item.timeline for item in items if item.last_time_ns >= since_ns or item.timeline == contents.own]
 
 
 def _complete_backups(contents: Contents) -> defaultdict[Timeline, list[BackupItem]]:
-    """The complete backups of each timeline, oldest first."""
+    """Return the complete backups of each timeline, oldest first."""
     backups = defaultdict(list)
     for backup in sorted(contents.backups, key=lambda backup: backup.index):
         if backup.complete:
@@ -373,7 +439,7 @@ def _complete_backups(contents: Contents) -> defaultdict[Timeline, list[BackupIt
 
 
 def _ancestry(contents: Contents, timeline: Timeline) -> Iterator[tuple[Timeline, int]]:
-    """This timeline and its ancestors, each with the last index that this lineage has of it."""
+    """Yield this timeline and its ancestors, each with its last index that the lineage includes."""
     last_index = NO_END
     item: TimelineItem | None = contents.timelines[timeline]
     while item is not None:
@@ -383,6 +449,7 @@ def _ancestry(contents: Contents, timeline: Timeline) -> Iterator[tuple[Timeline
 
 
 def _is_on(backup: BackupItem, reach: Mapping[Timeline, int]) -> bool:
+    """Return whether the backup is on a lineage, which is given as `_ancestry` yields it."""
     return backup.index <= reach.get(backup.timeline, -1)
 
 
@@ -391,7 +458,8 @@ def _age(backup: BackupItem) -> tuple[int, int]:
 
 
 def _worth(backup: BackupItem) -> tuple[bool, int]:
-    """On one lineage, the index alone decides which is newer."""
+    """Rank verified backups highest, and then newer ones. On one lineage, the index decides which is
+    newer."""
     return backup.verified, backup.index
 
 

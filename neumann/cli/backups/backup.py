@@ -30,6 +30,7 @@ _ROUTES = {
     "status": "GET /admin/status",
     "archive_flush": "POST /admin/archive/flush",
 }
+"""The HTTP route for each operation of `RemoteCluster`, except `snapshot_read`."""
 
 
 @subcommand("backup", "backup-create")
@@ -59,6 +60,7 @@ def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
         done = take_backup(
             repository, cluster, RealClock(), name=name, init=init, config=call.config, progress=progress
         )
+
     if done.archived and not done.has_log:
         call.note(f"{repository.location} has no log: only its backups can be restored, no time between them")
     if done.repaired:
@@ -76,11 +78,12 @@ def _text(done: BackupResult) -> str:
 
 
 def _over_http(node: Endpoint, operation: str, inputs: Mapping[str, Any]) -> Mapping[str, Any]:
-    """By the routes, which nodes of earlier releases have too."""
+    """Run one operation of `RemoteCluster` through the HTTP routes, which earlier releases have too."""
     if operation == "snapshot_read":
         first, path = inputs["offset"], f"/admin/snapshots/{inputs['id']}/files/{inputs['name']}"
         data, size = node.read(path, first, first + inputs["length"] - 1)
         return {"data": data, "size": size}
+
     method, path = _ROUTES[operation].format_map(inputs).split()
     flags = {name: value for name, value in inputs.items() if isinstance(value, bool)}
     return cast("Mapping[str, object]", node.request(method, path, params=flags).body)

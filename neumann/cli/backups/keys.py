@@ -46,6 +46,8 @@ def key_change(call: Call, new_file: str, repo: str | None) -> None:
         location, new_path = repository.location, settings.absolute(new_file)
         copies = sorted(record["place"] for record in repository.records(COPY).good.values())
         repository.files.change_key(location, call.key_file, new_path)
+
+    # Show the command that changes the key of each recorded copy.
     command = ["key-change", new_path, "--encryption-key-file", call.key_file, "--repo"]
     commands = [f"  {admin_command(*command, copy)}" for copy in copies]
     text = "\n".join([f"{location} now opens with {new_file}", _COPIES, *commands])

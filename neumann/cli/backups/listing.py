@@ -50,7 +50,7 @@ def backup_list(call: Call, repo: str | None) -> None:
 
 
 def _not_checked(report: Verification) -> list[str]:
-    """Summarize what no listing checks in one line. Anything unusual, such as cold files, keeps its own."""
+    """Return the "not checked" lines: one for what every listing skips, then unusual ones (cold files)."""
     usual = set(out_of_scope(QUICK, NO_CLUSTER))
     verify = admin_command("verify", *given_options(STORE_OPTIONS))
     summary = f"the contents of files, and whether the log is up to date: {verify}"
@@ -58,6 +58,7 @@ def _not_checked(report: Verification) -> list[str]:
 
 
 def _list_lines(contents: Listing, log: Survey, cluster_ids: Sequence[str]) -> Iterator[str]:
+    """Yield the text of the listing: the timelines, the table of backups, and a summary of maintenance."""
     yield f"{contents.location}, cluster {', '.join(cluster_ids)}"
     periods = periods_by_timeline(log)
     histories = {str(lineage.timeline): lineage.history for lineage in log.lineages}
@@ -89,6 +90,7 @@ def _timeline_heading(timeline: TimelineInfo, history: History) -> str:
 
 
 def _period_lines(timeline: TimelineInfo, periods: Sequence[Period]) -> Iterator[str]:
+    """Yield a line for each restorable period of a timeline, and for each gap."""
     if not periods:
         has_earlier_log = any(window.first_index < window.last_index for window in timeline.windows)
         earlier = ", and to the times of earlier timelines" if timeline.parent and has_earlier_log else ""
@@ -104,9 +106,9 @@ def _period_lines(timeline: TimelineInfo, periods: Sequence[Period]) -> Iterator
 
 
 def _period_text(period: Period) -> str:
-    """Round inward to seconds, so that every printed time can be restored."""
+    """Format a period, rounded inward to seconds so that every printed time can be restored."""
     rounded_up_ns = -(-period.first_ns // NS_PER_S) * NS_PER_S
-    if rounded_up_ns > period.last_ns:
+    if rounded_up_ns > period.last_ns:  # The period contains no full second to round to.
         return f"{time_text(period.first_ns)} .. {time_text(period.last_ns)}"
     return f"{time_text(rounded_up_ns, 0)} .. {time_text(period.last_ns, 0)}"
 

@@ -1,4 +1,8 @@
-"""Commands that expire, pin, delete and copy backups, and retire timelines."""
+"""Commands that expire, pin, delete and copy backups, and retire timelines.
+
+Each parses its options, calls neumann/backup/, and passes the result to `call.show` as JSON and as text. The
+docstring of a command is its --help.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +36,11 @@ _DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
 
 def configured_limits(call: Call, repo: str | None) -> dict[str, Limit]:
-    """The limits that the configuration sets explicitly. An embedded store's retention applies to its own
-    repository, and not to one that --repo names. That store reports only values, so a default counts as
-    not set."""
+    """Return the retention limits that the configuration sets explicitly."""
     config = call.config or Config()
     if not repo and call.backup != config.backup:
+        # These are the settings of an embedded store. They apply to its own repository, and not to one that
+        # --repo names. The store reports only values, so a default counts as not set.
         config = Config(backup=call.backup)
     return limits.configured(config)
 
@@ -78,6 +82,7 @@ def expire(
         expiry = run_expire(
             repository, keep, time.time_ns, confirm=confirm, running=running, progress=advance
         )
+
     body = {"repo": repository.location, "done": confirm, **listing.expiry_json(expiry)}
     body["limits"] = {key: limit._asdict() for key, limit in applied.items()}
     notes = [_limits_line(applied)]
@@ -101,6 +106,7 @@ def expiry_lines(expiry: Expiry, *, names_backups: bool) -> Iterator[str]:
         yield f"expire       suspended: {expiry.held}"
     elif not any(groups):
         yield "expire       nothing to delete"
+
     for label, paths in zip(labels, groups, strict=True):
         backups = [path for path in paths if path.startswith(f"{names.SNAPSHOTS}/")]
         log = [path for path in paths if path.startswith(f"{names.WAL}/")]
@@ -122,10 +128,12 @@ def backup_pin(call: Call, wanted: str, until: str | None, remove: bool, repo: s
     if remove and until:
         raise BadInput("--until and --remove are mutually exclusive")
     until_ns = None if until is None else parse_time(f"{until} 00:00Z" if _DATE.fullmatch(until) else until)
+
     with open_repository(call, repo) as repository:
         running = running_timeline(call) if wanted == "latest" else NOT_RUNNING
         pin = None if remove else manage.pin(repository, wanted, until_ns, running)
         backup_id = manage.unpin(repository, wanted, running) if pin is None else pin.id
+
     end = "you unpin it" if until_ns is None else time_text(until_ns, 0)
     text = f"{backup_id} is {'not pinned' if remove else f'pinned until {end}'}"
     call.show({"id": backup_id, "pinned": listing.pin_json(pin)}, lambda: text)
@@ -204,6 +212,7 @@ def backup_copy(
     """
     if target_profile == "":
         raise BadInput("--target-profile is empty", remedy="name a profile, or leave out the option")
+
     warnings: list[str] = []
     for_target = call if target_key_file is None else replace(call, key_option=target_key_file)
     with (
@@ -220,6 +229,7 @@ def backup_copy(
             start_over=start_over,
             warn=warnings.append,
         )
+
     for warning in warnings:
         output.remark(f"warning: {output.one_line(warning)}")
     problems = [str(error) for error in done.problems]

@@ -57,8 +57,10 @@ def snapshot_list(call: Call, directory: str | None) -> None:
 
 
 def _list_text(snapshots: Sequence[ListedSnapshotJson]) -> str:
+    """Format the snapshots as a table, followed by a line for each damaged one."""
     if not snapshots:
         return "no snapshots"
+
     columns = ("id", "index", "time", "bytes", "complete")
     rows = [[row["id"], row["index"], row["time"], row["bytes"], row["complete"]] for row in snapshots]
     text = output.table(columns, rows)
