@@ -66,7 +66,7 @@ def files_among(repository: RepositoryFiles, backup: Backup, paths: Collection[s
         return set()
 
     # A file of the same name can exist in several directories, so the name only selects candidates.
-    wanted = set(map(posixpath.basename, paths))
-    digests = (ref.digest for ref in backup.manifest.tables if names.table_name(ref.digest) in wanted)
-    own = (table_path(repository.files, backup.published.path, digest) for digest in digests)
-    return {path.removeprefix(f"{repository.location}/") for path in own}.intersection(paths)
+    file_names = set(map(posixpath.basename, paths))
+    digests = (ref.digest for ref in backup.manifest.tables if names.table_name(ref.digest) in file_names)
+    used_paths = (table_path(repository.files, backup.published.path, digest) for digest in digests)
+    return {path.removeprefix(f"{repository.location}/") for path in used_paths}.intersection(paths)

@@ -96,16 +96,16 @@ def check_names(repository: RepositoryFiles) -> list[tuple[str, str]]:
         repository.record_names(CHECK), key=lambda name: name.replace(":", ""), reverse=True
     )
     parsed = map(_NAME.fullmatch, newest_first)
-    return [(one[0], one[2]) for one in parsed if one]
+    return [(match[0], match[2]) for match in parsed if match]
 
 
 def read_check(repository: RepositoryFiles, name: str) -> Check | None:
     """Read the check with this record name. Returns None if it was deleted."""
     try:
-        one = repository.read_record(CHECK, name)
+        record = repository.read_record(CHECK, name)
     except Corrupt as error:
         return _failed(name, error.message)
-    return Check(**{key: one[key] for key in Check._fields if key in one}) if one else None
+    return Check(**{key: record[key] for key in Check._fields if key in record}) if record else None
 
 
 def remove_checks(repository: RepositoryFiles, backup_ids: set[str]) -> None:

@@ -76,8 +76,8 @@ def last_success(source: RepositoryFiles, target: str, resolve: Callable[[str], 
         raise error
 
     successes = filter(None, map(_success_in, good.values()))
-    own = (run for run in successes if resolve(run.target) == resolve(target))
-    return max(own, key=lambda run: run.time_ns, default=None)
+    to_target = (run for run in successes if resolve(run.target) == resolve(target))
+    return max(to_target, key=lambda run: run.time_ns, default=None)
 
 
 def _record_name(target: str) -> str:

@@ -45,7 +45,7 @@ def track_expired(target: RepositoryFiles) -> Expired:
     return Expired(frozenset(record["backups"]), record["log"])
 
 
-def note_expired(repository: RepositoryFiles, listed: Collection[str], going: Sequence[str]) -> None:
+def note_expired(repository: RepositoryFiles, listed: Collection[str], expiring: Sequence[str]) -> None:
     """Add the paths that are about to be deleted to the record, if the repository has one.
 
     `listed` has the sorted names in wal/. The `expiring` paths are relative to the repository.
@@ -54,13 +54,15 @@ def note_expired(repository: RepositoryFiles, listed: Collection[str], going: Se
         return
 
     folder = f"{names.SNAPSHOTS}/"
-    backups = record["backups"] + [path.removeprefix(folder) for path in going if path.startswith(folder)]
+    backups = record["backups"] + [path.removeprefix(folder) for path in expiring if path.startswith(folder)]
 
-    log = record["log"]
-    paths = set(going)
-    for is_going, files in groupby(listed, lambda name: f"{names.WAL}/{name}" in paths):
-        if is_going:
-            run = list(files)
-            log.append([run[0], run[-1]])
+    log_ranges = record["log"]
+    paths = set(expiring)
+    for is_expiring, files in groupby(listed, lambda name: f"{names.WAL}/{name}" in paths):
+        if is_expiring:
+            consecutive = list(files)
+            log_ranges.append([consecutive[0], consecutive[-1]])
 
-    repository.write_record(LOG, _RECORD, {"backups": backups[-_ENTRIES_MAX:], "log": log[-_ENTRIES_MAX:]})
+    repository.write_record(
+        LOG, _RECORD, {"backups": backups[-_ENTRIES_MAX:], "log": log_ranges[-_ENTRIES_MAX:]}
+    )

@@ -50,21 +50,24 @@ def last_segment(repository: RepositoryFiles, timeline: Timeline) -> str:
     return recorded.get(str(timeline), [""])[-1]
 
 
-def forget_log(repository: RepositoryFiles, listed: Collection[str], going: Collection[str]) -> None:
+def forget_log(repository: RepositoryFiles, listed: Collection[str], expiring: Collection[str]) -> None:
     """Narrow the extent before the `expiring` segments are deleted, so that no check reports their loss.
 
     `listed` has the sorted names in wal/. An end that was already lost is still reported.
     """
-    known: _Extents = repository.read_unless_corrupt(LOG, EXTENT)
-    left, ends = _extents(listed, going), {}
-    for timeline, (first, last) in known.items():
-        if timeline in left:
-            new_first, new_last = left[timeline]
-            ends[timeline] = [new_first if first in going else first, new_last if last in going else last]
-        elif first not in going:
+    recorded: _Extents = repository.read_unless_corrupt(LOG, EXTENT)
+    remaining, ends = _extents(listed, expiring), {}
+    for timeline, (first, last) in recorded.items():
+        if timeline in remaining:
+            new_first, new_last = remaining[timeline]
+            ends[timeline] = [
+                new_first if first in expiring else first,
+                new_last if last in expiring else last,
+            ]
+        elif first not in expiring:
             ends[timeline] = [first, last]
 
-    if ends != known:
+    if ends != recorded:
         repository.write_record(LOG, EXTENT, ends)
 
 

@@ -49,11 +49,11 @@ def _read(repository: RepositoryFiles, record_name: str) -> dict[str, KnownSegme
     record = repository.read_cache(LOG, record_name)
     known = {}
     for row in _unpack(record.get("segments", "")):
-        segment = _known(row)
+        segment = _from_row(row)
         header = segment.scan.header
         known[names.segment_name(header.timeline, header.first_index)] = segment
     for name, last_ns, row in _unpack(record.get("parts", "")):
-        known[name] = _known(row, last_ns)
+        known[name] = _from_row(row, last_ns)
     return known
 
 
@@ -116,9 +116,9 @@ def _write(repository: RepositoryFiles, record_name: str, files: Mapping[str, Kn
     # Write the newest files first, so that the size limit drops the oldest.
     for name, known in sorted(files.items(), reverse=True):
         if name.endswith(names.PART):
-            parts += packer.pack((name, known.scan.last_time_ns, _row(known)))
+            parts += packer.pack((name, known.scan.last_time_ns, _to_row(known)))
         else:
-            segments += packer.pack(_row(known))
+            segments += packer.pack(_to_row(known))
         if len(segments) + len(parts) > _PACKED_BYTES_MAX:
             break
 
@@ -132,7 +132,7 @@ def _unpack(text: str) -> Iterable[tuple[Any, ...]]:
     yield from rows
 
 
-def _row(known: KnownSegment) -> tuple[Any, ...]:
+def _to_row(known: KnownSegment) -> tuple[Any, ...]:
     """Return the stored form of a cache entry."""
     size, scan = known
     return (
@@ -147,15 +147,17 @@ def _row(known: KnownSegment) -> tuple[Any, ...]:
     )
 
 
-def _known(row: tuple[Any, ...], last_ns: int = 0) -> KnownSegment:
+def _from_row(row: tuple[Any, ...], last_ns: int = 0) -> KnownSegment:
     """Decode a result of `_to_row`. `last_ns` is the time of the last frame in a file that has no seal."""
-    size, (cluster_id, timeline, *begin), last, first_ns, entries, points, ended_ns, sealed = row
-    header = SegmentHeader(cluster_id, Timeline(*timeline), *begin)
+    size, (cluster_id, timeline, *header_rest), last, first_ns, entries, points, ended_ns, seal_fields = row
+    header = SegmentHeader(cluster_id, Timeline(*timeline), *header_rest)
 
-    seal = Seal(*sealed) if sealed else None
+    seal = Seal(*seal_fields) if seal_fields else None
     end = End.SEALED if seal else End.OPEN
     last_ns = seal.time_ns if seal else last_ns
 
-    named = tuple(RestorePoint(*point) for point in points)
-    scan = SegmentScan(header, LogPoint(*last), first_ns, last_ns, entries, end, "", named, ended_ns, seal)
+    restore_points = tuple(RestorePoint(*point) for point in points)
+    scan = SegmentScan(
+        header, LogPoint(*last), first_ns, last_ns, entries, end, "", restore_points, ended_ns, seal
+    )
     return KnownSegment(size, scan)

@@ -55,15 +55,15 @@ def latest_backup(
         # stay the newest forever.
         backups = sorted(backups, key=lambda backup: backup.published.time_ns, reverse=True)
 
-    own = {backup.id for side in sides for backup in complete_on(side, backups)}
-    chosen = repository.find("latest", sorted(backups, key=lambda backup: backup.id not in own))
+    on_lineage = {backup.id for side in sides for backup in complete_on(side, backups)}
+    chosen = repository.find("latest", sorted(backups, key=lambda backup: backup.id not in on_lineage))
     if not is_conflict:
         return Latest(chosen, tuple(warnings))
 
-    named = " and ".join(str(side.timeline) for side in sides)
+    side_names = " and ".join(str(side.timeline) for side in sides)
     listing = admin_command("backup-list", *repository_options(repository.location, repository.key_file))
     warning = (
-        f"the timelines {named} conflict, so `latest` means the most recent backup of any side, {chosen.id}; "
+        f"the timelines {side_names} conflict, so `latest` means the most recent backup of any side, {chosen.id}; "
         f"to see how to end the conflict, run {listing}"
     )
     return Latest(chosen, (warning,), is_conflict=True)

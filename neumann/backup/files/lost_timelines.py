@@ -89,13 +89,13 @@ def are_all_known(catalog: Catalog, backups: Iterable[Backup], records: Mapping[
     If so, a check that has read them all can save the requests of `lost_timelines`. `records` is keyed by
     kind.
     """
-    log = records[LOG]
+    log_records = records[LOG]
     timelines = {trace.timeline for trace in _from_headers(catalog)}
-    timelines.update(probed_timelines([*log.good, *log.corrupt]))
+    timelines.update(probed_timelines([*log_records.good, *log_records.corrupt]))
     timelines.update(backup.manifest.history.timeline for backup in backups if backup.manifest is not None)
 
     # Records name a timeline as text. "" stands for a record that names none.
-    named = {*map(str, timelines), *log.good.get(EXTENT, ())}
+    named = {*map(str, timelines), *log_records.good.get(EXTENT, ())}
     named.update(
         record.get("timeline", "") for kind in (BACKUP, CHECK) for record in records[kind].good.values()
     )
@@ -162,25 +162,25 @@ def _from_backups(repository: RepositoryFiles, catalog: Catalog, after_index: in
     with skip_if_unreadable():
         listed.update(repository.files.list(repository.snapshots))
     records = _records_by_backup(repository)
-    later = {
+    later_indexes = {
         backup: point[0]
         for backup in sorted({*listed, *records})
         if (point := names.parse_snapshot(backup)) is not None and point[0] > after_index
     }
-    if not later:
+    if not later_indexes:
         return
 
-    published = _readable_backups(repository, sorted(listed & later.keys()))
+    published = _readable_backups(repository, sorted(listed & later_indexes.keys()))
     histories = {backup.id: backup.manifest.history for backup in published if backup.manifest is not None}
     restorable = {histories[backup.id].timeline for backup in published if backup.complete}
-    own_clusters = {history.cluster_id.hex() for history in catalog.histories.values()}
+    cluster_ids = {history.cluster_id.hex() for history in catalog.histories.values()}
 
-    for backup_id, index in later.items():
+    for backup_id, index in later_indexes.items():
         if (history := histories.get(backup_id)) is None:
             timeline, cluster = _recorded_origin(repository, records.get(backup_id, []))
         else:
             timeline, cluster = history.timeline, history.cluster_id.hex()
-        if timeline is not None and timeline not in restorable and (not cluster or cluster in own_clusters):
+        if timeline is not None and timeline not in restorable and (not cluster or cluster in cluster_ids):
             yield LostTimeline(timeline, index, f"what is left of backup {backup_id}")
 
 

@@ -39,8 +39,8 @@ def retire(
     Raises RefusedByState for the `running` one, for the last ones left, and if `latest` would lose writes
     that it shares with a retired timeline that is not named.
     """
-    catalog = _catalog(repository)
-    named = [_find(repository, catalog, text) for text in wanted]
+    catalog = _open_catalog(repository)
+    named = [_find_timeline(repository, catalog, text) for text in wanted]
     if running in map(str, named):
         raise RefusedByState(
             f"the running cluster is on timeline {running}",
@@ -52,24 +52,24 @@ def retire(
 
     with contextlib.ExitStack() as rollback:
         for timeline in sorted(added):
-            rollback.callback(repository.remove, _marker(timeline))
-            repository.write(_marker(timeline), f"retired at {time_text(now_ns, 0)}\n".encode())
+            rollback.callback(repository.remove, _marker_path(timeline))
+            repository.write(_marker_path(timeline), f"retired at {time_text(now_ns, 0)}\n".encode())
         # Of two concurrent commands that retire each other's side, at least one now sees both markers.
-        _check_retirement(repository, _catalog(repository), named, added)
+        _check_retirement(repository, _open_catalog(repository), named, added)
         rollback.pop_all()
     return named
 
 
 def reinstate(repository: RepositoryFiles, wanted: Sequence[str]) -> list[Timeline]:
     """Undo `retire`."""
-    catalog = _catalog(repository)
-    named = [_find(repository, catalog, text) for text in wanted]
+    catalog = _open_catalog(repository)
+    named = [_find_timeline(repository, catalog, text) for text in wanted]
     for timeline in named:
-        repository.remove(_marker(timeline))
+        repository.remove(_marker_path(timeline))
     return named
 
 
-def _find(repository: RepositoryFiles, catalog: Catalog, text: str) -> Timeline:
+def _find_timeline(repository: RepositoryFiles, catalog: Catalog, text: str) -> Timeline:
     """Resolve an id or a prefix to a timeline. One whose files are lost must be named in full."""
     try:
         return timelines.find_timeline(catalog.histories, text).timeline
@@ -87,28 +87,28 @@ def _check_retirement(
 
     `named` has the timelines of this command, and `added` those of them that were not retired before it.
     """
-    earlier = catalog.retired - added
+    retired_earlier = catalog.retired - added
     names_text = " and ".join(map(str, named))
     command = ["timeline-retire", *repository_options(repository.location, repository.key_file)]
 
-    if not catalog.histories.keys() - earlier - added:
-        unnamed = sorted(earlier.intersection(catalog.histories) - {*named})
+    if not catalog.histories.keys() - retired_earlier - added:
+        unnamed = sorted(retired_earlier.intersection(catalog.histories) - {*named})
         undo = admin_command(*command, "--undo", *unnamed)
         raise RefusedByState(
             f"no timeline in {repository.location} would be left after retiring {names_text}",
             remedy=f"to change sides, first run: {undo}" if unnamed else "name only those to discard",
         )
 
-    found = shared_writes(catalog, earlier, set(named))
+    found = shared_writes(catalog, retired_earlier, set(named))
     if not (sharing := list(found)):
         return
 
     sharing_text = " and ".join(map(str, sharing))
-    what = f"drop writes from `latest` that the retired timeline {sharing_text} has too"
+    consequence = f"drop writes from `latest` that the retired timeline {sharing_text} has too"
     if Writes.SOME in found.values():
-        cause = f"retiring {names_text} would {what}"
+        cause = f"retiring {names_text} would {consequence}"
     else:
-        cause = f"retiring {names_text} might {what}: the log that would tell is missing or corrupt"
+        cause = f"retiring {names_text} might {consequence}: the log that would tell is missing or corrupt"
     raise RefusedByState(
         cause,
         remedy=f"nothing was retired; to keep {sharing_text} instead, run "
@@ -129,8 +129,10 @@ def shared_writes(catalog: Catalog, earlier: set[Timeline], named: set[Timeline]
         return {}
 
     before, after = _latest_sides(catalog, earlier), _latest_sides(catalog, earlier | named)
-    found = {one: _dropped_writes(catalog, catalog.histories[one], before, after) for one in unnamed}
-    return {timeline: writes for timeline, writes in found.items() if writes is not Writes.NONE}
+    dropped = {
+        timeline: _dropped_writes(catalog, catalog.histories[timeline], before, after) for timeline in unnamed
+    }
+    return {timeline: writes for timeline, writes in dropped.items() if writes is not Writes.NONE}
 
 
 def _latest_sides(catalog: Catalog, retired: set[Timeline]) -> list[History]:
@@ -153,11 +155,11 @@ def _dropped_writes(
     # The entries between those indexes are dropped. Each timeline of the lineage contributes one stretch of
     # its log, so look for writes in each.
     spans = (
-        Span(one.timeline, max(kept_index, one.base.index), min(shared_index, one.fork_index))
-        for one in timelines.stretches(retired)
+        Span(stretch.timeline, max(kept_index, stretch.base.index), min(shared_index, stretch.fork_index))
+        for stretch in timelines.stretches(retired)
     )
     found = {writes_in(catalog, span) for span in spans}
-    return next((one for one in (Writes.SOME, Writes.UNKNOWN) if one in found), Writes.NONE)
+    return next((stretch for stretch in (Writes.SOME, Writes.UNKNOWN) if stretch in found), Writes.NONE)
 
 
 def open_timelines(repository: RepositoryFiles) -> Catalog:
@@ -193,9 +195,9 @@ def _highest_history(repository: RepositoryFiles) -> list[History]:
     return []
 
 
-def _catalog(repository: RepositoryFiles) -> Catalog:
+def _open_catalog(repository: RepositoryFiles) -> Catalog:
     return with_histories(open_log(repository), repository.backups(with_records=False))
 
 
-def _marker(timeline: Timeline) -> str:
+def _marker_path(timeline: Timeline) -> str:
     return f"{names.WAL}/{names.retired_name(timeline)}"

@@ -84,21 +84,23 @@ def verdict_of(
         repaired_tables: After a repair that is not recorded yet, the names of its table files. The repair
             settles the failed checks that blame one of them, but no other failure, such as a wrong row count.
     """
-    last = checks[0] if checks else None
+    last_check = checks[0] if checks else None
     failures = list(takewhile(lambda check: check.error, checks))
     error = failures[0].error if failures else ""
 
     if incomplete:
-        return Verdict(State.INCOMPLETE, incomplete, last)
+        return Verdict(State.INCOMPLETE, incomplete, last_check)
     if contradiction:
-        return Verdict(State.FOREIGN, contradiction, last)
+        return Verdict(State.FOREIGN, contradiction, last_check)
     if corrupt_files:
-        return Verdict(State.CORRUPT, error or f"{min(corrupt_files)} is corrupt", last)
+        return Verdict(State.CORRUPT, error or f"{min(corrupt_files)} is corrupt", last_check)
 
     # A repair overrides the older records if it settles every failure since the last passed check.
-    is_healed = repaired_tables and all(blamed_tables(one).intersection(repaired_tables) for one in failures)
+    is_healed = repaired_tables and all(
+        blamed_tables(check).intersection(repaired_tables) for check in failures
+    )
     if is_lost and not is_healed:
-        return Verdict(State.CORRUPT, error or "a check of the repository found it corrupt", last)
+        return Verdict(State.CORRUPT, error or "a check of the repository found it corrupt", last_check)
     if failures and not is_healed:
-        return Verdict(State.FAILED, error, last)
-    return Verdict(State.VERIFIED if checks else State.UNCHECKED, "", last)
+        return Verdict(State.FAILED, error, last_check)
+    return Verdict(State.VERIFIED if checks else State.UNCHECKED, "", last_check)

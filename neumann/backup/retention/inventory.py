@@ -93,7 +93,7 @@ def take(
         raise NotFound(f"{repository.location} has no backup and no log", remedy="check the location")
     known = {str(timeline): timeline for timeline, item in by_timeline.items() if not item.ended}
     highest = (list(known.values()) or list(by_timeline))[-1]
-    own = known.get(running.checked_timeline(catalog)) or _latest(catalog) or highest
+    cluster_timeline = known.get(running.checked_timeline(catalog)) or _latest_timeline(catalog) or highest
 
     foreign = {
         backup.id: error
@@ -112,12 +112,12 @@ def take(
         checks,
         Contents(
             by_timeline,
-            own,
-            _backup_items(repository, backups, verdicts, own),
+            cluster_timeline,
+            _backup_items(repository, backups, verdicts, cluster_timeline),
             _segment_items(catalog, losses),
-            next((str(error) for error in corrupt), _suspension(catalog, running)),
-            _conflict(repository, catalog, own),
-            _fences(catalog, list(by_timeline), own),
+            next((str(error) for error in corrupt), _suspension_reason(catalog, running)),
+            _conflict_reason(repository, catalog, cluster_timeline),
+            _fencing_segments(catalog, list(by_timeline), cluster_timeline),
             repository_options(repository.location, repository.key_file),
         ),
         foreign,
@@ -159,7 +159,7 @@ def state_ns(backup: Backup) -> int:
     return newest.time_ns if manifest.point == manifest.history.base else manifest.time_ns
 
 
-def _latest(catalog: Catalog) -> Timeline | None:
+def _latest_timeline(catalog: Catalog) -> Timeline | None:
     """Return the timeline that `latest` resolves to, or None if only an operator can decide."""
     try:
         return timelines.lineage_of(catalog, LATEST).timeline
@@ -167,7 +167,7 @@ def _latest(catalog: Catalog) -> Timeline | None:
         return None
 
 
-def _suspension(catalog: Catalog, running: Running) -> str:
+def _suspension_reason(catalog: Catalog, running: Running) -> str:
     """Return why the running node's timeline suspends retention, or "".
 
     The repository may belong to another timeline than the node's.
@@ -184,32 +184,32 @@ def _suspension(catalog: Catalog, running: Running) -> str:
     )
 
 
-def _conflict(repository: RepositoryFiles, catalog: Catalog, own: Timeline) -> str:
+def _conflict_reason(repository: RepositoryFiles, catalog: Catalog, cluster_timeline: Timeline) -> str:
     """Return why an operator must choose a timeline before anything expires, or "".
 
     That requires a restore which promised to keep every write of its parent (`is_marked`). Without one, the
     policy lets a conflicting timeline expire by age.
     """
-    others = timelines.competitors(catalog, own)
+    others = timelines.competitors(catalog, cluster_timeline)
     if not others or not any(history.records[-1].is_marked for history in catalog.histories.values()):
         return ""
 
     options = repository_options(repository.location, repository.key_file)
     cause = (
-        f"timeline {own} conflicts with {' and '.join(map(str, others))}, and each may have writes that the "
+        f"timeline {cluster_timeline} conflicts with {' and '.join(map(str, others))}, and each may have writes that the "
         "other lacks"
     )
-    return f"{cause}; {timelines.conflict_with(catalog, cause, own, others).remedy(options)}"
+    return f"{cause}; {timelines.conflict_with(catalog, cause, cluster_timeline, others).remedy(options)}"
 
 
-def _fences(catalog: Catalog, ranked: list[Timeline], own: Timeline) -> list[str]:
+def _fencing_segments(catalog: Catalog, ranked: list[Timeline], cluster_timeline: Timeline) -> list[str]:
     """Return the paths of the segments which show that a timeline above the cluster's was fenced.
 
     `ranked` has all timelines, the highest one last.
     """
     return [
         f"{names.WAL}/{segment.path.rpartition('/')[2]}"
-        for timeline in ranked[ranked.index(own) + 1 :]
+        for timeline in ranked[ranked.index(cluster_timeline) + 1 :]
         if timeline not in catalog.retired
         for segment in catalog.walk(timeline)
         if catalog.scan(segment, bodies=False).ended_ns is not None
@@ -283,7 +283,10 @@ def _has_fork(catalog: Catalog, record: HistoryRecord) -> bool:
 
 
 def _backup_items(
-    repository: RepositoryFiles, backups: Sequence[Backup], verdicts: Mapping[str, Verdict], own: Timeline
+    repository: RepositoryFiles,
+    backups: Sequence[Backup],
+    verdicts: Mapping[str, Verdict],
+    cluster_timeline: Timeline,
 ) -> list[BackupItem]:
     """Describe the backups for the policy. One without a manifest is assigned to the cluster's timeline."""
     pins = read_pins(repository)
@@ -291,12 +294,12 @@ def _backup_items(
     for backup in backups:
         manifest, time_ns = backup.manifest, state_ns(backup)
         if manifest is None and not repository.files.exists(f"{backup.published.path}/{names.MANIFEST}"):
-            time_ns = _latest_ns(backup, backups)
+            time_ns = _time_bound_ns(backup, backups)
         verdict = verdicts[backup.id]
         items.append(
             BackupItem(
                 name_of(repository, backup),
-                own if manifest is None else manifest.history.timeline,
+                cluster_timeline if manifest is None else manifest.history.timeline,
                 backup.published.index,
                 time_ns,
                 verdict.state not in (State.INCOMPLETE, State.FOREIGN),
@@ -307,9 +310,13 @@ def _backup_items(
     return items
 
 
-def _latest_ns(rest: Backup, backups: Iterable[Backup]) -> int:
+def _time_bound_ns(incomplete: Backup, backups: Iterable[Backup]) -> int:
     """Return an upper bound for the time of a backup without a manifest: the next complete one's, or 0."""
-    times = [state_ns(b) for b in backups if b.is_complete and b.published.index >= rest.published.index]
+    times = [
+        state_ns(backup)
+        for backup in backups
+        if backup.is_complete and backup.published.index >= incomplete.published.index
+    ]
     return min(times, default=0)
 
 
@@ -329,7 +336,7 @@ def _segment_items(catalog: Catalog, losses: Losses) -> list[SegmentItem]:
     """Describe the log files for the policy according to their names, including corrupt files."""
     listed = catalog.names
     intact = _intact_indexes(catalog, set(losses.segments))
-    wholes = sorted(parsed for name in listed if (parsed := names.parse_segment(name)) is not None)
+    sealed = sorted(parsed for name in listed if (parsed := names.parse_segment(name)) is not None)
 
     items = []
     for name in listed:
@@ -338,8 +345,8 @@ def _segment_items(catalog: Catalog, losses: Losses) -> list[SegmentItem]:
             timeline, first_index = parsed
 
             # A file has at most the entries before the next sealed segment of its timeline.
-            after = bisect_right(wholes, parsed)
-            ends = [index - 1 for other, index in wholes[after : after + 1] if other == timeline]
+            after = bisect_right(sealed, parsed)
+            ends = [index - 1 for other, index in sealed[after : after + 1] if other == timeline]
             last_index = min(ends, default=NO_END)
             items.append(
                 SegmentItem(f"{names.WAL}/{name}", timeline, first_index, last_index, intact.get(name, 0))

@@ -64,12 +64,12 @@ class InventoryCache:
 
         # Confirm that the cached backups on which a deletion may rely are still complete.
         if needed := sorted(_relied_on(current.contents, self._keep) & cached.keys()):
-            read = self._read_backups(needed)
-            if not all(name in read and read[name].is_complete for name in needed):
+            reread = self._read_backups(needed)
+            if not all(name in reread and reread[name].is_complete for name in needed):
                 current = self._inventory(catalog, self._read_backups(listed), checks)
 
         self._manifests = {
-            versions[backup.id]: _encode(backup.manifest)
+            versions[backup.id]: _encode_manifest(backup.manifest)
             for backup in current.backups[:_ENTRIES_MAX]
             if backup.manifest is not None and backup.is_complete and backup.id in versions
         }
@@ -92,9 +92,9 @@ class InventoryCache:
         versions = repository.record_versions(CHECK)
         checks = {name: Check(*self._checks[key]) for name, key in versions.items() if key in self._checks}
 
-        unknown = [name for name in versions if name not in checks]
-        read = read_each(repository.files, repository.location, partial(read_check, repository), unknown)
-        checks |= {name: check for name, check in zip(unknown, read, strict=True) if check is not None}
+        uncached = [name for name in versions if name not in checks]
+        read = read_each(repository.files, repository.location, partial(read_check, repository), uncached)
+        checks |= {name: check for name, check in zip(uncached, read, strict=True) if check is not None}
 
         passed = sorted(name for name, check in checks.items() if not check.error)
         self._checks = {versions[name]: list(checks[name]) for name in passed[-_ENTRIES_MAX:]}
@@ -111,7 +111,7 @@ class InventoryCache:
             path = f"{self._repository.snapshots}/{name}"
             manifest = manifest_format.decode(base64.b64decode(text), path)
             if (history := catalog.histories.get(manifest.history.timeline)) is not None:
-                backups[name] = _backup(path, manifest._replace(history=history))
+                backups[name] = _backup_from_cache(path, manifest._replace(history=history))
         return backups
 
 
@@ -124,12 +124,12 @@ def _relied_on(contents: Contents, keep: Keep) -> set[str]:
     recent_ns = verified[0].time_ns - keep.snapshot_days * DAY_NS
     older = [backup for backup in contents.backups if backup.time_ns <= recent_ns]
     newest_of_day = {backup.time_ns // DAY_NS: backup for backup in reversed(verified)}
-    others = set(contents.backups) - set(verified)
-    needed = [*older, *others, *newest_of_day.values(), *verified[: keep.least]]
+    unverified_or_abandoned = set(contents.backups) - set(verified)
+    needed = [*older, *unverified_or_abandoned, *newest_of_day.values(), *verified[: keep.least]]
     return {posixpath.basename(backup.name) for backup in needed}
 
 
-def _encode(manifest: Manifest) -> str:
+def _encode_manifest(manifest: Manifest) -> str:
     """Encode a manifest without the large fields that expiry does not use.
 
     Only the last history record is kept, because the catalog has the others.
@@ -140,7 +140,7 @@ def _encode(manifest: Manifest) -> str:
     return base64.b64encode(manifest_format.encode(short)).decode()
 
 
-def _backup(path: str, manifest: Manifest) -> Backup:
+def _backup_from_cache(path: str, manifest: Manifest) -> Backup:
     """Build a backup from a cached manifest, assuming that it is still complete."""
     point = manifest.point
     published = Published(

@@ -67,7 +67,7 @@ def for_expiry(repository: RepositoryFiles, explicit: Mapping[str, Limit]) -> di
             "make that file readable, or replace it from a copy; or delete it, and pass the limits to expire"
         )
         raise
-    return _complete(explicit, record)
+    return _fill_in_limits(explicit, record)
 
 
 def for_listing(repository: RepositoryFiles, explicit: Mapping[str, Limit]) -> Keep:
@@ -75,7 +75,7 @@ def for_listing(repository: RepositoryFiles, explicit: Mapping[str, Limit]) -> K
 
     That is safe because a listing deletes nothing, and reports a corrupt record itself.
     """
-    return as_keep(_complete(explicit, repository.read_cache(CLUSTER, CONFIG)))
+    return as_keep(_fill_in_limits(explicit, repository.read_cache(CLUSTER, CONFIG)))
 
 
 def for_leader_expiry(repository: RepositoryFiles, config: BackupConfig) -> Keep:
@@ -93,10 +93,10 @@ def for_leader_listing(repository: RepositoryFiles, config: BackupConfig) -> Kee
 
 
 def _longer_of(config: BackupConfig, record: Mapping[str, Any]) -> Keep:
-    return Keep.of(replace(config, **_longer_in(record, asdict(config))))
+    return Keep.of(replace(config, **_recorded_above(record, asdict(config))))
 
 
-def _longer_in(record: Mapping[str, Any], limits: Mapping[str, float]) -> dict[str, Any]:
+def _recorded_above(record: Mapping[str, Any], limits: Mapping[str, float]) -> dict[str, Any]:
     """Return the recorded limits that exceed `limits`. A missing record has none."""
     return {key: value for key, value in _limits_in(record).items() if record and value > limits[key]}
 
@@ -107,7 +107,7 @@ def as_keep(limits: Mapping[str, Limit]) -> Keep:
     return Keep.of(BackupConfig(**values))
 
 
-def _complete(explicit: Mapping[str, Limit], record: Mapping[str, Any]) -> dict[str, Limit]:
+def _fill_in_limits(explicit: Mapping[str, Limit], record: Mapping[str, Any]) -> dict[str, Limit]:
     """Return the `explicit` limits, and for each other key the longer of default and record."""
     defaults = _limits_in({})
     inherited = {
@@ -153,10 +153,10 @@ def record_as_leader(
         corruption = error.message
 
     # Decide which limits to record: those that this node wants, as far as the other voters allow.
-    wanted = {key: limit.value for key, limit in _complete(explicit, stored).items()}
+    wanted = {key: limit.value for key, limit in _fill_in_limits(explicit, stored).items()}
     before = _limits_in(stored)
     if stored:
-        after = wanted | _held_back(_longer_in(stored, wanted), wanted, voters)
+        after = wanted | _held_back(_recorded_above(stored, wanted), wanted, voters)
     elif voters is None:
         return True
     elif corruption and _unreported(voters):
@@ -261,7 +261,7 @@ def record_without_lowering(repository: RepositoryFiles, record: Mapping[str, An
     except Corrupt:  # Its limits may be longer, so it stays. Checks and `expire` report it.
         return
 
-    if longer := _longer_in(stored, _limits_in(record)):
+    if longer := _recorded_above(stored, _limits_in(record)):
         record = {**record, "backup": record.get("backup", {}) | longer}
     if record != stored:
         repository.write_record(CLUSTER, CONFIG, record)

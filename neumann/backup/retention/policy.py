@@ -163,7 +163,7 @@ class RetentionPlan(NamedTuple):
 
 def plan(contents: Contents, keep: Keep) -> RetentionPlan:
     """Decide which backups and log files to keep, and why."""
-    newest_first = sorted(contents.backups, key=_age, reverse=True)
+    newest_first = sorted(contents.backups, key=_recency, reverse=True)
     verified = own_verified(contents)
     if not verified:
         # In a conflict, `backup-verify` may check the other side, so that advice would not help.
@@ -174,53 +174,55 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
     newest_ns = verified[0].time_ns
     times = [backup.time_ns for backup in newest_first if backup.complete and backup.time_ns <= newest_ns]
     limits = keep.snapshot_days, keep.full_days, keep.weekly_days
-    snapshots_ns, days_ns, weeks_ns = (_days_before(times, days, keep.gap_ns) for days in limits)
-    since_ns = min(snapshots_ns, days_ns)
-    if reason := contents.suspended or _rival(contents, since_ns) or contents.conflict:
+    all_since_ns, daily_since_ns, weekly_since_ns = (
+        _days_before(times, days, keep.gap_ns) for days in limits
+    )
+    since_ns = min(all_since_ns, daily_since_ns)
+    if reason := contents.suspended or _other_running_reason(contents, since_ns) or contents.conflict:
         return _keep_all(contents, since_ns, reason)
 
     # Apply the rules. Each can only add to what is kept.
-    stays = _needed_log(contents, since_ns)
+    kept = _needed_log(contents, since_ns)
     for backup in contents.backups:
         if backup.pinned_until_ns > newest_ns:
-            stays[backup.name] = "pinned"
+            kept[backup.name] = "pinned"
         elif not backup.time_ns:
-            stays[backup.name] = "its age is unknown"
-        elif backup.time_ns >= snapshots_ns:
-            stays.setdefault(backup.name, f"younger than {keep.snapshot_days} days")
+            kept[backup.name] = "its age is unknown"
+        elif backup.time_ns >= all_since_ns:
+            kept.setdefault(backup.name, f"younger than {keep.snapshot_days} days")
 
     branches = _branches(contents)
-    for name in _newest_of_each(branches, DAY_NS, days_ns):
-        stays.setdefault(name, "the newest of its day")
-    for name in _newest_of_each(branches, 7 * DAY_NS, weeks_ns):
-        stays.setdefault(name, "the newest of its week")
+    for name in _newest_of_each(branches, DAY_NS, daily_since_ns):
+        kept.setdefault(name, "the newest of its day")
+    for name in _newest_of_each(branches, 7 * DAY_NS, weekly_since_ns):
+        kept.setdefault(name, "the newest of its week")
     for backup in verified[: max(1, keep.least)]:
-        stays.setdefault(backup.name, f"one of the newest {max(1, keep.least)} that are verified")
+        kept.setdefault(backup.name, f"one of the newest {max(1, keep.least)} that are verified")
 
     # This rule depends on what the rules above have kept.
-    for name in _unreached(contents, stays, since_ns):
-        stays.setdefault(name, "no log leads to it from a verified backup")
+    for name in _window_starts(contents, kept, since_ns):
+        kept.setdefault(name, "no log leads to it from a verified backup")
     for name in contents.fences:
-        stays.setdefault(name, "it shows that a higher timeline was fenced")
+        kept.setdefault(name, "it shows that a higher timeline was fenced")
 
     # Delete the oldest first, so that an interrupted deletion leaves no gap in the log.
-    going = [backup.name for backup in reversed(newest_first) if backup.name not in stays]
-    going += [item.name for item in sorted(contents.segments, key=_position) if item.name not in stays]
-    return RetentionPlan(stays, tuple(going), since_ns)
+    expiring = [backup.name for backup in reversed(newest_first) if backup.name not in kept]
+    expiring += [item.name for item in sorted(contents.segments, key=_log_order) if item.name not in kept]
+    return RetentionPlan(kept, tuple(expiring), since_ns)
 
 
 def own_verified(contents: Contents) -> list[BackupItem]:
     """Return the verified backups of the cluster's lineage, newest first."""
-    own = dict(_ancestry(contents, contents.own))
-    verified = (backup for backup in contents.backups if backup.verified and _is_on(backup, own))
-    return sorted(verified, key=_age, reverse=True)
+    lineage = dict(_ancestry(contents, contents.own))
+    verified = (backup for backup in contents.backups if backup.verified and _is_on(backup, lineage))
+    return sorted(verified, key=_recency, reverse=True)
 
 
 def _lack_of_verified_backup(contents: Contents) -> str:
     """Explain that the cluster's lineage has no verified backup, and what to run."""
-    own = dict(_ancestry(contents, contents.own))
+    lineage = dict(_ancestry(contents, contents.own))
     verify = admin_command("backup-verify", *contents.options)
-    if any(backup.complete and _is_on(backup, own) for backup in contents.backups):
+    if any(backup.complete and _is_on(backup, lineage) for backup in contents.backups):
         return f"no backup of timeline {contents.own} is verified: {verify}"
 
     # An archive whose snapshots are stored elsewhere has nothing to verify.
@@ -236,7 +238,7 @@ def _keep_all(contents: Contents, since_ns: int, why: str) -> RetentionPlan:
     return RetentionPlan(dict.fromkeys(names, why), (), since_ns, why)
 
 
-def _rival(contents: Contents, since_ns: int) -> str:
+def _other_running_reason(contents: Contents, since_ns: int) -> str:
     """Return a reason to suspend retention if another timeline may still be running, or ""."""
     made_ns = contents.timelines[contents.own].made_ns
     for other in contents.timelines.values():
@@ -271,13 +273,13 @@ def _days_before(times: Sequence[int], days: int, gap_ns: int) -> int:
 
     `times` are those of the backups, newest first.
     """
-    left_ns = days * DAY_NS
+    remaining_ns = days * DAY_NS
     for later_ns, earlier_ns in pairwise(times):
         counted_ns = min(later_ns - earlier_ns, gap_ns)
-        if counted_ns >= left_ns:
-            return later_ns - left_ns
-        left_ns -= counted_ns
-    return times[-1] - left_ns
+        if counted_ns >= remaining_ns:
+            return later_ns - remaining_ns
+        remaining_ns -= counted_ns
+    return times[-1] - remaining_ns
 
 
 def _branches(contents: Contents) -> dict[BackupItem, Timeline]:
@@ -286,13 +288,13 @@ def _branches(contents: Contents) -> dict[BackupItem, Timeline]:
     The cluster's lineage is one branch. Each other lineage, newest first, gets those of its backups that are
     not assigned yet.
     """
-    left = _complete_backups(contents)
+    unassigned = _complete_backups(contents)
     branches: dict[BackupItem, Timeline] = {}
     visited: set[Timeline] = set()
     for tip in (contents.own, *sorted(contents.timelines, reverse=True)):
         for timeline, last_index in _ancestry(contents, tip):
-            branches |= {backup: tip for backup in left[timeline] if backup.index <= last_index}
-            left[timeline] = [backup for backup in left[timeline] if backup.index > last_index]
+            branches |= {backup: tip for backup in unassigned[timeline] if backup.index <= last_index}
+            unassigned[timeline] = [backup for backup in unassigned[timeline] if backup.index > last_index]
             if timeline in visited:
                 break
             visited.add(timeline)
@@ -307,7 +309,7 @@ def _newest_of_each(branches: Mapping[BackupItem, Timeline], period_ns: int, sin
     best: dict[tuple[Timeline, int], BackupItem] = {}
     for backup, branch in branches.items():
         period = branch, (backup.time_ns - _MONDAY_NS) // period_ns
-        if period not in best or _worth(best[period]) < _worth(backup):
+        if period not in best or _preference(best[period]) < _preference(backup):
             best[period] = backup
     return [backup.name for backup in best.values() if backup.time_ns >= since_ns]
 
@@ -324,7 +326,7 @@ def _needed_log(contents: Contents, since_ns: int) -> dict[str, str]:
 
     # Walk up each lineage until a verified backup is old enough. Collect the (after_index, last_index) ranges
     # of log on the way.
-    needed: dict[Timeline, list[tuple[int, int]]] = defaultdict(list)
+    needed_ranges: dict[Timeline, list[tuple[int, int]]] = defaultdict(list)
     visited: set[tuple[Timeline, int]] = set()
     for tip in _recent_timelines(contents, since_ns):
         for timeline, last_index in _ancestry(contents, tip):
@@ -332,10 +334,14 @@ def _needed_log(contents: Contents, since_ns: int) -> dict[str, str]:
                 break
             visited.add((timeline, last_index))
 
-            begins = (one for one in backups[timeline] if one.index <= last_index and one.time_ns <= since_ns)
-            first = max(begins, key=_worth, default=None)
+            old_enough = (
+                backup
+                for backup in backups[timeline]
+                if backup.index <= last_index and backup.time_ns <= since_ns
+            )
+            first = max(old_enough, key=_preference, default=None)
             after_index = first.index if first is not None and first.verified else 0
-            needed[timeline].append((after_index, last_index))
+            needed_ranges[timeline].append((after_index, last_index))
             if first is not None:
                 reasons[first.name] = f"restores to {since} begin with it"
                 if first.verified:
@@ -343,7 +349,7 @@ def _needed_log(contents: Contents, since_ns: int) -> dict[str, str]:
 
     # Keep the segments that overlap those ranges.
     for segment in contents.segments:
-        for after_index, last_index in needed[segment.timeline]:
+        for after_index, last_index in needed_ranges[segment.timeline]:
             # Only the end of its log shows that a timeline was fenced. Without that end, the timeline
             # would seem to conflict with the cluster's.
             is_wanted = segment.first_index <= last_index or contents.timelines[segment.timeline].ended
@@ -352,7 +358,7 @@ def _needed_log(contents: Contents, since_ns: int) -> dict[str, str]:
     return reasons
 
 
-def _unreached(contents: Contents, kept: Container[str], since_ns: int) -> list[str]:
+def _window_starts(contents: Contents, kept: Container[str], since_ns: int) -> list[str]:
     """Return the names of the backups that must be kept because a restorable window begins at them.
 
     An index is *reached* if unbroken log leads to it from a verified backup, and both are `kept`. A backup at
@@ -372,21 +378,21 @@ def _unreached(contents: Contents, kept: Container[str], since_ns: int) -> list[
     reached: dict[Timeline | None, list[range]] = defaultdict(list)
     unreached = []
     for timeline, item in sorted(contents.timelines.items()):  # a parent comes before its children
-        runs = log.get(timeline, [])
+        log_ranges = log.get(timeline, [])
 
         # A window that reaches the fork continues on this timeline.
         if not item.is_detached and any(item.fork_index in window for window in reached[item.parent]):
-            reached[timeline].append(_window(runs, item.base_index))
+            reached[timeline].append(_window(log_ranges, item.base_index))
 
         # A cluster's first log needs no backup, because it begins with the empty state.
-        from_empty = _window(runs, 0)
+        from_empty = _window(log_ranges, 0)
         for position, backup in enumerate(backups[timeline]):
             if any(backup.index in window for window in reached[timeline]):
                 continue
 
-            window = _window(runs, backup.index)
+            window = _window(log_ranges, backup.index)
             is_first = position == 0 and item.parent is not None and backup.time_ns >= since_ns
-            is_base = is_first and (bool(runs) or backup.index == item.base_index)
+            is_base = is_first and (bool(log_ranges) or backup.index == item.base_index)
             begins_window = is_base or backup.index + 1 in window or (timeline, backup.index) in origins
             is_needed = begins_window and backup.index not in from_empty
 
@@ -408,19 +414,19 @@ def _origin(contents: Contents, item: TimelineItem) -> tuple[Timeline | None, in
 def _unbroken_log(segments: Iterable[SegmentItem]) -> dict[Timeline, list[range]]:
     """Return the indexes of each timeline's intact entries, as ranges without a gap."""
     log: dict[Timeline, list[range]] = {}
-    for segment in sorted(segments, key=_position):
-        runs = log.setdefault(segment.timeline, [])
+    for segment in sorted(segments, key=_log_order):
+        ranges = log.setdefault(segment.timeline, [])
         stop = min(segment.last_index, segment.intact_index) + 1
-        if runs and segment.first_index <= runs[-1].stop:
-            runs[-1] = range(runs[-1].start, max(runs[-1].stop, stop))
+        if ranges and segment.first_index <= ranges[-1].stop:
+            ranges[-1] = range(ranges[-1].start, max(ranges[-1].stop, stop))
         elif segment.first_index < stop:
-            runs.append(range(segment.first_index, stop))
+            ranges.append(range(segment.first_index, stop))
     return log
 
 
-def _window(runs: Iterable[range], index: int) -> range:
+def _window(log_ranges: Iterable[range], index: int) -> range:
     """Return the indexes that these ranges of log can restore from the state at `index`, including itself."""
-    return range(index, next((run.stop for run in runs if index + 1 in run), index + 1))
+    return range(index, next((run.stop for run in log_ranges if index + 1 in run), index + 1))
 
 
 def _recent_timelines(contents: Contents, since_ns: int) -> list[Timeline]:
@@ -448,20 +454,20 @@ def _ancestry(contents: Contents, timeline: Timeline) -> Iterator[tuple[Timeline
         item = contents.timelines.get(item.parent) if item.parent else None
 
 
-def _is_on(backup: BackupItem, reach: Mapping[Timeline, int]) -> bool:
+def _is_on(backup: BackupItem, lineage: Mapping[Timeline, int]) -> bool:
     """Return whether the backup is on a lineage, which is given as `_ancestry` yields it."""
-    return backup.index <= reach.get(backup.timeline, -1)
+    return backup.index <= lineage.get(backup.timeline, -1)
 
 
-def _age(backup: BackupItem) -> tuple[int, int]:
+def _recency(backup: BackupItem) -> tuple[int, int]:
     return backup.time_ns, backup.index
 
 
-def _worth(backup: BackupItem) -> tuple[bool, int]:
+def _preference(backup: BackupItem) -> tuple[bool, int]:
     """Rank verified backups highest, and then newer ones. On one lineage, the index decides which is
     newer."""
     return backup.verified, backup.index
 
 
-def _position(segment: SegmentItem) -> tuple[Timeline, int]:
+def _log_order(segment: SegmentItem) -> tuple[Timeline, int]:
     return segment.timeline, segment.first_index

@@ -56,28 +56,28 @@ def backup_create(call: Call, name: str, init: bool, repo: str | None) -> None:
         if call.lacks_key:
             status = call.status()
             refuse_clear_text(repository.files, repository.backend, SNAPSHOTS, status, is_local=call.is_local)
-        cluster = RemoteCluster(partial(_over_http, call.node))
-        done = take_backup(
+        cluster = RemoteCluster(partial(_request_over_http, call.node))
+        result = take_backup(
             repository, cluster, RealClock(), name=name, init=init, config=call.config, progress=progress
         )
 
-    if done.archived and not done.has_log:
+    if result.archived and not result.has_log:
         call.note(f"{repository.location} has no log: only its backups can be restored, no time between them")
-    if done.repaired:
-        call.note(f"corrupt backups repaired: {len(done.repaired):,}")
-    call.show({**asdict(done), "time": time_text(done.time_ns)}, lambda: _text(done))
+    if result.repaired:
+        call.note(f"corrupt backups repaired: {len(result.repaired):,}")
+    call.show({**asdict(result), "time": time_text(result.time_ns)}, lambda: _summary_line(result))
 
 
-def _text(done: BackupResult) -> str:
-    name = f" ({done.name})" if done.name else ""
-    moved = f"{output.size(done.moved_bytes)} of {output.size(done.bytes)} moved"
+def _summary_line(result: BackupResult) -> str:
+    name = f" ({result.name})" if result.name else ""
+    moved = f"{output.size(result.moved_bytes)} of {output.size(result.bytes)} moved"
     return (
-        f"{done.id}{name}  {time_text(done.time_ns)}  {row_count(done.rows)}  {moved}, read back  "
-        f"{output.duration(done.seconds)}"
+        f"{result.id}{name}  {time_text(result.time_ns)}  {row_count(result.rows)}  {moved}, read back  "
+        f"{output.duration(result.seconds)}"
     )
 
 
-def _over_http(node: Endpoint, operation: str, inputs: Mapping[str, Any]) -> Mapping[str, Any]:
+def _request_over_http(node: Endpoint, operation: str, inputs: Mapping[str, Any]) -> Mapping[str, Any]:
     """Run one operation of `RemoteCluster` through the HTTP routes, which earlier releases have too."""
     if operation == "snapshot_read":
         first, path = inputs["offset"], f"/admin/snapshots/{inputs['id']}/files/{inputs['name']}"

@@ -214,15 +214,17 @@ def backup_copy(
         raise BadInput("--target-profile is empty", remedy="name a profile, or leave out the option")
 
     warnings: list[str] = []
-    for_target = call if target_key_file is None else replace(call, key_option=target_key_file)
+    target_call = call if target_key_file is None else replace(call, key_option=target_key_file)
     with (
         open_repository(call, repo) as source,
-        open_repository(for_target, local(target), may_be_new=True, profile=target_profile or "") as other,
+        open_repository(
+            target_call, local(target), may_be_new=True, profile=target_profile or ""
+        ) as destination,
         output.progress("copying", quiet=call.quiet) as advance,
     ):
-        done = copy(
+        result = copy(
             source,
-            other,
+            destination,
             time.time_ns,
             advance,
             backups_only=backups_only,
@@ -232,11 +234,16 @@ def backup_copy(
 
     for warning in warnings:
         output.remark(f"warning: {output.one_line(warning)}")
-    problems = [str(error) for error in done.problems]
-    body = {"log": done.log_files, "backups": done.backups, "moved_bytes": done.moved_bytes}
-    body |= {"newest": done.newest_backup, "wrong": problems, "place": done.location, "warnings": warnings}
-    text = f"{done.location} has {done.newest_backup or 'no backup'}; {output.size(done.moved_bytes)} moved: "
-    text += f"{counted(len(done.backups), 'backup')}, {counted(len(done.log_files), 'log file')}"
+    problems = [str(error) for error in result.problems]
+    body = {"log": result.log_files, "backups": result.backups, "moved_bytes": result.moved_bytes}
+    body |= {
+        "newest": result.newest_backup,
+        "wrong": problems,
+        "place": result.location,
+        "warnings": warnings,
+    }
+    text = f"{result.location} has {result.newest_backup or 'no backup'}; {output.size(result.moved_bytes)} moved: "
+    text += f"{counted(len(result.backups), 'backup')}, {counted(len(result.log_files), 'log file')}"
     call.show(body, lambda: "\n".join([text, *(f"WRONG {output.one_line(one)}" for one in problems)]))
-    if done.problems:
-        click.get_current_context().exit(exit_code_of(done.problems))
+    if result.problems:
+        click.get_current_context().exit(exit_code_of(result.problems))
