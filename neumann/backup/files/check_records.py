@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from neumann.backup.archive.targets import parse_time
 from neumann.backup.files.repository import CHECK, RECORDS, Records, RepositoryFiles
@@ -85,7 +85,7 @@ def read_checks(repository: RepositoryFiles) -> list[Check]:
 def checks_in(records: Records) -> list[Check]:
     """Convert check records to checks, newest first."""
     good, corrupt = records
-    checks = [Check(**{key: one[key] for key in Check._fields if key in one}) for one in good.values()]
+    checks = [_from_record(record) for record in good.values()]
     checks += [_failed(name, error.message) for name, error in corrupt.items()]
     return sorted(checks, key=lambda check: check.ended_ns, reverse=True)
 
@@ -105,7 +105,7 @@ def read_check(repository: RepositoryFiles, name: str) -> Check | None:
         record = repository.read_record(CHECK, name)
     except Corrupt as error:
         return _failed(name, error.message)
-    return Check(**{key: record[key] for key in Check._fields if key in record}) if record else None
+    return _from_record(record) if record else None
 
 
 def remove_checks(repository: RepositoryFiles, backup_ids: set[str]) -> None:
@@ -134,10 +134,15 @@ def blamed_tables(check: Check) -> frozenset[str]:
     return frozenset(_TABLE_NAME.findall(check.error))
 
 
+def _from_record(record: Mapping[str, Any]) -> Check:
+    return Check(**{key: record[key] for key in Check._fields if key in record})
+
+
 def _failed(name: str, error: str) -> Check:
     """Return the failed check that a corrupt record stands for. Its name gives the backup and the time."""
     parsed = _NAME.fullmatch(name)
-    return Check(parsed[2] if parsed else "", READ, _latest_time_of(name), error, "", 0, 0)
+    backup_id = parsed[2] if parsed else ""
+    return Check(backup_id, READ, _latest_time_of(name), error, timeline="", index=0, time_ns=0)
 
 
 def _latest_time_of(name: str) -> int:

@@ -56,7 +56,9 @@ def forget_log(repository: RepositoryFiles, listed: Collection[str], expiring: C
     `listed` has the sorted names in wal/. An end that was already lost is still reported.
     """
     recorded: _Extents = repository.read_unless_corrupt(LOG, EXTENT)
-    remaining, ends = _extents(listed, expiring), {}
+    remaining = _extents(listed, without=expiring)
+
+    ends = {}
     for timeline, (first, last) in recorded.items():
         if timeline in remaining:
             new_first, new_last = remaining[timeline]
@@ -92,16 +94,20 @@ def missing_log(repository: RepositoryFiles, listed: Collection[str]) -> list[Ar
 def _lost_ends(where: str, recorded: _Extents, present: _Extents) -> Iterator[ArchiveGap]:
     """Yield an error for each recorded end that the `present` log does not reach."""
     for timeline, (first, last) in recorded.items():
-        there, own = present.get(timeline), dict[str, object](timeline=timeline)
-        end = own | {END_OF: timeline}
-        if there is None:
-            yield ArchiveGap(f"{where}: the log of timeline {timeline} is gone", remedy=_REMEDY, detail=end)
-        if there is not None and there[0] > first:
+        detail: dict[str, object] = {"timeline": timeline}
+        end_detail = detail | {END_OF: timeline}
+        if timeline not in present:
+            text = f"{where}: the log of timeline {timeline} is gone"
+            yield ArchiveGap(text, remedy=_REMEDY, detail=end_detail)
+            continue
+
+        present_first, present_last = present[timeline]
+        if present_first > first:
             text = f"{where}: {timeline} began with {first}, and that file is gone"
-            yield ArchiveGap(text, remedy=_REMEDY, detail=own | {"path": f"{where}/{first}"})
-        if there is not None and there[1] < last:
+            yield ArchiveGap(text, remedy=_REMEDY, detail=detail | {"path": f"{where}/{first}"})
+        if present_last < last:
             text = f"{where}: {timeline} had {last}, and that file is gone"
-            yield ArchiveGap(text, remedy=_REMEDY, detail=end | {"path": f"{where}/{last}"})
+            yield ArchiveGap(text, remedy=_REMEDY, detail=end_detail | {"path": f"{where}/{last}"})
 
 
 def _extents(listed: Collection[str], without: Collection[str] = ()) -> _Extents:

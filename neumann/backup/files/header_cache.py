@@ -69,7 +69,8 @@ def open_log(
     `written` has the scans of sealed segments that the caller has just stored there, so that they need not be
     read either. `also_known` supplements the cache.
     """
-    files, directory = repository.files, f"{repository.location}/{names.WAL}"
+    files = repository.files
+    directory = f"{repository.location}/{names.WAL}"
     known = dict(also_known or {}) | known_files(repository)
 
     # The listing also saves a request for the size of each file.

@@ -56,14 +56,15 @@ def latest_backup(
         backups = sorted(backups, key=lambda backup: backup.published.time_ns, reverse=True)
 
     on_lineage = {backup.id for side in sides for backup in complete_on(side, backups)}
-    chosen = repository.find("latest", sorted(backups, key=lambda backup: backup.id not in on_lineage))
+    lineage_first = sorted(backups, key=lambda backup: backup.id not in on_lineage)
+    chosen = repository.find("latest", lineage_first)
     if not is_conflict:
         return Latest(chosen, tuple(warnings))
 
     side_names = " and ".join(str(side.timeline) for side in sides)
     listing = admin_command("backup-list", *repository_options(repository.location, repository.key_file))
     warning = (
-        f"the timelines {side_names} conflict, so `latest` means the most recent backup of any side, {chosen.id}; "
-        f"to see how to end the conflict, run {listing}"
+        f"the timelines {side_names} conflict, so `latest` means the most recent backup of any side, "
+        f"{chosen.id}; to see how to end the conflict, run {listing}"
     )
     return Latest(chosen, (warning,), is_conflict=True)

@@ -128,7 +128,8 @@ def shared_writes(catalog: Catalog, earlier: set[Timeline], named: set[Timeline]
     if not (unnamed := sorted(earlier.intersection(catalog.histories) - named)):
         return {}
 
-    before, after = _latest_sides(catalog, earlier), _latest_sides(catalog, earlier | named)
+    before = _latest_sides(catalog, earlier)
+    after = _latest_sides(catalog, earlier | named)
     dropped = {
         timeline: _dropped_writes(catalog, catalog.histories[timeline], before, after) for timeline in unnamed
     }
@@ -159,7 +160,9 @@ def _dropped_writes(
         for stretch in timelines.stretches(retired)
     )
     found = {writes_in(catalog, span) for span in spans}
-    return next((stretch for stretch in (Writes.SOME, Writes.UNKNOWN) if stretch in found), Writes.NONE)
+    if Writes.SOME in found:
+        return Writes.SOME
+    return Writes.UNKNOWN if Writes.UNKNOWN in found else Writes.NONE
 
 
 def open_timelines(repository: RepositoryFiles) -> Catalog:

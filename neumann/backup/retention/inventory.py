@@ -79,50 +79,41 @@ def take(
     """
     backups = repository.backups() if backups is None else backups
     catalog = with_histories(catalog or open_log(repository), backups)
-    if len(clusters := sorted(catalog.cluster_ids())) > 1:
-        every = " and ".join(cluster.hex() for cluster in clusters)
-        raise WrongHistory(
-            f"{repository.location} has files of {len(clusters)} clusters: {every}",
-            remedy="give each cluster its own repository",
-        )
+    _require_one_cluster(repository, catalog)
 
     checks = read_checks(repository) if checks is None else checks
     losses = read_losses(repository)
     by_timeline = _timeline_items(catalog, backups)
     if not by_timeline:
         raise NotFound(f"{repository.location} has no backup and no log", remedy="check the location")
-    known = {str(timeline): timeline for timeline, item in by_timeline.items() if not item.ended}
-    highest = (list(known.values()) or list(by_timeline))[-1]
-    cluster_timeline = known.get(running.checked_timeline(catalog)) or _latest_timeline(catalog) or highest
+    cluster_timeline = _cluster_timeline(catalog, by_timeline, running)
 
     foreign = {
         backup.id: error
         for backup in backups
         if backup.manifest is not None and (error := contradiction(catalog, backup.manifest)) is not None
     }
-    begun, marks = repository.records(BEGUN), repository.records(MARKED)
-    corrupt = [*begun.corrupt.values(), *marks.corrupt.values()]
+    begun = repository.records(BEGUN)
+    marks = repository.records(MARKED)
     records = BackupRecords(repository, checks, losses.backups, Marked.of(marks).corrupt)
-    verdicts = {
-        one.id: records.verdict(one, contradiction=foreign[one.id].message if one.id in foreign else "")
-        for one in backups
-    }
-    return Inventory(
-        backups,
-        checks,
-        Contents(
-            by_timeline,
-            cluster_timeline,
-            _backup_items(repository, backups, verdicts, cluster_timeline),
-            _segment_items(catalog, losses),
-            next((str(error) for error in corrupt), _suspension_reason(catalog, running)),
-            _conflict_reason(repository, catalog, cluster_timeline),
-            _fencing_segments(catalog, list(by_timeline), cluster_timeline),
-            repository_options(repository.location, repository.key_file),
-        ),
-        foreign,
-        verdicts,
+    verdicts = {}
+    for backup in backups:
+        message = foreign[backup.id].message if backup.id in foreign else ""
+        verdicts[backup.id] = records.verdict(backup, contradiction=message)
+
+    # A corrupt record of a backup in progress, or of files marked for deletion, suspends retention.
+    record_errors = [*begun.corrupt.values(), *marks.corrupt.values()]
+    contents = Contents(
+        timelines=by_timeline,
+        own=cluster_timeline,
+        backups=_backup_items(repository, backups, verdicts, cluster_timeline),
+        segments=_segment_items(catalog, losses),
+        suspended=next(map(str, record_errors), _suspension_reason(catalog, running)),
+        conflict=_conflict_reason(repository, catalog, cluster_timeline),
+        fences=_fencing_segments(catalog, list(by_timeline), cluster_timeline),
+        options=repository_options(repository.location, repository.key_file),
     )
+    return Inventory(backups, checks, contents, foreign, verdicts)
 
 
 def name_of(repository: RepositoryFiles, backup: Backup) -> str:
@@ -157,6 +148,27 @@ def state_ns(backup: Backup) -> int:
         return 0
     newest = manifest.history.records[-1]
     return newest.time_ns if manifest.point == manifest.history.base else manifest.time_ns
+
+
+def _require_one_cluster(repository: RepositoryFiles, catalog: Catalog) -> None:
+    clusters = sorted(catalog.cluster_ids())
+    if len(clusters) > 1:
+        cluster_ids = " and ".join(cluster.hex() for cluster in clusters)
+        raise WrongHistory(
+            f"{repository.location} has files of {len(clusters)} clusters: {cluster_ids}",
+            remedy="give each cluster its own repository",
+        )
+
+
+def _cluster_timeline(catalog: Catalog, items: Mapping[Timeline, TimelineItem], running: Running) -> Timeline:
+    """Choose the cluster's timeline: the running one, or else that of `latest`, or else the highest.
+
+    The running timeline counts only if it is live, that is, neither fenced nor retired. The highest is taken
+    from the live ones, if there are any.
+    """
+    live = {str(timeline): timeline for timeline, item in items.items() if not item.ended}
+    highest = (list(live.values()) or list(items))[-1]
+    return live.get(running.checked_timeline(catalog)) or _latest_timeline(catalog) or highest
 
 
 def _latest_timeline(catalog: Catalog) -> Timeline | None:
@@ -196,8 +208,8 @@ def _conflict_reason(repository: RepositoryFiles, catalog: Catalog, cluster_time
 
     options = repository_options(repository.location, repository.key_file)
     cause = (
-        f"timeline {cluster_timeline} conflicts with {' and '.join(map(str, others))}, and each may have writes that the "
-        "other lacks"
+        f"timeline {cluster_timeline} conflicts with {' and '.join(map(str, others))}, "
+        "and each may have writes that the other lacks"
     )
     return f"{cause}; {timelines.conflict_with(catalog, cause, cluster_timeline, others).remedy(options)}"
 
@@ -223,25 +235,26 @@ def _timeline_items(catalog: Catalog, backups: Sequence[Backup]) -> dict[Timelin
     for backup in backups:
         if backup.manifest is not None:
             times[backup.manifest.history.timeline].append(state_ns(backup))
-
-    items = {}
     lineages = timelines.lineages_in(catalog)
     for lineage, successor in pairwise(lineages):
         # The last readable frame may be much older than the real end, and an I/O error may be transient.
         # So assume that such a timeline was active until the next one was created.
         if _has_unusable_end(catalog, lineage.timeline):
             times[lineage.timeline].append(successor.made_ns)
+
+    items = {}
     for lineage in lineages:
-        newest, timeline = lineage.history.records[-1], lineage.timeline
+        timeline = lineage.timeline
+        record = lineage.history.records[-1]
         items[timeline] = TimelineItem(
-            timeline,
-            newest.parent,
-            newest.fork_index,
-            newest.base_index,
-            lineage.made_ns,
-            lineage.ended_ns is not None or timeline in catalog.retired,
-            max([last_time_ns(catalog, timeline), *times[timeline]]),
-            not _has_fork(catalog, newest),
+            timeline=timeline,
+            parent=record.parent,
+            fork_index=record.fork_index,
+            base_index=record.base_index,
+            made_ns=lineage.made_ns,
+            ended=lineage.ended_ns is not None or timeline in catalog.retired,
+            last_time_ns=max([last_time_ns(catalog, timeline), *times[timeline]]),
+            is_detached=not _has_fork(catalog, record),
         )
     return items
 
@@ -292,19 +305,20 @@ def _backup_items(
     pins = read_pins(repository)
     items = []
     for backup in backups:
-        manifest, time_ns = backup.manifest, state_ns(backup)
+        manifest = backup.manifest
+        time_ns = state_ns(backup)
         if manifest is None and not repository.files.exists(f"{backup.published.path}/{names.MANIFEST}"):
             time_ns = _time_bound_ns(backup, backups)
         verdict = verdicts[backup.id]
         items.append(
             BackupItem(
-                name_of(repository, backup),
-                cluster_timeline if manifest is None else manifest.history.timeline,
-                backup.published.index,
-                time_ns,
-                verdict.state not in (State.INCOMPLETE, State.FOREIGN),
-                verdict.is_verified,
-                pins.get(backup.id, 0),
+                name=name_of(repository, backup),
+                timeline=cluster_timeline if manifest is None else manifest.history.timeline,
+                index=backup.published.index,
+                time_ns=time_ns,
+                complete=verdict.state not in (State.INCOMPLETE, State.FOREIGN),
+                verified=verdict.is_verified,
+                pinned_until_ns=pins.get(backup.id, 0),
             )
         )
     return items

@@ -140,17 +140,12 @@ def record_as_leader(
 
     Replaces a corrupt record. Raises Corrupt if a default would replace a record that is only unreadable.
     """
-    record, explicit = config_record(cluster_id, config), configured(config)
+    record = config_record(cluster_id, config)
+    explicit = configured(config)
     defaults = {key: record["backup"][key] for key in _KEEP_KEYS if key not in explicit}
 
-    stored: Mapping[str, Any] = {}
-    corruption = ""
-    try:
-        stored = repository.read_record(CLUSTER, CONFIG)
-    except Corrupt as error:
-        if defaults and is_unreadable(error):  # It may be intact, and have longer limits.
-            raise
-        corruption = error.message
+    # An unreadable record may be intact, and have longer limits than the defaults.
+    stored, corruption = _read_for_update(repository, must_be_readable=bool(defaults))
 
     # Decide which limits to record: those that this node wants, as far as the other voters allow.
     wanted = {key: limit.value for key, limit in _fill_in_limits(explicit, stored).items()}
@@ -182,6 +177,16 @@ def record_as_leader(
             corruption,
         )
     return after != wanted
+
+
+def _read_for_update(repository: RepositoryFiles, *, must_be_readable: bool) -> tuple[Mapping[str, Any], str]:
+    """Return the stored record and "", or an empty record and the description of its corruption."""
+    try:
+        return repository.read_record(CLUSTER, CONFIG), ""
+    except Corrupt as error:
+        if must_be_readable and is_unreadable(error):
+            raise
+        return {}, error.message
 
 
 def _held_back(

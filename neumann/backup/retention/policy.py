@@ -173,10 +173,9 @@ def plan(contents: Contents, keep: Keep) -> RetentionPlan:
     # Turn each limit into a cutoff time, counted back from the newest verified backup.
     newest_ns = verified[0].time_ns
     times = [backup.time_ns for backup in newest_first if backup.complete and backup.time_ns <= newest_ns]
-    limits = keep.snapshot_days, keep.full_days, keep.weekly_days
-    all_since_ns, daily_since_ns, weekly_since_ns = (
-        _days_before(times, days, keep.gap_ns) for days in limits
-    )
+    all_since_ns = _days_before(times, keep.snapshot_days, keep.gap_ns)
+    daily_since_ns = _days_before(times, keep.full_days, keep.gap_ns)
+    weekly_since_ns = _days_before(times, keep.weekly_days, keep.gap_ns)
     since_ns = min(all_since_ns, daily_since_ns)
     if reason := contents.suspended or _other_running_reason(contents, since_ns) or contents.conflict:
         return _keep_all(contents, since_ns, reason)
@@ -363,7 +362,8 @@ def _window_starts(contents: Contents, kept: Container[str], since_ns: int) -> l
 
     An index is *reached* if unbroken log leads to it from a verified backup, and both are `kept`. A backup at
     such an index is redundant. Any other backup begins a window if log continues from it, on its own timeline
-    or on a descendant, or if it is the recent first backup of a restored timeline.
+    or on a descendant. So does the first backup of a restored timeline from `since_ns` on, if that timeline
+    has kept log or the backup is its initial state.
     """
     backups = _complete_backups(contents)
     log = _unbroken_log(segment for segment in contents.segments if segment.name in kept)
@@ -426,7 +426,10 @@ def _unbroken_log(segments: Iterable[SegmentItem]) -> dict[Timeline, list[range]
 
 def _window(log_ranges: Iterable[range], index: int) -> range:
     """Return the indexes that these ranges of log can restore from the state at `index`, including itself."""
-    return range(index, next((run.stop for run in log_ranges if index + 1 in run), index + 1))
+    for entries in log_ranges:
+        if index + 1 in entries:
+            return range(index, entries.stop)
+    return range(index, index + 1)
 
 
 def _recent_timelines(contents: Contents, since_ns: int) -> list[Timeline]:

@@ -80,7 +80,8 @@ def _summary_line(result: BackupResult) -> str:
 def _request_over_http(node: Endpoint, operation: str, inputs: Mapping[str, Any]) -> Mapping[str, Any]:
     """Run one operation of `RemoteCluster` through the HTTP routes, which earlier releases have too."""
     if operation == "snapshot_read":
-        first, path = inputs["offset"], f"/admin/snapshots/{inputs['id']}/files/{inputs['name']}"
+        first = inputs["offset"]
+        path = f"/admin/snapshots/{inputs['id']}/files/{inputs['name']}"
         data, size = node.read(path, first, first + inputs["length"] - 1)
         return {"data": data, "size": size}
 

@@ -43,7 +43,8 @@ def key_change(call: Call, new_file: str, repo: str | None) -> None:
     with open_repository(call, repo) as repository:
         if not call.key_file:
             raise WrongKey(f"{repository.location} is not encrypted", remedy="convert it with backup-copy")
-        location, new_path = repository.location, settings.absolute(new_file)
+        location = repository.location
+        new_path = settings.absolute(new_file)
         copies = sorted(record["place"] for record in repository.records(COPY).good.values())
         repository.files.change_key(location, call.key_file, new_path)
 

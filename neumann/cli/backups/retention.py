@@ -17,7 +17,7 @@ from neumann.backup import listing, manage
 from neumann.backup.archive.log_check import exit_code_of
 from neumann.backup.archive.running import NOT_RUNNING
 from neumann.backup.archive.targets import parse_time
-from neumann.backup.copy import copy
+from neumann.backup.copy import CopyResult, copy
 from neumann.backup.expire import Expiry
 from neumann.backup.expire import expire as run_expire
 from neumann.backup.files import retire
@@ -127,16 +127,25 @@ def backup_pin(call: Call, wanted: str, until: str | None, remove: bool, repo: s
     """Keep a backup regardless of its age. Exits 10 if there is no such backup."""
     if remove and until:
         raise BadInput("--until and --remove are mutually exclusive")
-    until_ns = None if until is None else parse_time(f"{until} 00:00Z" if _DATE.fullmatch(until) else until)
+    until_ns = None if until is None else _parse_date_or_time(until)
 
     with open_repository(call, repo) as repository:
         running = running_timeline(call) if wanted == "latest" else NOT_RUNNING
-        pin = None if remove else manage.pin(repository, wanted, until_ns, running)
-        backup_id = manage.unpin(repository, wanted, running) if pin is None else pin.id
+        if remove:
+            pin = None
+            backup_id = manage.unpin(repository, wanted, running)
+        else:
+            pin = manage.pin(repository, wanted, until_ns, running)
+            backup_id = pin.id
 
     end = "you unpin it" if until_ns is None else time_text(until_ns, 0)
-    text = f"{backup_id} is {'not pinned' if remove else f'pinned until {end}'}"
-    call.show({"id": backup_id, "pinned": listing.pin_json(pin)}, lambda: text)
+    state = "not pinned" if remove else f"pinned until {end}"
+    call.show({"id": backup_id, "pinned": listing.pin_json(pin)}, lambda: f"{backup_id} is {state}")
+
+
+def _parse_date_or_time(text: str) -> int:
+    """Parse a time into nanoseconds. A bare date means the start of that day in UTC."""
+    return parse_time(f"{text} 00:00Z" if _DATE.fullmatch(text) else text)
 
 
 @subcommand("backup-delete")
@@ -174,11 +183,17 @@ def timeline_retire(call: Call, wanted: tuple[str, ...], undo: bool, repo: str |
     `latest` would or might also lose writes of a timeline that was retired earlier. To change sides, --undo
     that retirement first. To discard both sides, name both.
     """
-    running, now_ns = running_timeline(call, is_guard=not undo).timeline, time.time_ns()
-    with open_repository(call, repo) as there:
-        done = retire.reinstate(there, wanted) if undo else retire.retire(there, wanted, now_ns, running)
-    body = {"timelines": [str(timeline) for timeline in done], "retired": not undo}
-    call.show(body, lambda: f"{'reinstated' if undo else 'retired'} timeline {', '.join(map(str, done))}")
+    running = running_timeline(call, is_guard=not undo).timeline
+    now_ns = time.time_ns()
+    with open_repository(call, repo) as repository:
+        if undo:
+            timelines = retire.reinstate(repository, wanted)
+        else:
+            timelines = retire.retire(repository, wanted, now_ns, running)
+
+    ids = [str(timeline) for timeline in timelines]
+    action = "reinstated" if undo else "retired"
+    call.show({"timelines": ids, "retired": not undo}, lambda: f"{action} timeline {', '.join(ids)}")
 
 
 @subcommand("backup-copy")
@@ -234,16 +249,27 @@ def backup_copy(
 
     for warning in warnings:
         output.remark(f"warning: {output.one_line(warning)}")
+    _show_copy(call, result, warnings)
+    if result.problems:
+        click.get_current_context().exit(exit_code_of(result.problems))
+
+
+def _show_copy(call: Call, result: CopyResult, warnings: list[str]) -> None:
     problems = [str(error) for error in result.problems]
-    body = {"log": result.log_files, "backups": result.backups, "moved_bytes": result.moved_bytes}
-    body |= {
+    body = {
+        "log": result.log_files,
+        "backups": result.backups,
+        "moved_bytes": result.moved_bytes,
         "newest": result.newest_backup,
         "wrong": problems,
         "place": result.location,
         "warnings": warnings,
     }
-    text = f"{result.location} has {result.newest_backup or 'no backup'}; {output.size(result.moved_bytes)} moved: "
-    text += f"{counted(len(result.backups), 'backup')}, {counted(len(result.log_files), 'log file')}"
-    call.show(body, lambda: "\n".join([text, *(f"WRONG {output.one_line(one)}" for one in problems)]))
-    if result.problems:
-        click.get_current_context().exit(exit_code_of(result.problems))
+
+    summary = (
+        f"{result.location} has {result.newest_backup or 'no backup'}; "
+        f"{output.size(result.moved_bytes)} moved: "
+        f"{counted(len(result.backups), 'backup')}, {counted(len(result.log_files), 'log file')}"
+    )
+    problem_lines = [f"WRONG {output.one_line(problem)}" for problem in problems]
+    call.show(body, lambda: "\n".join([summary, *problem_lines]))

@@ -50,9 +50,8 @@ def snapshot_list(call: Call, directory: str | None) -> None:
     else:
         with open_backends() as files:
             path = sources.directory(files, local(directory), "--dir")
-            snapshots = [
-                listing.summary(p) for p in without_deleted(files, path, list_published(files, path))
-            ]
+            published = without_deleted(files, path, list_published(files, path))
+            snapshots = [listing.summary(copy) for copy in published]
     call.show({"snapshots": snapshots}, lambda: _list_text(snapshots))
 
 
