@@ -10,6 +10,8 @@ Terms:
     probe                The leader's periodic check of its repository (node/protection/probe.py).
 
 repository.py     the layout of a repository; access.py opens one
+record_format.py  encodes and decodes a record
+foreign_files.py  tells a backup's files from those of other programs
 header_cache.py   caches the headers of log files
 check_records.py  the records of verifications and drills
 copy_records.py   the records of copies to other repositories

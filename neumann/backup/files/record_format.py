@@ -1,0 +1,41 @@
+"""Encodes and decodes the records of a repository: the JSON files under records/. No I/O.
+
+A record is a JSON object with two fields beside its body. `record` is its own name, which exposes a file that
+is stored under another one. `crc32c` is the checksum of all other fields.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from neumann.errors import Corrupt
+from neumann.format.checksum import crc32c
+
+DELETE_RECORD_ADVICE = "delete it, which loses what it records, such as a pin; a restore does not need it"
+_REMEDY = f"replace the file from a copy; or {DELETE_RECORD_ADVICE}"
+
+
+def encode_record(label: str, body: Mapping[str, object]) -> bytes:
+    """Serialize a record with its `label`, which is `<kind>/<name>`, and a checksum."""
+    labeled = {"record": label, **body}
+    checksum = crc32c(json.dumps(labeled, ensure_ascii=False).encode())
+    return json.dumps({**labeled, "crc32c": checksum}, ensure_ascii=False, indent=1).encode() + b"\n"
+
+
+def decode_record(label: str, data: bytes, where: str) -> dict[str, Any]:
+    """Return the body of a record. Raises Corrupt unless it is intact and has the expected `label`."""
+    try:
+        body = json.loads(data)
+        stored_label = body.pop("record")
+        del body["crc32c"]
+    except (ValueError, AttributeError, KeyError, TypeError) as error:
+        raise Corrupt(f"{where} is corrupt: it is not a valid record", remedy=_REMEDY) from error
+
+    # Encoding the body again recomputes the checksum.
+    if encode_record(stored_label, body) != data:
+        raise Corrupt(f"{where} is corrupt: checksum mismatch", remedy=_REMEDY)
+    if stored_label != label:
+        raise Corrupt(f"{where} is corrupt: it is the record {stored_label}", remedy=_REMEDY)
+    return dict(body)
