@@ -10,7 +10,7 @@ from neumann.backup.files.access import opened
 from neumann.backup.files.repository import CLUSTER
 from neumann.backup.remote import RemoteCluster
 from neumann.backup.take import take_backup
-from neumann.cli.backups.backup import _over_http
+from neumann.cli.backups.backup import _request_over_http
 from neumann.cli.call import Call
 from neumann.cli.http_client import Endpoint, describe_cluster
 from neumann.cli.rows.node_rows import NodeRows
@@ -30,7 +30,7 @@ async def back_up_by_rpc(web, repository):
 
 async def back_up_by_http(web, repository):
     def work():
-        cluster = RemoteCluster(partial(_over_http, Endpoint(web.url, timeout_s=60)))
+        cluster = RemoteCluster(partial(_request_over_http, Endpoint(web.url, timeout_s=60)))
         with opened(str(repository), "") as (env, files):
             return take_backup(files, cluster, env.clock)
 
