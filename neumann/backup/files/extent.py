@@ -30,8 +30,10 @@ def note_log(repository: RepositoryFiles, *, is_checked: bool = False) -> None:
     ends = _extents(repository.files.list(f"{repository.location}/{names.WAL}"))
     try:
         known: _Extents = {} if is_checked else repository.read_unless_corrupt(LOG, EXTENT)
-    except Corrupt:  # The record may name a lost end, so keep it. Checks and copies report it.
-        return  # Backups continue.
+    except Corrupt:
+        # The unreadable record may name a lost end, so keep it. Checks and copies report it, and backups
+        # continue.
+        return
 
     for timeline, recorded in known.items():
         both = [*recorded, *ends.get(timeline, ())]

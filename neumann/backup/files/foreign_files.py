@@ -33,8 +33,8 @@ def has_only_foreign_files(files: Files, path: str) -> bool:
 def _belongs_to_backup(name: str) -> bool:
     """Return whether this is a backup's file or directory, even if another program has packed it.
 
-    A packed backup is damaged, and not deleted. A sidecar, such as `manifest.sha256`, does not count, because
-    it holds none of the backup's data.
+    A packed backup must be reported as damaged, and not be taken for a deleted one. A sidecar, such as
+    `manifest.sha256`, does not count, because it holds none of the backup's data.
     """
     unpacked = _PACKING_SUFFIXES.sub("", name)
     return is_backup_file(unpacked) or names.parse_snapshot(unpacked) is not None

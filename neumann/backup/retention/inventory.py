@@ -1,8 +1,8 @@
 """Takes the inventory of a repository, which is the input of the retention policy (policy.py).
 
 `take` reads manifests, records, and the end of each timeline's log. It describes each timeline, backup and
-log file as a plain item, and looks for reasons to suspend retention. backup/archive/__init__.py defines
-catalog, lineage and fork.
+log file as a plain item, and looks for reasons to suspend retention. The `Catalog` is a view of the archived
+log. A lineage is a timeline with its ancestors, and a fork is the entry at which a timeline left its parent.
 
 I/O errors propagate, so a failed listing never looks like a repository without backups.
 """

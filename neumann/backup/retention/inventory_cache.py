@@ -48,8 +48,7 @@ class InventoryCache:
         self._checks: dict[str, list[Any]] = record.get("checks", {})
 
     def take(self, catalog: Catalog) -> Inventory:
-        """Take the inventory as `inventory.take` does, except that backups lack the fields of their
-        records."""
+        """Take the inventory as `inventory.take` does. The backups lack the fields of their records."""
         repository = self._repository
         if not self._is_used:
             self._manifests.clear()

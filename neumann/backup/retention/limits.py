@@ -180,7 +180,10 @@ def record_as_leader(
 
 
 def _read_for_update(repository: RepositoryFiles, *, must_be_readable: bool) -> tuple[Mapping[str, Any], str]:
-    """Return the stored record and "", or an empty record and the description of its corruption."""
+    """Return the stored record and "", or an empty record and the description of its corruption.
+
+    With `must_be_readable`, raises Corrupt for a record that could not be read.
+    """
     try:
         return repository.read_record(CLUSTER, CONFIG), ""
     except Corrupt as error:

@@ -363,7 +363,8 @@ def _window_starts(contents: Contents, kept: Container[str], since_ns: int) -> l
     An index is *reached* if unbroken log leads to it from a verified backup, and both are `kept`. A backup at
     such an index is redundant. Any other backup begins a window if log continues from it, on its own timeline
     or on a descendant. So does the first backup of a restored timeline from `since_ns` on, if that timeline
-    has kept log or the backup is its initial state.
+    has kept log or the backup is its initial state. No backup is needed where the kept log leads to it from
+    the cluster's empty first state.
     """
     backups = _complete_backups(contents)
     log = _unbroken_log(segment for segment in contents.segments if segment.name in kept)
@@ -467,8 +468,7 @@ def _recency(backup: BackupItem) -> tuple[int, int]:
 
 
 def _preference(backup: BackupItem) -> tuple[bool, int]:
-    """Rank verified backups highest, and then newer ones. On one lineage, the index decides which is
-    newer."""
+    """Rank verified backups highest, then newer ones. On one lineage, the higher index is the newer."""
     return backup.verified, backup.index
 
 
