@@ -1,4 +1,4 @@
-"""What works without a running node.
+"""Operations on repositories and data directories that need no running node.
 
 repository.py  the public `Repository`
 past.py        the rows at a point in time

@@ -1,7 +1,11 @@
-"""Reads a past state without a copy of its backup: only the blocks that are needed are fetched.
+"""Reads a past state "in place": straight from the repository, without a copy of its backup.
 
-A backup is not verified in advance, so corruption shows only when a block is read. `BackupRows` then rebuilds
-the same rows from an older backup and the log, and its reader continues as if nothing had happened.
+A past state is a backup plus the archived log after it. `InPlaceReader` opens the backup's table files so
+that only the needed blocks are fetched, and replays the log on top. Diffs, histories and
+`Repository.open_at(download=False)` read this way.
+
+The backup is not verified in advance, so corruption shows only when a block is read. `BackupRows` then
+rebuilds the same rows from an older backup and the log, and the read continues as if nothing had happened.
 """
 
 from __future__ import annotations
@@ -35,7 +39,10 @@ _CACHE_BYTES = 64 * 1024 * 1024
 
 
 class InPlaceReader:
-    """Reads the backups in the source of a plan. What it returns needs the backends of `env`."""
+    """Opens backups and replays the log, in the repository that a restore plan reads.
+
+    The table files and views that it returns keep reading through the backends of `env`.
+    """
 
     def __init__(self, env: Env, plan: Plan) -> None:
         self.env = env
@@ -44,21 +51,29 @@ class InPlaceReader:
         self._open_tables = WeakValueDictionary[str, Table]()
 
     def open(self, backup: Snapshot) -> list[Table]:
-        """Open a backup's table files, which reads their indexes. There is no fallback: this and any later
-        read raise Corrupt or FileNotFoundError if the backup is corrupt."""
+        """Open a backup's table files, which reads their indexes.
+
+        If the backup is corrupt, this call or a later read raises Corrupt or FileNotFoundError. For a
+        fallback to an older backup, use `BackupRows`.
+        """
         files = self.env.backends
         paths = {ref: table_path(files, backup.directory, ref.digest) for ref in backup.manifest.tables}
+
+        # Refuse files that are in cold storage, and so cannot be read now.
         require_warm(files, [path for path in paths.values() if is_cold(files, path)])
         try:
             return [self._table(path, ref) for ref, path in paths.items()]
-        except ColdObject:  # the listing did not show it
+        except ColdObject:  # The listing did not show that this file is cold, so check them all.
             require_warm(files, find_cold(files, [*paths.values()]))
             raise
 
     def replay(
         self, path: RecoveryPath, base: Sequence[SortedRows], progress: Progress | None = None
     ) -> tuple[View, Manifest]:
-        """The rows and the manifest at the cut. `base` has the rows of the path's snapshot."""
+        """Replay the log of `path`, and return the rows and the manifest at its end.
+
+        `base` holds the rows of the snapshot at which the path starts.
+        """
         with scratch_directory() as directory:
             replay = Replay(
                 self.env.disk, directory, path.snapshot.manifest, path.stretches, self.cache, base
@@ -67,6 +82,7 @@ class InPlaceReader:
             return replay.view(), manifest
 
     def _table(self, path: str, ref: TableRef) -> Table:
+        """Open a table file, or reuse it if it is still open."""
         if (table := self._open_tables.get(path)) is None:
             opener = _Opener(self.env.backends)
             table = self._open_tables[path] = UnverifiedTable(opener, path, ref, self.cache)
@@ -74,6 +90,8 @@ class InPlaceReader:
 
 
 class _Opener:
+    """Opens plain local files directly, and others through a cache of the byte ranges that were read."""
+
     def __init__(self, files: Files) -> None:
         self._files = files
 
@@ -84,17 +102,20 @@ class _Opener:
 
 
 class BackupRows:
-    """The rows of one backup, as `SortedRows`. Any thread may read them.
+    """The rows of one backup, with a fallback if its files turn out to be corrupt or missing.
 
-    A read raises Corrupt only if no older backup and the log lead to these rows either.
+    This implements `SortedRows`, so a `View` can use the whole backup like one table file. The protocol's
+    `mark` is a key's fingerprint, which is not needed here. Any thread may read the rows.
+
+    A read raises Corrupt only if the rows cannot be rebuilt from an older backup and the log either.
     """
 
     def __init__(self, reader: InPlaceReader, backup: Snapshot) -> None:
         self._reader = reader
         self._backup = backup
-        self._source = backup
-        self._corrupt: dict[str, str] = {}
-        self._lock = Mutex()
+        self._source = backup  # The backup whose files `_view` reads: an older one after a rebuild.
+        self._corrupt: dict[str, str] = {}  # The error of each corrupt backup, by directory.
+        self._lock = Mutex()  # Allows one rebuild at a time.
         try:
             self._view = View({}, (), reader.open(backup))
         except (Corrupt, FileNotFoundError) as error:
@@ -128,7 +149,7 @@ class BackupRows:
         cached_blocks: int = 0,
         may_block: bool = True,
     ) -> Iterator[Columns]:
-        """After corruption, the scan resumes at the first row that it has not yielded."""
+        """Yield a key range in runs of rows. After a rebuild, resume at the first row not yet yielded."""
         assert may_block
         while True:
             view = self._view
@@ -141,13 +162,17 @@ class BackupRows:
                 self._replace(view, error, partial(_first_run, start, stop, reverse, blocks_per_read))
 
     def _replace(self, failed: View, error: Exception, failed_read: Callable[[View], object]) -> None:
+        """Replace the `failed` view with a rebuilt one, unless another thread has done so already."""
         with self._lock, self._reader.plan:  # Leaving the plan ends its threads.
             if self._view is failed:
                 self._view = self._rebuild(error, failed_read)
 
     def _rebuild(self, error: Exception, failed_read: Callable[[View], object]) -> View:
-        """Replay from an older backup. Backups share table files, so the read that failed is tried on each
-        one before its replay."""
+        """Return a view of the same rows, replayed from an older backup.
+
+        Backups share table files, so an older one may have the same corruption. `failed_read` repeats the
+        read that raised `error`, and is tried on each candidate before its replay.
+        """
         source = self._source
         corruption = f"{source.kind} {source.directory} is corrupt: {error}"
         corrupt = {**self._corrupt, source.directory: str(error)}
@@ -156,6 +181,7 @@ class BackupRows:
                 path = self._path_without(corrupt)
             except (ArchiveGap, BeyondArchive, NotFound, WrongHistory) as refusal:  # the backup has vanished
                 raise Corrupt(corruption, remedy=f"copy it again; without it: {refusal}") from refusal
+
             source = path.snapshot
             try:
                 older = self._reader.open(source)
@@ -166,11 +192,13 @@ class BackupRows:
                     raise
                 corrupt[source.directory] = str(again)
                 continue
+
             _log.warning("%s; its rows are rebuilt from %s and the log", corruption, _name(source))
             self._source, self._corrupt = source, corrupt
             return view
 
     def _path_without(self, corrupt: dict[str, str]) -> RecoveryPath:
+        """Find a recovery path to this backup's index that starts at none of the `corrupt` backups."""
         plan, manifest = self._reader.plan, self._backup.manifest
         request = replace(
             plan.request,

@@ -1,4 +1,9 @@
-"""`PastState`: the rows at a point in time, read-only and without a node."""
+"""`PastState` reads the rows of one point in time, without a node.
+
+The `open_*` functions create one from a repository (`open_downloaded`, `open_in_place`), a published snapshot
+(`open_snapshot`) or a data directory (`open_newest`). A repository is read by a restore `Plan`, which names
+the backup and the log that lead to the recovery target.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ _ATTEMPTS = 3
 
 @contextmanager
 def _reading() -> Iterator[None]:
+    """Raise StorageFailed in place of an OSError from reading a table file."""
     try:
         yield
     except OSError as error:
@@ -140,7 +146,7 @@ class PastState:
         return result
 
     def source(self) -> ViewSource:
-        """The rows in the form that `export` writes."""
+        """Return the rows in the form that `export` writes."""
         return ViewSource(self._rows, self._history, self.time_ns)
 
     @property
@@ -154,7 +160,7 @@ class PastState:
 def query_without_logging(
     state: PastState, sql: str, params: Params, rows_max: int | None, interrupt: Callable[[], None]
 ) -> QueryResult:
-    """`PastState.query` for a caller that shows the warnings itself."""
+    """Run `PastState.query` for a caller that shows the warnings itself."""
     rows_max = LimitsConfig().query_rows_max if rows_max is None else rows_max
     if rows_max < 1:
         raise BadInput(f"rows_max must be at least 1, not {rows_max}")
@@ -162,7 +168,7 @@ def query_without_logging(
 
 
 def check_same_cluster(disk: Disk, root: str, plan: Plan) -> None:
-    """WrongHistory unless the plan reads the cluster of this data directory (R11)."""
+    """Raise WrongHistory unless the plan's repository belongs to the cluster of the data directory `root`."""
     archived = plan.path.cut.history.cluster_id
     own = read_identity(disk, Paths(root)).cluster_id if disk.exists(Paths(root).identity) else b""
     if own != archived:
@@ -174,7 +180,10 @@ def check_same_cluster(disk: Disk, root: str, plan: Plan) -> None:
 
 
 def open_downloaded(env: Env, plan: Plan, progress: Progress | None) -> PastState:
-    """The rows at the plan's target, from a copy of its backup. The open files outlive their directory."""
+    """Open the state at the plan's target, from a copy of its backup in a temporary directory.
+
+    The directory is removed on return. Its table files stay readable, because they are open.
+    """
     with scratch_directory() as directory:
         needed, free = bytes_to_replay(env, plan.path, directory), env.disk.free_bytes(directory)
         if needed > free:
@@ -182,14 +191,17 @@ def open_downloaded(env: Env, plan: Plan, progress: Progress | None) -> PastStat
                 f"{directory} has {free} bytes free and {needed} are needed",
                 remedy="free disk space, set TMPDIR to a directory on another disk, or pass download=False",
             )
+
         plan, _ = copy_base(env, plan, directory, root=directory)
         manifest = replay_into(env.disk, plan, directory, progress)
         return _open(env.disk, directory, manifest, plan.path.target.time_ns)
 
 
 def open_in_place(env: Env, plan: Plan, progress: Progress | None) -> PastState:
-    """The rows at the plan's target. Later reads connect to the repository again. Those connections end when
-    the rows are released."""
+    """Open the state at the plan's target, and leave its backup in the repository (see in_place.py).
+
+    Later reads connect to the repository again. Those connections end when the rows are released.
+    """
     reader = InPlaceReader(env, plan)
     view, manifest = reader.replay(plan.path, [BackupRows(reader, plan.path.snapshot)], progress)
     weakref.finalize(view, backends_of(env).close)
@@ -197,12 +209,12 @@ def open_in_place(env: Env, plan: Plan, progress: Progress | None) -> PastState:
 
 
 def open_snapshot(disk: Disk, directory: str) -> PastState:
-    """The published snapshot in this directory. NotFound if there is none."""
+    """Open the published snapshot in `directory`. Raises NotFound if there is none."""
     return _open(disk, directory, open_published(disk, directory))
 
 
 def open_newest(disk: Disk, root: str) -> PastState:
-    """The newest snapshot of a data directory. A running node may delete its files, so this retries."""
+    """Open the newest snapshot of a data directory: the one in store/, or else a published one."""
     paths = Paths(root)
     for attempt in range(1, _ATTEMPTS + 1):
         try:
@@ -213,7 +225,7 @@ def open_newest(disk: Disk, root: str) -> PastState:
                 and (published := newest_complete(disk, paths.snapshots)) is not None
             ):
                 return open_snapshot(disk, published.path)
-        except FileNotFoundError:
+        except FileNotFoundError:  # A running node may have deleted the snapshot's files meanwhile.
             if attempt == _ATTEMPTS:
                 raise
     raise NotFound(f"{root} holds no snapshot", remedy="name the node's --data-dir, or --snapshot DIR")

@@ -1,4 +1,11 @@
-"""`Repository`: list, verify, restore and maintain backups from Python. No node is needed."""
+"""`Repository`: list, verify, restore and maintain backups from Python. No node is needed.
+
+The class is a facade. A method checks its arguments, opens the repository for the duration of the call, and
+delegates to `neumann.backup`, to past.py or to changes/.
+
+Several methods accept a `Bound`. That is the exact start or end of an earlier diff or history: a log index
+with its time and timeline. The "lineage" of a timeline is that timeline and its ancestors.
+"""
 
 from __future__ import annotations
 
@@ -106,9 +113,11 @@ class Repository:
         """
         if depth not in verify.DEPTHS:
             raise BadInput(f"invalid depth {depth!r}", remedy=f"use one of {', '.join(verify.DEPTHS)}")
+
         scope = verify.DEPTHS[depth]
         with opened(self.location, self._key_file) as (_, files):
             report = verify.verify(files, scope._replace(record=record and scope.record), progress=progress)
+
         if report.not_recorded:
             logging.getLogger("neumann.backup").warning("%s: %s", verify.NOT_RECORDED, report.not_recorded)
         if report.log is not None:
@@ -349,8 +358,10 @@ class Repository:
         from neumann.offline.changes.selection import Selection
         from neumann.offline.changes.steps import Steps
 
-        if table is None and writer is None:  # Its revert would undo a whole day of the store.
+        if table is None and writer is None:
+            # The result would be every change of a day, and reverting it would undo them all.
             raise BadInput("history needs a table or a writer", remedy="neumann-admin history lists both")
+
         selection = Selection([table] if isinstance(table, str) else table, key=key)
         wanted = Filter(where, only, changed, writer)
         options = repository_options(self.location, self._key_file)
@@ -385,8 +396,9 @@ class Repository:
         """
         given = {"keep_days": keep_days, "keep_min": keep_min, "keep_weekly_days": keep_weekly_days}
         for name, value in given.items():
-            if value is not None and not value >= 1:  # also NaN
+            if value is not None and not value >= 1:  # Unlike `value < 1`, this refuses NaN too.
                 raise BadInput(f"{name} must be at least 1, not {value}")
+
         explicit = limits.options(keep_days, keep_weekly_days, keep_min)
         with opened(self.location, self._key_file) as (env, files):
             keep = limits.as_keep(limits.for_expiry(files, explicit))
@@ -472,7 +484,10 @@ def _reached(plan: Plan) -> tuple[int, int, str, tuple[str, ...]]:
 
 
 def _noted(changes: RowChanges) -> RowChanges:
-    """A mistyped name must not look like a window in which nothing changed."""
+    """Log the notes of a diff or a history, and return `changes`.
+
+    Without them, a mistyped name would look like a window in which nothing changed.
+    """
     from neumann.offline.changes.bounds import SHORT_HISTORY
 
     for note in changes.notes:
@@ -481,12 +496,15 @@ def _noted(changes: RowChanges) -> RowChanges:
 
 
 class _NeitherTimeNorName(BeyondArchive, BadInput):
-    """Until 0.5.0 such a text raised BadInput, and in 0.6.0 BeyondArchive. Programs catch either."""
+    """The text in `until` is neither a time nor a known name.
+
+    Such a text raised BadInput until 0.5.0, and BeyondArchive in 0.6.0. Programs may catch either.
+    """
 
 
 @contextmanager
 def _as_time_or_name(until: object, target: Target) -> Iterator[None]:
-    """A text in `until` that names nothing may be a mistyped time, so its error shows the time format."""
+    """Add the time format to the error for an unknown name in `until`, which may be a mistyped time."""
     try:
         yield
     except BeyondArchive as error:
@@ -507,8 +525,10 @@ def _target(
         )
     if not isinstance(index, int | None) or not isinstance(name, str | None):
         raise BadInput("until_index must be an int, and until_name a str")
+
     if until is None:
         return parse_target(None, index, name, exclusive), timeline
+
     target, own_timeline = target_of(until, env.clock.wall_ns())
     if target.kind is TargetKind.LATEST:
         return parse_target("latest", exclusive=exclusive), timeline

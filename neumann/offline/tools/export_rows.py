@@ -1,4 +1,9 @@
-"""Writes the rows of a source as JSON Lines or CSV."""
+"""Writes the rows of a `Source` as JSON Lines or CSV, for `neumann-admin export`.
+
+A JSON line holds one whole row, with its table, revision and time. A CSV file holds one table: the column
+`key`, and a column for each top-level field of the values. A value without fields goes into the column
+`value`. `neumann-admin import` reads both formats.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +39,16 @@ def export_rows(
     raw: bool = False,
     progress: Progress = no_progress,
 ) -> Exported:
-    """Pass each line to `write`. `raw` turns off the spreadsheet escape of CSV. `progress` counts rows, with
-    a total of -1. NotFound if a table has no rows, because its name may be misspelled."""
+    """Export the rows of `tables` whose keys begin with `prefix`, and pass each line to `write`.
+
+    CSV text that a spreadsheet would take for a formula gets a leading apostrophe, unless `raw` is set.
+    `progress` is called with the number of rows so far, and -1 for the unknown total.
+
+    Raises NotFound if a table has no such rows, because its name may be misspelled.
+    """
     if as_csv and len(tables) > 1:
         raise BadInput("a CSV file holds one table", remedy="export one at a time, or use JSON Lines")
+
     count = expiring = 0
 
     def counted() -> Iterator[Row]:
@@ -53,6 +64,7 @@ def export_rows(
 
 
 def _rows(source: Source, tables: Sequence[str], prefix: str) -> Iterator[Row]:
+    """Yield the rows of each table once, with their `expires_in` filled in."""
     expiries = Expiries(source, tables, prefix)
     for table in dict.fromkeys(tables):
         row = None
@@ -74,10 +86,14 @@ def _json_line(row: Row) -> str:
 
 
 def _csv_lines(rows: Iterable[Row], raw: bool) -> Iterator[str]:
-    """The header and the rows. The columns are known only after the last row, so the rows are spooled."""
-    columns: dict[str, None] = {}
+    """Yield the header line, and then a line for each row.
+
+    The columns are known only after the last row, so the rows pass through a temporary file.
+    """
+    columns: dict[str, None] = {}  # A set that keeps the order of first appearance.
     with spool() as spooled:
         for row in rows:
+            # A tagged value, such as bytes, only looks like a map in JSON (see format/values.py).
             is_map = isinstance(row.value, dict) and not values.looks_tagged(row.value)
             fields = row.value if is_map else {"value": row.value}
             for name in fields.keys() & {"key", EXPIRES_COLUMN}:
@@ -87,6 +103,7 @@ def _csv_lines(rows: Iterable[Row], raw: bool) -> Iterator[str]:
                 fields = {**fields, EXPIRES_COLUMN: row.expires_in}
             columns.update(dict.fromkeys(fields))
             spooled.write(f"{json.dumps([row.key, fields])}\n")
+
         spooled.seek(0)
         yield _csv_line("key", columns, raw)
         for line in spooled:
@@ -95,12 +112,14 @@ def _csv_lines(rows: Iterable[Row], raw: bool) -> Iterator[str]:
 
 
 def _csv_line(key: str, cells: Iterable[object], raw: bool) -> str:
-    """Not csv.writer, which leaves a bare carriage return unquoted unless lines end with one."""
+    """Format one CSV line. A cell that is not text is written as JSON, and None as an empty cell."""
     texts = [key if raw else escape_key(key)]
     for cell in cells:
         if isinstance(cell, str):
             texts.append(cell if raw else escape(cell))
         else:
             texts.append("" if cell is None else json.dumps(cell, ensure_ascii=False))
+
+    # csv.writer is not used: it leaves a bare carriage return unquoted, unless lines end with one.
     quoted = ('"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text for text in texts)
     return ",".join(quoted) + "\n"

@@ -1,4 +1,11 @@
-"""Where exported rows come from, and how much time an expiring row has left."""
+"""Provides the rows for an export, each with the time that it has left to live.
+
+A `Source` hides where the rows come from. `ViewSource` reads them from table files, and the command line has
+another source that requests them from a running node.
+
+A row does not store its own lifetime. That is in its "expiry record", a row of the internal EXPIRY_TABLE
+which applies to one revision of the row (see node/replica/expiry.py). `Expiries` joins the two.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +24,7 @@ if TYPE_CHECKING:  # short commands such as `get` import this module and must no
 _OVERDUE_S = 1.0
 """The time left for a row that is due but not deleted yet, so that an export has every row of a scan."""
 _REREADS_MAX = 3
-"""A row that changes at each lookup and never has an expiry record is a busy permanent row."""
+"""How often to retry a row that keeps changing and has no expiry record, before it counts as permanent."""
 
 
 class Row(NamedTuple):
@@ -32,8 +39,13 @@ class Row(NamedTuple):
 
 
 class SourceTime(NamedTuple):
-    """The point in time of a source. `restores` has (recovery target, time of the restore) of each restore in
-    its history: rows do not age between the two."""
+    """The times from which the age of a source's rows is computed.
+
+    Attributes:
+        now_ns: The point in time that the source shows.
+        restores: For each restore in its history, the time of the recovery target and the time of the
+            restore itself. Rows do not age between the two.
+    """
 
     now_ns: int
     restores: Sequence[tuple[int, int]] = ()
@@ -43,23 +55,23 @@ class Source(Protocol):
     """Rows to export: a running node, a snapshot, or a past state."""
 
     def tables(self) -> list[str]:
-        """The tables that have a row."""
+        """Return the names of the tables that have a row."""
 
     def rows(self, table: str, prefix: str) -> Iterator[Row]:
-        """The rows of a table, in key order."""
+        """Yield the rows of a table whose keys begin with `prefix`, in key order."""
 
     def get(self, table: str, key: str) -> Row | None:
-        """One row."""
+        """Return one row, or None if it does not exist."""
 
     def index(self) -> int | None:
-        """The current log index, or None if the rows cannot change."""
+        """Return the current log index, or None if the rows cannot change."""
 
     def time(self) -> SourceTime:
-        """Called only if a row expires."""
+        """Return the source's point in time. This is called only if an exported row expires."""
 
 
 class ViewSource:
-    """The rows of table files, as of `time_ns`."""
+    """A `Source` for the unchanging rows of a `View`, as of `time_ns`."""
 
     def __init__(self, view: View, history: History, time_ns: int) -> None:
         self._view = view
@@ -98,17 +110,18 @@ class _ExpiryRecord(NamedTuple):
 
 
 class Expiries:
-    """Joins rows with their expiry records (replica/expiry.py).
+    """Joins rows with their expiry records.
 
-    The records are read before the rows. A running node may rewrite a row in between, so the record of a
-    newer row is looked up separately. Otherwise a session or lock created during the export would become
-    permanent.
+    The records are read once, before the rows. A running node may write a row in between, so the record of
+    such a newer row is looked up separately. Otherwise a session or lock that is created during the export
+    would be exported as permanent.
     """
 
     def __init__(self, source: Source, tables: Sequence[str], prefix: str) -> None:
         self._source = source
         self._index = source.index()
         self._time: SourceTime | None = None
+
         self._records: dict[tuple[str, str], _ExpiryRecord] = {}
         for row in source.rows(EXPIRY_TABLE, ""):
             if decoded := _decode(row):
@@ -117,13 +130,14 @@ class Expiries:
                     self._records[expiring.table, expiring.key] = record
 
     def join(self, row: Row) -> Row | None:
-        """The row with its `expires_in`; None if it was deleted concurrently."""
+        """Return the row with its `expires_in`, or None if it was deleted concurrently."""
         record = self._records.get((row.table, row.key))
         if self._index is not None and row.revision > self._index:
             return self._join_new(row)
         return self._with_record(row, record)
 
     def _join_new(self, row: Row, rereads: int = _REREADS_MAX) -> Row | None:
+        """Join a row that was written after the export began, by looking up its current record."""
         name = command.expiry_key(row.table, row.key)
         stored = self._source.get(EXPIRY_TABLE, name)
         if stored is None:  # the row is permanent, or it has just expired together with its record
@@ -138,10 +152,14 @@ class Expiries:
         return self._with_record(row, record._replace(revision=row.revision))
 
     def _with_record(self, row: Row, record: _ExpiryRecord | None) -> Row:
+        """Return the row with its remaining lifetime, or unchanged if `record` does not apply to it."""
         if record is None or record.revision != row.revision:
             return row
+
         self._time = self._time or self._source.time()
         now_ns, restores = self._time
+
+        # Time that a later restore has undone does not count towards the row's age.
         undone_ns = sum(
             max(0, min(restored_ns, now_ns) - target_ns)
             for target_ns, restored_ns in restores
@@ -152,6 +170,7 @@ class Expiries:
 
 
 def _decode(row: Row) -> tuple[command.Expiring, _ExpiryRecord] | None:
+    """Decode a row of EXPIRY_TABLE into its stored form and the resolved record. Return None if invalid."""
     record = command.read_expiry_record(values.from_json(row.value))
     if record is None:
         return None

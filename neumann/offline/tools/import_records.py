@@ -1,5 +1,11 @@
-"""What the readers of JSON Lines and CSV share: options, records, bounded lines and the spreadsheet
-escape."""
+"""Types and helpers that the import's readers of JSON Lines and CSV share.
+
+A reader takes its options as a `Reading`, yields a `Record` for each row, and addresses the user with a
+`Notice`.
+
+The "spreadsheet escape" is defined here too. A CSV export puts an apostrophe before text such as `=1+1`, so
+that a spreadsheet does not evaluate it, and an import removes that apostrophe again.
+"""
 
 from __future__ import annotations
 
@@ -15,22 +21,28 @@ from neumann.format.limits import HTTP_BODY_BYTES_MAX, VALUE_LIMIT_TEXT
 EXPIRES_COLUMN = "$expires_in"
 """The CSV column with a row's remaining seconds. The `$` keeps it apart from a field named expires_in."""
 ROW_CHARS_MAX = HTTP_BODY_BYTES_MAX
-"""No longer row fits in a request."""
+"""The limit for the length of a row. A longer one would not fit into a request."""
 TOO_LONG = f"the row is longer than {ROW_CHARS_MAX:,} characters, and {VALUE_LIMIT_TEXT}"
 
 _FORMULA = ("=", "+", "-", "@", "\t", "\r", "'")
 """A spreadsheet may evaluate a cell that starts with one of these. The last one is the escape itself."""
 _ESCAPED = tuple(f"'{start}" for start in _FORMULA)
 _UNDECODED = re.compile("[\udc80-\udcff]")
+"""The characters that `errors="surrogateescape"` substitutes for bytes that it cannot decode."""
 
 
 @dataclass(frozen=True)
 class Reading:
-    """How to read a file.
+    """The user's options for reading a file.
 
-    `key` names the field or column with the keys. Without it, CSV has them in the column `key`, and JSON
-    Lines are as export writes them. `text` lists CSV columns that stay text, `decimal` is "," or ".", and
-    `raw` turns off the spreadsheet escape.
+    Attributes:
+        table: The table for all rows. Without it, each line of an export names its own.
+        key: The field or column with the keys. Without it, CSV has them in the column `key`, and JSON Lines
+            must be as an export writes them.
+        text: The CSV columns that stay text, even if they look like numbers.
+        decimal: The decimal mark of numbers in CSV, "," or ".".
+        encoding: The encoding of the file, unless its first bytes show another one.
+        raw: Turns off the spreadsheet escape.
     """
 
     table: str = ""
@@ -53,8 +65,11 @@ class Record(NamedTuple):
 
 
 class Notice(NamedTuple):
-    """Something to tell the user about a line: a refused row (error), information that the import does not
-    keep (warning), or how the file was interpreted (note)."""
+    """A message to the user about one line of the file.
+
+    An "error" is a refused row, a "warning" is information that the import does not keep, and a "note" says
+    how the file was interpreted.
+    """
 
     level: Literal["error", "warning", "note"]
     line: int
@@ -70,19 +85,24 @@ def escape(text: str) -> str:
 
 
 def escape_key(key: str) -> str:
-    """The same for a key. Import trims unescaped keys, so one with surrounding spaces is escaped too."""
+    """Escape a key like other text, and also if it has surrounding spaces, which an import would trim."""
     return escape(key) if key == key.strip() else f"'{key}"
 
 
 def is_escaped(cell: str, is_key: bool = False) -> bool:
-    """Whether `escape`, or `escape_key`, could have added the first character."""
+    """Return whether `escape`, or `escape_key` for a key, could have added the cell's first character."""
     return cell.startswith(_ESCAPED) or (is_key and cell.startswith("'") and cell[1:] != cell[1:].strip())
 
 
 def lines_of(text: TextIO) -> Iterator[str]:
-    """The lines from the start of the file. One that is too long is cut to ROW_CHARS_MAX + 1 characters."""
+    """Rewind the file, and yield its lines.
+
+    An overlong line is cut to ROW_CHARS_MAX + 1 characters. That bounds the memory, and the caller can still
+    tell that it is too long.
+    """
     text.seek(0)
     while line := text.readline(ROW_CHARS_MAX + 1):
+        # Skip the remainder of an overlong line.
         rest = line
         while len(rest) > ROW_CHARS_MAX and not rest.endswith(("\n", "\r")):
             rest = text.readline(ROW_CHARS_MAX + 1)
@@ -90,14 +110,14 @@ def lines_of(text: TextIO) -> Iterator[str]:
 
 
 def check_decoded(text: str) -> None:
-    """BadInput if the text has bytes that could not be decoded."""
+    """Raise BadInput if the text has bytes that could not be decoded."""
     if _UNDECODED.search(text):
         shown = _UNDECODED.sub("?", text.strip()[:60])
         raise BadInput(f"{shown} is not UTF-8", remedy="--encoding names the encoding, such as cp1252")
 
 
 def name_of(value: object, what: str) -> str:
-    """A table name or key; BadInput unless it is non-empty text."""
+    """Return `value` as a table name or key. Raises BadInput, naming `what`, unless it is non-empty text."""
     if not isinstance(value, str) or not value:
         raise BadInput(f"{what} is {json.dumps(value, ensure_ascii=False):.40}", remedy="it must be text")
     return value

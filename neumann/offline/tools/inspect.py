@@ -1,4 +1,9 @@
-"""Decodes one neumann file for display. Its magic bytes give its kind; if they are corrupt, its name does."""
+"""Decodes one neumann file for display by `neumann-admin inspect`.
+
+Each kind of file has a reader, which returns an `Inspection`. The file's magic bytes select the reader. If
+they are corrupt, its name does. Both lookup tables are at the end of this module, and
+docs/internals/format.md describes the formats.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +36,14 @@ Fields = dict[str, object]
 
 
 class Inspection(NamedTuple):
-    """`fields` describe the whole file. `items` are its frames, entries or rows. Corruption is reported as an
-    item with the key `corruption`."""
+    """The decoded content of a file.
+
+    Attributes:
+        kind: The kind of file, such as "segment".
+        fields: What describes the file as a whole.
+        items: Its parts, such as frames, entries or rows, decoded lazily. A corrupt frame or slot is reported
+            as an item with the key `damage`.
+    """
 
     kind: str
     fields: Fields
@@ -40,16 +51,21 @@ class Inspection(NamedTuple):
 
 
 Reader = Callable[[Disk, str, bool], Inspection]
-"""(disk, path, whether to list entries)."""
+"""Decodes one kind of file. It is called with the arguments of `inspect_file`."""
 
 
 def inspect_file(disk: Disk, path: str, *, entries: bool) -> Inspection:
-    """The content of a file. BadInput if it is not a neumann file, Corrupt if its header is corrupt."""
+    """Decode the file at `path`.
+
+    With `entries`, a segment lists its entries instead of its frames, and a table file its rows instead of
+    its blocks. Raises BadInput if it is not a neumann file, and Corrupt if its header is corrupt.
+    """
     file = disk.open(path)
     try:
         magic = file.pread(8, 0)
     finally:
         file.close()
+
     reader = next((read for prefix, read in _READERS.items() if magic.startswith(prefix)), None)
     reader = reader or _by_name(posixpath.basename(path))
     if reader is None:
@@ -62,7 +78,7 @@ def inspect_file(disk: Disk, path: str, *, entries: bool) -> Inspection:
 
 
 def _by_name(name: str) -> Reader | None:
-    """The reader for a file whose magic bytes are corrupt."""
+    """Return the reader that a file's name suggests, for a file whose magic bytes are corrupt."""
     parsers: tuple[tuple[Callable[[str], object], bytes], ...] = (
         (names.parse_segment, b"NEUWAL"),
         (names.parse_table, b"NEUTAB"),
@@ -88,6 +104,7 @@ def _segment(disk: Disk, path: str, entries: bool) -> Inspection:
 
 
 def _frames(data: bytes, segment: SegmentHeader, entries: bool) -> Iterator[Fields]:
+    """Describe each frame of a segment, or each entry, up to the first bytes that do not continue the log."""
     offset, before = SEGMENT_HEADER_BYTES, None
     while offset < len(data):
         try:
@@ -125,6 +142,7 @@ def _frame_line(frame: Frame, offset: int) -> Fields:
 
 
 def _entries(frame: Frame) -> Iterator[Fields]:
+    """Describe each log entry of a frame."""
     header = frame.header
     common = {"term": header.term, "time": time_text(header.time_ns)}
     if header.kind is not Kind.DATA:
@@ -132,6 +150,7 @@ def _entries(frame: Frame) -> Iterator[Fields]:
         fields = {} if entry is None else _fields(entry)
         yield {"index": header.first_index, **common, "op": header.kind.name.lower(), **fields}
         return
+
     commands = command.decode_body(frame.body)
     if commands is None:
         yield {"index": header.first_index, **common, "op": "unreadable", "last_index": header.last_index}
@@ -140,6 +159,7 @@ def _entries(frame: Frame) -> Iterator[Fields]:
 
 
 def _command_line(one: Any) -> Fields:
+    """Describe one command of the log, without the content of its value. It may be malformed."""
     try:
         op, table_name, key, condition, session, serial, value = one
         inside = {"session": session, "serial": serial} if session else {}
@@ -216,7 +236,10 @@ def _history(disk: Disk, path: str, entries: bool) -> Inspection:
 
 
 class _RecordFile(NamedTuple):
-    """A small file: one record, or two slots (`decode_slot`) of which the newer counts."""
+    """The reader for a small file that holds one record.
+
+    A file with a `decode_slot` stores its record in two slots, of which the newer one counts.
+    """
 
     kind: str
     decode: Callable[[bytes, str], Any]
@@ -231,6 +254,7 @@ class _RecordFile(NamedTuple):
         return Inspection(self.kind, _fields(record), self._slots(data, path))
 
     def _slots(self, data: bytes, path: str) -> Iterator[Fields]:
+        """Describe each slot by its sequence number, or by its corruption."""
         assert self.decode_slot is not None
         for slot in range(SLOT_COUNT):
             try:
@@ -240,21 +264,22 @@ class _RecordFile(NamedTuple):
 
 
 def _fields(record: Any) -> Fields:
-    """The fields of a NamedTuple, as JSON shows them."""
+    """Return the fields of a NamedTuple in a form that JSON can hold."""
     return {name: _shown(value) for name, value in record._asdict().items()}
 
 
 def _shown(value: Any) -> Any:
-    """A value as JSON shows it: bytes in hex, timelines by name, tuples as lists."""
+    """Convert a value for JSON: bytes to hex, a timeline to its name, and a tuple to a list."""
     if isinstance(value, bytes):
         return value.hex()
-    if hasattr(value, "counter"):
+    if hasattr(value, "counter"):  # A Timeline.
         return str(value)
     if isinstance(value, tuple):
         return [_shown(item) for item in value]
     return value
 
 
+# The keys are the first six magic bytes, which name the kind of file.
 _READERS: dict[bytes, Reader] = {
     SEGMENT_MAGIC[:6]: _segment,
     table.MAGIC[:6]: _table,

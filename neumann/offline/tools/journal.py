@@ -1,7 +1,12 @@
-"""The undo file of a revert. It has every batch that may have been committed, even after a kill.
+"""Writes the undo file of a revert, from which the revert itself can be undone.
 
-A batch is saved in FILE.pending before it is sent. That file is removed when FILE has the batch, or when the
-batch is refused.
+Every batch of changes that the cluster may have committed must be on disk, even if this process is killed.
+So a batch is recorded in two phases:
+
+1. `prepare` saves it in FILE.pending, before it is sent.
+2. `commit` appends it to FILE and removes FILE.pending. If the batch was refused, `abort` only removes that.
+
+A FILE.pending that is left behind therefore holds a batch that may or may not have been committed.
 """
 
 from __future__ import annotations
@@ -19,7 +24,7 @@ _OWNER_ONLY = 0o600
 
 
 class LineJournal:
-    """Each method returns when its lines are durable."""
+    """An open undo file. `prepare` and `commit` return only when their lines are durable."""
 
     def __init__(self, path: str, descriptor: int) -> None:
         self.path = path
@@ -28,6 +33,7 @@ class LineJournal:
 
     @property
     def is_pending(self) -> bool:
+        """Whether a batch was prepared, and neither committed nor aborted."""
         return os.path.lexists(self.pending_path)
 
     @property
@@ -47,19 +53,22 @@ class LineJournal:
             os.close(descriptor)
 
     def commit(self, lines: Iterable[str]) -> None:
-        """Append the final lines of that batch."""
+        """Append the final lines of the prepared batch to the undo file, and remove the pending file."""
         _append(self._descriptor, lines)
         os.unlink(self.pending_path)
 
     def abort(self) -> None:
-        """Forget that batch."""
+        """Discard the prepared batch, if there is one."""
         with suppress(FileNotFoundError):
             os.unlink(self.pending_path)
 
 
 @contextmanager
 def open_journal(path: str) -> Iterator[LineJournal]:
-    """Create a file that only its owner can read. It is removed if it stays empty."""
+    """Create an undo file that only its owner can read. It is removed at the end if it stayed empty.
+
+    Raises BadInput if the file or its pending file exists, or if the file cannot be created.
+    """
     remedy = "name a new file in a writable directory with --undo-file"
     if os.path.lexists(path + PENDING_SUFFIX):
         raise BadInput(
@@ -71,6 +80,7 @@ def open_journal(path: str) -> Iterator[LineJournal]:
         raise BadInput(
             f"cannot create {path}: {error.strerror}; nothing was written", remedy=remedy
         ) from error
+
     journal = LineJournal(path, descriptor)
     try:
         yield journal
@@ -82,7 +92,7 @@ def open_journal(path: str) -> Iterator[LineJournal]:
 
 
 def _append(descriptor: int, lines: Iterable[str]) -> None:
-    """A failed append leaves no partial line."""
+    """Append lines and sync them. A failed write is truncated away, so that it leaves no partial line."""
     size = os.fstat(descriptor).st_size
     try:
         with open(descriptor, "a", encoding="utf-8", newline="", closefd=False) as file:

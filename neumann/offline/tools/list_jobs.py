@@ -1,4 +1,12 @@
-"""Lists the jobs in one state, from a running node or a stopped store. The states match `Queue.jobs`."""
+"""Lists the jobs of queues for `neumann-admin jobs`, from a running node or a stopped store.
+
+A job's state follows from the internal table that holds its row (see format/job_rows.py), as in `Queue.jobs`:
+
+    delayed   in DUE, and not due yet
+    waiting   in DUE and due; or in TAKEN without a lease, so that it waits for another worker
+    running   in TAKEN, with a lease in LEASES
+    failed    in FAILED
+"""
 
 from __future__ import annotations
 
@@ -38,17 +46,18 @@ def list_jobs(source: Source, queue: str, state: JobState, now_ns: int) -> Itera
 
 
 def _taken_rows(source: Source, prefix: str, state: JobState) -> list[Row]:
-    """A delivered job runs while it has a lease. After that, it waits for another worker."""
+    """Return the rows of delivered jobs that are in `state`, which is "running" or "waiting"."""
     taken = list(source.rows(TAKEN, prefix))
     leased = {row.key for row in source.rows(LEASES, prefix)}
     if state == "running":
         return [row for row in taken if row.key in leased]
-    # A job that has just finished has no lease either.
+
+    # A job that finished between the two scans has no lease either, so check that its row is still there.
     return [row for row in taken if row.key not in leased and source.get(TAKEN, row.key) == row]
 
 
 def _job_of(row: Row, time: str) -> ListedJob:
-    """A malformed row is listed too, so that it can be cancelled."""
+    """Decode the row of a job. A malformed row is listed too, so that it can be cancelled."""
     queue, *_, job_id = split_key(row.key)
     match row.value:
         case {"value": value, "attempts": int() as attempts, "error": str() as error}:

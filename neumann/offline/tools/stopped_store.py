@@ -1,7 +1,10 @@
 """Reads every acknowledged row of a stopped store, and changes nothing in its directory.
 
-The log is checked as at a start, and the entries after the newest snapshot are applied in memory. No lock is
-taken, because that would write to the directory and could keep the application from starting.
+The log is checked as at a start, and the entries after the newest snapshot are applied in memory. That is
+right only for a node that is the sole voter. With more voters, its log may end in entries that were never
+committed, or lack some that were.
+
+No lock is taken, because that would write to the directory and could keep the application from starting.
 """
 
 from __future__ import annotations
@@ -42,13 +45,16 @@ class StoppedStore(NamedTuple):
 
 
 class OnlySnapshot(NamedTuple):
-    """Why the log of a directory does not tell which writes were acknowledged."""
+    """The log does not tell which writes were acknowledged, so at most a snapshot can be read."""
 
     reason: str
 
 
 def read_stopped(disk: Disk, root: str) -> StoppedStore | OnlySnapshot:
-    """The rows that the store would serve after a start. Corrupt if an acknowledged write is unreadable."""
+    """Return the rows that the store in `root` would serve after a start, or the reason why they are unknown.
+
+    Raises Corrupt if an acknowledged write is unreadable.
+    """
     paths = Paths(root)
     if holder := lock_holder(paths.lock):
         return OnlySnapshot(f"it is in use by process {holder}")
@@ -57,6 +63,7 @@ def read_stopped(disk: Disk, root: str) -> StoppedStore | OnlySnapshot:
     manifest = load_newest(disk, paths.store) if has_member_state(disk, paths) else None
     if manifest is None:
         return OnlySnapshot("it is not the complete directory of a node")
+
     has_peers = OnlySnapshot("only its cluster knows which later writes were acknowledged")
     try:
         store = _apply_log(disk, paths, manifest)
@@ -69,11 +76,13 @@ def read_stopped(disk: Disk, root: str) -> StoppedStore | OnlySnapshot:
 
 
 def _apply_log(disk: Disk, paths: Paths, manifest: Manifest) -> StoppedStore:
+    """Apply the log after the snapshot `manifest` in memory, and return the resulting state."""
     cache = BlockCache(StoreConfig().cache_bytes_max)
     tables = [Table(disk, table_path(disk, paths.store, ref.digest), ref, cache) for ref in manifest.tables]
     snapshot = View({}, (), tables)
+
     state = MachineState.from_manifest(manifest)
-    rows: Rows = {}
+    rows: Rows = {}  # The rows that were written after the snapshot.
     for frame in _frames_after(disk, _checked_log(disk, paths, manifest), manifest.point.index):
         if frame.header.kind is Kind.DATA:
             apply_data(state, frame.header, decode_body(frame.body), rows, snapshot.get)
@@ -82,10 +91,12 @@ def _apply_log(disk: Disk, paths: Paths, manifest: Manifest) -> StoppedStore:
             if isinstance(special, special_format.Marker):
                 special_format.check_level(special.feature_level, paths.wal)
             apply_special(state, frame.header, special)
+
     return StoppedStore(View(rows, (), tables), state.manifest(manifest, manifest.tables))
 
 
 def _checked_log(disk: Disk, paths: Paths, manifest: Manifest) -> SegmentChain:
+    """Return the segments of the log, after checking them against the sync mark and the snapshot."""
     _, mark = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark).read()
     files = LogFiles(disk, paths.wal, manifest.history.cluster_id, manifest.history.timeline)
     segments, _ = list_segments(files)
@@ -94,6 +105,7 @@ def _checked_log(disk: Disk, paths: Paths, manifest: Manifest) -> SegmentChain:
 
 
 def _frames_after(disk: Disk, chain: SegmentChain, index: int) -> Iterator[Frame]:
+    """Yield the frames that follow the entry `index`."""
     for segment in chain.segments:
         offset = segment.offset(segment.count_through(index))
         if offset < segment.end_bytes:

@@ -1,4 +1,4 @@
-"""Files that a user names for import, export and revert: regular files, pipes and devices."""
+"""Opens the inputs and outputs of import, export and revert, which may be files, pipes or devices."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _OWNER_ONLY = 0o600
 
 @contextmanager
 def rewindable(file: BinaryIO) -> Iterator[BinaryIO]:
-    """The rest of `file`, from offset 0. A pipe is copied to an anonymous temporary file first."""
+    """Provide the rest of `file` as a seekable file that starts at offset 0.
+
+    A pipe, or a file that was partly read, is copied to an anonymous temporary file first.
+    """
     if file.seekable() and file.tell() == 0:
         yield file
         return
@@ -40,8 +43,11 @@ def spool() -> Iterator[IO[str]]:
 
 @contextmanager
 def private_output(path: str) -> Iterator[TextIO]:
-    """A text file that appears at `path` only when it is complete. Its mode is 0640 or stricter, and never
-    wider than that of the file it replaces. A pipe or device is written directly."""
+    """Open a text file for writing that appears at `path` only when it is complete.
+
+    Its mode is 0640 or stricter, and never wider than that of the file it replaces. A pipe or device is
+    written directly.
+    """
     try:
         old = os.stat(path)
     except FileNotFoundError:
@@ -55,10 +61,12 @@ def private_output(path: str) -> Iterator[TextIO]:
     try:
         number = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _OWNER_ONLY if old else _PRIVATE)
     except OSError as error:
-        raise OSError(error.errno, error.strerror, path) from None
+        raise OSError(error.errno, error.strerror, path) from None  # Report the name that the user knows.
+
     try:
         with naming_full_disk(path), open(number, "w", encoding="utf-8", newline="") as file:
             if old is not None:
+                # The old file's group permission must not pass to a different group.
                 is_same_group = os.fstat(number).st_gid == old.st_gid
                 os.fchmod(number, old.st_mode & (_PRIVATE if is_same_group else _OWNER_ONLY))
             yield file

@@ -1,9 +1,14 @@
-"""Reads every byte of a data directory and reports corrupt or missing files. Changes nothing.
+"""Reads every byte of a data directory and reports corrupt or missing files, for `verify-checksums`.
 
-It works beside a running server. As at startup, the sync mark decides how far the log is read: a batch after
-it may be half written. After a clean shutdown the log ends at the mark, and any data after it is corruption.
-The server may delete a file concurrently, and a truncation lowers the mark before it cuts the log, so a
-problem counts only if a second pass finds it too.
+A pass checks the small state files, the log, store/ and the published snapshots. If each file is intact, it
+also checks that they fit together, as the start of a node would. Nothing is changed.
+
+A server may be running in the directory, which has two consequences:
+
+- The log is read only up to the sync mark, as at startup, because a batch after it may be half written. After
+  a clean shutdown the log ends at the mark, and any data after it is corruption.
+- A problem counts only if a second pass finds it too. The server may delete a file concurrently, and a
+  truncation lowers the mark before it cuts the log.
 """
 
 from __future__ import annotations
@@ -80,8 +85,14 @@ class Scope:
 
 @dataclass(slots=True)
 class Report:
-    """What was read, by kind of file; what is corrupt; and what was skipped. `state` describes the rows, if
-    they were requested and all files are intact."""
+    """The result of verifying a data directory.
+
+    Attributes:
+        scopes: How much was read, by kind of file.
+        corruption: The corrupt and missing files.
+        not_read: What was skipped, each with the reason.
+        state: A summary of the rows, if it was requested and all files are intact.
+    """
 
     data_dir: str
     scopes: dict[str, Scope] = field(default_factory=lambda: {kind: Scope() for kind in _KINDS})
@@ -93,15 +104,19 @@ class Report:
 def verify_directory(
     disk: Disk, root: str, progress: Progress | None = None, content: bool = False
 ) -> Report:
-    """Read all of a data directory except aside/, and with `content` all rows too. `progress` counts bytes.
-    NotFound if it is not a data directory."""
+    """Verify all of a data directory except aside/, and with `content` read all rows too.
+
+    `progress` counts bytes. Raises NotFound if `root` is not a data directory.
+    """
     paths = Paths(root)
     if not (disk.exists(paths.raft) or disk.exists(paths.store)):
         raise NotFound(f"{root} is not a data directory", remedy="pass the node's directory as --data-dir")
+
     report = _read_all(disk, paths, progress)
     if suspects := {corruption.path for corruption in report.corruption}:
         report = _read_all(disk, paths, progress)
         report.corruption = [corruption for corruption in report.corruption if corruption.path in suspects]
+
     if content and not report.corruption:
         try:
             report.state = state_in(disk, paths)
@@ -112,7 +127,7 @@ def verify_directory(
 
 @dataclass
 class _Pass:
-    """One pass over all files."""
+    """What the checks of one pass share. They add their findings to `report`."""
 
     disk: Disk
     paths: Paths
@@ -122,7 +137,11 @@ class _Pass:
 
     @contextmanager
     def checking(self, path: str, remedy: str) -> Iterator[None]:
-        """Record an error in the check of one file. A missing file was deleted by the running server."""
+        """Record a failed check of `path` as corruption instead of raising it, and report progress.
+
+        `remedy` is used if the error has none. A missing file is ignored here: it may be optional, or the
+        running server may have deleted it.
+        """
         try:
             yield
         except FileNotFoundError:
@@ -139,6 +158,7 @@ class _Pass:
 
 
 def _read_all(disk: Disk, paths: Paths, progress: Progress | None) -> Report:
+    """Run one pass over all files, and return its findings."""
     files = [f"{folder}/{name}" for folder in (paths.wal, paths.store) for name in disk.list(folder)]
     run = _Pass(disk, paths, Report(paths.root), progress, sum(_stat(disk, path)[0] for path in files))
     mark = _verify_node_files(run)
@@ -152,7 +172,10 @@ def _read_all(disk: Disk, paths: Paths, progress: Progress | None) -> Report:
 
 
 def _check_commit_note(data: bytes, path: str) -> None:
-    """The note is not synced, so a loss of power or a full disk can leave it empty or zeroed."""
+    """Check the file in which the node notes how far its log is committed.
+
+    It may be empty or zeroed: the file is not synced, so a loss of power or a full disk can leave it so.
+    """
     if any(data):
         node_files.decode_committed(data, path)
 
@@ -195,6 +218,7 @@ def _verify_node_files(run: _Pass) -> SyncMark | None:
 
 
 def _verify_log(run: _Pass, mark: SyncMark | None) -> None:
+    """Check each segment, that it continues the one before it, and that the log reaches the sync mark."""
     disk, paths, report = run.disk, run.paths, run.report
     ends: dict[Timeline, LogPoint] = {}
     for name in disk.list(paths.wal):
@@ -232,7 +256,7 @@ def _verify_log(run: _Pass, mark: SyncMark | None) -> None:
 
 
 def _read_open(disk: Disk, path: str, mark: SyncMark, report: Report) -> tuple[LogPoint, LogPoint, int]:
-    """Read the open segment up to the sync mark: (end of the log before it, the mark's point, bytes)."""
+    """Check the segment that contains the sync mark, up to that mark."""
     data = read_file(disk, path)
     header = segment_format.decode_header(data, path)
     scanned = scan(data[: mark.offset], Segment(path, header.previous))
@@ -242,10 +266,12 @@ def _read_open(disk: Disk, path: str, mark: SyncMark, report: Report) -> tuple[L
             f"{path}: {scanned.why}; entries {first}..{mark.index} were durable",
             detail={"offset": scanned.segment.end_bytes, "first_index": first},
         )
+
     end = scanned.segment.point(len(scanned.headers))
     detail: dict[str, object] = {"offset": mark.offset, "first_index": mark.index + 1}
     if end != LogPoint(mark.index, mark.term, mark.chain):
         raise Corrupt(f"{path}: entry {mark.index} does not match the sync mark", detail=detail)
+
     unsynced = used_bytes(data) - mark.offset
     if unsynced > 0 and mark.clean:
         raise Corrupt(f"{path}, offset {mark.offset}: {_AFTER_END}", detail=detail)
@@ -256,6 +282,7 @@ def _read_open(disk: Disk, path: str, mark: SyncMark, report: Report) -> tuple[L
 
 
 def _verify_store(run: _Pass) -> None:
+    """Check the table files and manifests in store/, and that no manifest lacks a table file."""
     disk, paths, report = run.disk, run.paths, run.report
     for name in disk.list(paths.store):
         path = f"{paths.store}/{name}"
@@ -280,8 +307,10 @@ def _verify_table(disk: Disk, path: str, report: Report) -> None:
 
 
 def _verify_published(run: _Pass) -> None:
-    """The published snapshots. Their tables are mostly links to those in store/, which were read there."""
+    """Check that the published snapshots are complete, and that their table files are intact."""
     disk, paths, report = run.disk, run.paths, run.report
+
+    # Most of their table files are hard links to those in store/, which were verified there.
     read = {_stat(disk, f"{paths.store}/{name}")[1] for name in disk.list(paths.store)}
     for published in list_published(disk, paths.snapshots):
         if not published.complete and disk.exists(published.path):
@@ -290,6 +319,7 @@ def _verify_published(run: _Pass) -> None:
             path = f"{published.path}/{names.MANIFEST}" if is_unread else published.path
             report.corruption.append(Corruption(path, what, _REMEDY_PUBLISHED))
             continue
+
         report.scopes["snapshots"].add(published.bytes)
         for name in disk.list(published.path):
             path = f"{published.path}/{name}"
@@ -300,17 +330,21 @@ def _verify_published(run: _Pass) -> None:
 
 
 def _verify_start(run: _Pass, mark: SyncMark | None) -> None:
-    """Each file is intact. Check as a start does that none is missing, and that they fit together."""
+    """Check, as the start of a node does, that no file is missing and that the intact files fit together."""
     disk, paths = run.disk, run.paths
-    with run.checking(paths.lock, _REMEDY_REWRITTEN):  # these have no content to check, but must be readable
+
+    # These three paths have no content to check, but must be readable.
+    with run.checking(paths.lock, _REMEDY_REWRITTEN):
         disk.open(paths.lock).close()
     disk.list(paths.scratch)
     disk.exists(f"{paths.snapshots}/{names.LATEST}")
-    if not adopt.has_member_state(disk, paths):  # such as an extracted backup
+
+    if not adopt.has_member_state(disk, paths):  # For example, an extracted backup.
         with run.checking(paths.root, _REMEDY_MEMBER):
             if adopt.newest_data(disk, paths) is None and adopt.has_log(disk, paths):
                 raise adopt.leftover_log_error(paths.root)
         return
+
     for path in (paths.vote, paths.identity, paths.sync_mark):
         if not disk.exists(path):
             run.report.corruption.append(Corruption(path, f"{path} is missing", _REMEDY_MISSING))
@@ -319,6 +353,7 @@ def _verify_start(run: _Pass, mark: SyncMark | None) -> None:
     if disk.exists(paths.diverged):
         what = f"{paths.diverged}: this replica has diverged, and does not serve"
         run.report.corruption.append(Corruption(paths.diverged, what, _REMEDY_MEMBER))
+
     with run.checking(paths.store, _REMEDY_MISSING):
         identity, manifest = adopt.read_identity(disk, paths), load_newest(disk, paths.store)
         if manifest is None:
@@ -345,7 +380,7 @@ def _note_unread(disk: Disk, paths: Paths, report: Report) -> None:
 
 
 def _stat(disk: Disk, path: str) -> tuple[int, int]:
-    """(bytes, inode); zeros for a file that was deleted."""
+    """Return the size and the inode of a file, or zeros if it was deleted."""
     try:
         stat = disk.stat(path)
     except FileNotFoundError:

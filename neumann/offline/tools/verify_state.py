@@ -1,8 +1,11 @@
-"""Compares a state with a reference that was kept elsewhere: a snapshot's manifest, or the JSON output of a
-command that describes a state.
+"""Compares a snapshot or a data directory with a reference, for `verify-checksums --against`.
 
-A content digest covers the rows and not the files, so it also compares a state with its restore. A layout
-digest covers the files of one snapshot, and compares only that one.
+The reference is a file that was kept elsewhere: a snapshot's manifest, or the JSON output of a command that
+describes a state. It has one or both of these digests:
+
+- A content digest covers the rows and not the files, so it can also compare a state with its restore. It is
+  preferred, and needs all rows to be read into a `State`.
+- A layout digest covers the files of one snapshot, so it can compare only copies of that snapshot.
 """
 
 from __future__ import annotations
@@ -37,8 +40,16 @@ _REMEDY = "the --format json of stats, verify-checksums --content, restore, snap
 
 
 class Reference(NamedTuple):
-    """The content of a reference file. `layout` is the digest of snapshot `id`; `rows` and `content`
-    describe the state at `index`. A field that the file lacks is empty or None."""
+    """What a reference file records. A field that the file lacks is empty or None.
+
+    Attributes:
+        where: The path of the file, for messages.
+        index: The log index of the state.
+        id: The id of the snapshot.
+        layout: The layout digest of that snapshot.
+        rows: The number of rows at `index`.
+        content: The content digest of those rows.
+    """
 
     where: str
     index: int | None  # type: ignore[assignment]  # shadows tuple.index
@@ -49,8 +60,13 @@ class Reference(NamedTuple):
 
 
 class State(NamedTuple):
-    """The rows that were read, as of `index`. `indexes` has all indexes of the same rows: a restored state
-    has the index that it was restored to, and a later one of its own."""
+    """A summary of the rows that were read from the snapshot `id`, which is at `index`.
+
+    Attributes:
+        content: The number of rows, and their content digest.
+        indexes: The indexes that are known to have these same rows. A restored state has two: the index that
+            it was restored to, and a later one of its own.
+    """
 
     id: str
     index: int  # type: ignore[assignment]  # shadows tuple.index
@@ -59,11 +75,18 @@ class State(NamedTuple):
 
 
 def read_reference(disk: Disk, path: str) -> Reference:
-    """NotFound if the file is missing, BadInput if it describes no state, Corrupt for a corrupt manifest."""
+    """Read a reference file, which is either a manifest or JSON.
+
+    Raises:
+        NotFound: The file is missing.
+        BadInput: It describes no state.
+        Corrupt: It is a corrupt manifest.
+    """
     try:
         data = read_file(disk, path)
     except FileNotFoundError:
         raise NotFound(f"--against {path} does not exist") from None
+
     if data.startswith(manifest_format.MAGIC):
         manifest = manifest_format.decode(data, path)
         return Reference(path, manifest.point.index, manifest.snapshot_id, layout_digest(manifest))
@@ -82,6 +105,7 @@ def read_reference(disk: Disk, path: str) -> Reference:
 
 
 def _reference_in(path: str, fields: Mapping[str, Any]) -> Reference | None:
+    """Return the reference in one JSON object, or None if the object does not describe a state."""
     index, name = fields.get("index"), fields.get("id", "")
     rows = fields.get("rows", fields.get("total_entries"))
     try:
@@ -96,10 +120,10 @@ def _reference_in(path: str, fields: Mapping[str, Any]) -> Reference | None:
 
 
 def state_in(disk: Disk, paths: Paths) -> State:
-    """Read all rows of a data directory as of its newest snapshot; NotFound if there is none.
+    """Read all rows of a data directory as of its newest snapshot. A server may be running there.
 
-    It works beside a running server, which may delete a table file concurrently. Corrupt if the rows
-    differ from those that the restore of this state recorded.
+    Raises NotFound if there is no snapshot, and Corrupt if the rows differ from those that the restore of
+    this state recorded.
     """
     for _ in range(_TRIES):
         manifest = load_newest(disk, paths.store)
@@ -108,19 +132,21 @@ def state_in(disk: Disk, paths: Paths) -> State:
         try:
             content = read_content(disk, paths.store, manifest)
         except FileNotFoundError:
-            continue
+            continue  # A running server has deleted a table file. Start again with its newest snapshot.
         return _check_restored(disk, paths, manifest, content)
     raise RefusedByState(f"{paths.store} changes faster than it can be read", remedy="try again")
 
 
 def _check_restored(disk: Disk, paths: Paths, manifest: Manifest, content: ContentSummary) -> State:
+    """Return the snapshot's `State`. If a restore created it, check the rows against the restore's record."""
     state = State(manifest.snapshot_id, manifest.point.index, content, frozenset({manifest.point.index}))
     try:
         noted = restored_format.decode(read_file(disk, paths.restored), paths.restored)
     except (FileNotFoundError, Corrupt):
-        return state  # the check of all files reports corruption of this one
+        return state  # If the record is corrupt, `verify_directory` reports that.
     if (noted.timeline, noted.base_index) != (manifest.history.timeline, manifest.point.index):
-        return state
+        return state  # The record describes another snapshot.
+
     if (noted.rows, noted.digest) != content:
         raise Corrupt(
             f"{paths.store}: holds {row_count(content.rows)} "
@@ -141,8 +167,11 @@ class SnapshotReport(NamedTuple):
 def check_snapshot(
     files: Files, path: str, content: bool = False, reference: Reference | None = None
 ) -> SnapshotReport:
-    """Read every byte of a published snapshot, and with `content` all rows. Corrupt if it is not intact;
-    with a reference, also the errors of check_content and check_layout."""
+    """Read every byte of a published snapshot, and with `content` all rows.
+
+    Raises Corrupt if it is not intact. With a reference, it also raises the errors of `check_content` or
+    `check_layout`.
+    """
     summary, state = verify_snapshot(files, path), None
     if content or (reference is not None and reference.content):
         rows = read_content(files, path, open_published(files, path))
@@ -160,6 +189,7 @@ def check_directory(disk: Disk, root: str, state: State | None, reference: Refer
         assert state is not None
         check_content(reference, state, root)
         return
+
     paths = Paths(root)
     published = [snapshot.manifest for snapshot in list_published(disk, paths.snapshots) if snapshot.manifest]
     manifests = [*published, *kept_manifests(disk, paths.store)]
@@ -167,15 +197,16 @@ def check_directory(disk: Disk, root: str, state: State | None, reference: Refer
 
 
 def check_layout(reference: Reference, layouts: Mapping[str, bytes], where: str) -> None:
-    """Corrupt if the snapshot that the file names differs here, NotFound if it is not here.
+    """Compare the reference with `layouts`, the layout digests of the snapshots at `where`, by id.
 
-    `layouts` has the layout digest of each snapshot that is here.
+    Raises NotFound if the reference's snapshot is not among them, and Corrupt if its digest differs.
     """
     if reference.id not in layouts:
         here = ", ".join(layouts) or "none"
         raise NotFound(
             f"{where} does not hold snapshot {reference.id}, which {reference.where} names; it holds {here}"
         )
+
     layout = layouts[reference.id]
     if layout != reference.layout:
         raise Corrupt(
@@ -186,10 +217,14 @@ def check_layout(reference: Reference, layouts: Mapping[str, bytes], where: str)
 
 
 def check_content(reference: Reference, state: State, where: str) -> None:
-    """Corrupt if the rows differ at the same index. RefusedByState if both the rows and the indexes differ:
-    the comparison is meaningless."""
+    """Compare the reference's content digest with the rows that were read at `where`.
+
+    Raises Corrupt if the rows differ at the same index. If both the rows and the indexes differ, the
+    comparison is meaningless, and raises RefusedByState.
+    """
     if state.content.digest == reference.content:
         return
+
     here = f"{row_count(state.content.rows)} with content digest {state.content.digest.hex()}"
     rows = "rows" if reference.rows is None else row_count(reference.rows)
     there = f"{reference.where} records {rows} with {reference.content.hex()}"
