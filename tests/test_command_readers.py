@@ -252,7 +252,7 @@ def a_restore_counts_it_as_discarded(applied):
 
 @reader("offline/tools/inspect.py")
 def inspect_shows_it(applied):
-    [line] = inspect._entries(frame_of(applied.command))
+    [line] = inspect._describe_entries(frame_of(applied.command))
 
     assert line["op"] == Code(applied.command[0]).name.lower()
     assert "?" not in str(line)

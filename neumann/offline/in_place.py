@@ -62,7 +62,7 @@ class InPlaceReader:
         # Refuse files that are in cold storage, and so cannot be read now.
         require_warm(files, [path for path in paths.values() if is_cold(files, path)])
         try:
-            return [self._table(path, ref) for ref, path in paths.items()]
+            return [self._open_table(path, ref) for ref, path in paths.items()]
         except ColdObject:  # The listing did not show that this file is cold, so check them all.
             require_warm(files, find_cold(files, [*paths.values()]))
             raise
@@ -81,7 +81,7 @@ class InPlaceReader:
             manifest = replay.run(self.plan.catalog, path.parts, path.cut.history, progress)
             return replay.view(), manifest
 
-    def _table(self, path: str, ref: TableRef) -> Table:
+    def _open_table(self, path: str, ref: TableRef) -> Table:
         """Open a table file, or reuse it if it is still open."""
         if (table := self._open_tables.get(path)) is None:
             opener = _Opener(self.env.backends)
@@ -127,16 +127,16 @@ class BackupRows:
             try:
                 return view.get(key)
             except (Corrupt, FileNotFoundError) as error:
-                self._replace(view, error, lambda older: older.get(key))
+                self._replace_view(view, error, lambda older: older.get(key))
 
     def get_many(self, keys: Sequence[str], marks: Sequence[str]) -> Iterator[tuple[str, Version]]:
-        unknown = dict(zip(keys, marks, strict=True))
+        remaining = dict(zip(keys, marks, strict=True))
         try:
             for key, found in self._view.get_many(keys):
-                del unknown[key]
+                del remaining[key]
                 yield key, found
         except (Corrupt, FileNotFoundError):  # `get` meets the same fault, and rebuilds the rows
-            for key, mark in unknown.items():
+            for key, mark in remaining.items():
                 if (version := self.get(key, mark)) is not None:
                     yield key, version
 
@@ -159,9 +159,11 @@ class BackupRows:
                     start, stop = (start, run.keys[0]) if reverse else (run.keys[-1] + "\0", stop)
                 return
             except (Corrupt, FileNotFoundError) as error:
-                self._replace(view, error, partial(_first_run, start, stop, reverse, blocks_per_read))
+                self._replace_view(
+                    view, error, partial(_read_first_run, start, stop, reverse, blocks_per_read)
+                )
 
-    def _replace(self, failed: View, error: Exception, failed_read: Callable[[View], object]) -> None:
+    def _replace_view(self, failed: View, error: Exception, failed_read: Callable[[View], object]) -> None:
         """Replace the `failed` view with a rebuilt one, unless another thread has done so already."""
         with self._lock, self._reader.plan:  # Leaving the plan ends its threads.
             if self._view is failed:
@@ -193,7 +195,7 @@ class BackupRows:
                 corrupt[source.directory] = str(again)
                 continue
 
-            _log.warning("%s; its rows are rebuilt from %s and the log", corruption, _name(source))
+            _log.warning("%s; its rows are rebuilt from %s and the log", corruption, _display_name(source))
             self._source, self._corrupt = source, corrupt
             return view
 
@@ -208,9 +210,9 @@ class BackupRows:
         return plan.finder.plan(request, plan.catalog, corrupt).path
 
 
-def _first_run(start: str, stop: str | None, reverse: bool, blocks_per_read: int, view: View) -> object:
+def _read_first_run(start: str, stop: str | None, reverse: bool, blocks_per_read: int, view: View) -> object:
     return next(view.versions(start, stop, reverse, blocks_per_read), None)
 
 
-def _name(snapshot: Snapshot) -> str:
+def _display_name(snapshot: Snapshot) -> str:
     return snapshot.directory or snapshot.kind

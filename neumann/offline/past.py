@@ -39,11 +39,11 @@ from neumann.storage.store.cache import BlockCache
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.store.view import View, scan_range
 
-_ATTEMPTS = 3
+_OPEN_ATTEMPTS = 3
 
 
 @contextmanager
-def _reading() -> Iterator[None]:
+def _translating_os_errors() -> Iterator[None]:
     """Raise StorageFailed in place of an OSError from reading a table file."""
     try:
         yield
@@ -74,7 +74,7 @@ class PastState:
         """Release the files. A second call has no effect."""
         self._view = None
 
-    @_reading()
+    @_translating_os_errors()
     def get(self, table: str, key: str) -> Row | None:
         """Return the row, or None if it did not exist at that time."""
         version = self._rows.get(row_key(text("table", table), text("key", key)))
@@ -109,7 +109,7 @@ class PastState:
     ) -> Iterator[Row]:
         bounds = text("start", start), text("stop", stop), text("prefix", prefix)
         count = 0
-        with _reading():
+        with _translating_os_errors():
             for run in self._rows.runs(*scan_range(text("table", table), *bounds), reverse=reverse):
                 rows = list(zip(*run, strict=True))
                 for row, packed, revision, time_ns in reversed(rows) if reverse else rows:
@@ -119,7 +119,7 @@ class PastState:
                     count += 1
                     yield Row(table, split_row_key(row)[1], unpack_value(packed), revision, time_ns)
 
-    @_reading()
+    @_translating_os_errors()
     def tables(self) -> list[str]:
         """Return the names of the tables that hold a row."""
         return self._rows.tables()
@@ -156,7 +156,7 @@ class PastState:
         return self._view
 
 
-@_reading()
+@_translating_os_errors()
 def query_without_logging(
     state: PastState, sql: str, params: Params, rows_max: int | None, interrupt: Callable[[], None]
 ) -> QueryResult:
@@ -194,7 +194,7 @@ def open_downloaded(env: Env, plan: Plan, progress: Progress | None) -> PastStat
 
         plan, _ = copy_base(env, plan, directory, root=directory)
         manifest = replay_into(env.disk, plan, directory, progress)
-        return _open(env.disk, directory, manifest, plan.path.target.time_ns)
+        return _open_manifest(env.disk, directory, manifest, plan.path.target.time_ns)
 
 
 def open_in_place(env: Env, plan: Plan, progress: Progress | None) -> PastState:
@@ -210,27 +210,27 @@ def open_in_place(env: Env, plan: Plan, progress: Progress | None) -> PastState:
 
 def open_snapshot(disk: Disk, directory: str) -> PastState:
     """Open the published snapshot in `directory`. Raises NotFound if there is none."""
-    return _open(disk, directory, open_published(disk, directory))
+    return _open_manifest(disk, directory, open_published(disk, directory))
 
 
 def open_newest(disk: Disk, root: str) -> PastState:
     """Open the newest snapshot of a data directory: the one in store/, or else a published one."""
     paths = Paths(root)
-    for attempt in range(1, _ATTEMPTS + 1):
+    for attempt in range(1, _OPEN_ATTEMPTS + 1):
         try:
             if disk.exists(paths.store) and (manifest := load_newest(disk, paths.store)) is not None:
-                return _open(disk, paths.store, manifest)
+                return _open_manifest(disk, paths.store, manifest)
             if (
                 disk.exists(paths.snapshots)
                 and (published := newest_complete(disk, paths.snapshots)) is not None
             ):
                 return open_snapshot(disk, published.path)
         except FileNotFoundError:  # A running node may have deleted the snapshot's files meanwhile.
-            if attempt == _ATTEMPTS:
+            if attempt == _OPEN_ATTEMPTS:
                 raise
     raise NotFound(f"{root} holds no snapshot", remedy="name the node's --data-dir, or --snapshot DIR")
 
 
-def _open(disk: Disk, directory: str, manifest: Manifest, time_ns: int = 0) -> PastState:
+def _open_manifest(disk: Disk, directory: str, manifest: Manifest, time_ns: int = 0) -> PastState:
     view = open_view(disk, directory, manifest, BlockCache(StoreConfig().cache_bytes_max))
     return PastState(view, manifest, time_ns)

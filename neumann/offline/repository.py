@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from neumann.offline.past import PastState
 
 _log = logging.getLogger("neumann.restore")
-_EMBEDDED = "embedded"
+_EMBEDDED_NODE_ID = "embedded"
 """The node id that `neumann.open` uses by default."""
 
 
@@ -171,13 +171,13 @@ class Repository:
         root = absolute_path(path)
         with opened(self.location, self._key_file) as (env, files):
             check_links(root)
-            node_id = node_id or stored_node_id(env.disk, root) or _EMBEDDED
+            node_id = node_id or stored_node_id(env.disk, root) or _EMBEDDED_NODE_ID
             config = Config(node=NodeConfig(id=node_id, data_dir=root))
-            target, timeline = _target(env, until, until_index, until_name, exclusive, timeline)
+            target, timeline = _recovery_target(env, until, until_index, until_name, exclusive, timeline)
             request = Request(target, data_dir=root, timeline=timeline)
             destination = Destination.of(config, as_new_cluster=as_new_cluster, again=again)
             with (
-                _as_time_or_name(until, target),
+                _hinting_at_time_format(until, target),
                 planned_restore(env, request, destination, files, dry_run=dry_run) as plan,
             ):
                 if dry_run:
@@ -238,10 +238,10 @@ class Repository:
         from neumann.offline.past import open_downloaded, open_in_place
 
         with opened(self.location, self._key_file) as (env, files):
-            target, timeline = _target(env, until, until_index, until_name, exclusive, timeline)
+            target, timeline = _recovery_target(env, until, until_index, until_name, exclusive, timeline)
             check, open_state = (locate_base, open_downloaded) if download else (None, open_in_place)
             with (
-                _as_time_or_name(until, target),
+                _hinting_at_time_format(until, target),
                 planned(env, Request(target, timeline=timeline), files, check=check) as plan,
             ):
                 return open_state(env, plan, progress)
@@ -291,7 +291,7 @@ class Repository:
         from neumann.offline.changes.compare import diff
 
         with opened(self.location, self._key_file) as (env, files):
-            return _noted(diff(env, files, since, until, tables, prefix, timeline, progress=progress))
+            return _log_notes(diff(env, files, since, until, tables, prefix, timeline, progress=progress))
 
     def history(
         self,
@@ -363,11 +363,11 @@ class Repository:
             raise BadInput("history needs a table or a writer", remedy="neumann-admin history lists both")
 
         selection = Selection([table] if isinstance(table, str) else table, key=key)
-        wanted = Filter(where, only, changed, writer)
+        change_filter = Filter(where, only, changed, writer)
         options = repository_options(self.location, self._key_file)
-        query = Query(selection, wanted, since, until, timeline, command_options=options)
+        query = Query(selection, change_filter, since, until, timeline, command_options=options)
         with opened(self.location, self._key_file) as (env, files):
-            return _noted(history(env, files, query, Steps(replaying=progress)))
+            return _log_notes(history(env, files, query, Steps(replaying=progress)))
 
     def expire(
         self,
@@ -483,7 +483,7 @@ def _reached(plan: Plan) -> tuple[int, int, str, tuple[str, ...]]:
     return cut.index, cut.time_ns, base.manifest.snapshot_id if base.directory else "", plan.notes
 
 
-def _noted(changes: RowChanges) -> RowChanges:
+def _log_notes(changes: RowChanges) -> RowChanges:
     """Log the notes of a diff or a history, and return `changes`.
 
     Without them, a mistyped name would look like a window in which nothing changed.
@@ -503,7 +503,7 @@ class _NeitherTimeNorName(BeyondArchive, BadInput):
 
 
 @contextmanager
-def _as_time_or_name(until: object, target: Target) -> Iterator[None]:
+def _hinting_at_time_format(until: object, target: Target) -> Iterator[None]:
     """Add the time format to the error for an unknown name in `until`, which may be a mistyped time."""
     try:
         yield
@@ -514,7 +514,7 @@ def _as_time_or_name(until: object, target: Target) -> Iterator[None]:
         raise _NeitherTimeNorName(str(error), remedy=remedy, detail=error.detail) from error
 
 
-def _target(
+def _recovery_target(
     env: Env, until: BoundLike | None, index: int | None, name: str | None, exclusive: bool, timeline: str
 ) -> tuple[Target, str]:
     """Return the recovery target, and the timeline on which to find it."""
@@ -529,11 +529,11 @@ def _target(
     if until is None:
         return parse_target(None, index, name, exclusive), timeline
 
-    target, own_timeline = target_of(until, env.clock.wall_ns())
+    target, bound_timeline = target_of(until, env.clock.wall_ns())
     if target.kind is TargetKind.LATEST:
         return parse_target("latest", exclusive=exclusive), timeline
-    if own_timeline and not own_timeline.startswith(timeline):
+    if bound_timeline and not bound_timeline.startswith(timeline):
         raise BadInput(
             f"the bound {until} is not on the timeline {timeline}", remedy="leave `timeline` out for a bound"
         )
-    return target._replace(exclusive=exclusive), own_timeline or timeline
+    return target._replace(exclusive=exclusive), bound_timeline or timeline

@@ -51,19 +51,19 @@ def export_rows(
 
     count = expiring = 0
 
-    def counted() -> Iterator[Row]:
+    def counted_rows() -> Iterator[Row]:
         nonlocal count, expiring
-        for count, row in enumerate(_rows(source, tables, prefix), 1):
+        for count, row in enumerate(_rows_with_expiry(source, tables, prefix), 1):
             expiring += row.expires_in is not None
             progress(count, -1)
             yield row
 
-    for line in _csv_lines(counted(), raw) if as_csv else map(_json_line, counted()):
+    for line in _csv_lines(counted_rows(), raw) if as_csv else map(_json_line, counted_rows()):
         write(line)
     return Exported(count, expiring)
 
 
-def _rows(source: Source, tables: Sequence[str], prefix: str) -> Iterator[Row]:
+def _rows_with_expiry(source: Source, tables: Sequence[str], prefix: str) -> Iterator[Row]:
     """Yield the rows of each table once, with their `expires_in` filled in."""
     expiries = Expiries(source, tables, prefix)
     for table in dict.fromkeys(tables):
@@ -72,10 +72,10 @@ def _rows(source: Source, tables: Sequence[str], prefix: str) -> Iterator[Row]:
             if joined := expiries.join(row):
                 yield joined
         if row is None:
-            what = f"table {table} has no rows" + (f" with the prefix {prefix!r}" if prefix else "")
+            message = f"table {table} has no rows" + (f" with the prefix {prefix!r}" if prefix else "")
             existing = source.tables()
             remedy = f"existing tables: {', '.join(existing) or 'none'}"
-            raise NotFound(what, remedy=remedy, detail={"tables": existing})
+            raise NotFound(message, remedy=remedy, detail={"tables": existing})
 
 
 def _json_line(row: Row) -> str:
@@ -97,8 +97,8 @@ def _csv_lines(rows: Iterable[Row], raw: bool) -> Iterator[str]:
             is_map = isinstance(row.value, dict) and not values.looks_tagged(row.value)
             fields = row.value if is_map else {"value": row.value}
             for name in fields.keys() & {"key", EXPIRES_COLUMN}:
-                what = f"{row.table}/{row.key} has a field named {name}, which is a reserved CSV column"
-                raise BadInput(what, remedy="export JSON Lines: omit --csv")
+                message = f"{row.table}/{row.key} has a field named {name}, which is a reserved CSV column"
+                raise BadInput(message, remedy="export JSON Lines: omit --csv")
             if row.expires_in is not None:
                 fields = {**fields, EXPIRES_COLUMN: row.expires_in}
             columns.update(dict.fromkeys(fields))

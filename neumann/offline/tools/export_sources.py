@@ -119,12 +119,12 @@ class Expiries:
 
     def __init__(self, source: Source, tables: Sequence[str], prefix: str) -> None:
         self._source = source
-        self._index = source.index()
+        self._start_index = source.index()
         self._time: SourceTime | None = None
 
         self._records: dict[tuple[str, str], _ExpiryRecord] = {}
         for row in source.rows(EXPIRY_TABLE, ""):
-            if decoded := _decode(row):
+            if decoded := _decode_record(row):
                 expiring, record = decoded
                 if expiring.table in tables and expiring.key.startswith(prefix):
                     self._records[expiring.table, expiring.key] = record
@@ -132,20 +132,20 @@ class Expiries:
     def join(self, row: Row) -> Row | None:
         """Return the row with its `expires_in`, or None if it was deleted concurrently."""
         record = self._records.get((row.table, row.key))
-        if self._index is not None and row.revision > self._index:
-            return self._join_new(row)
+        if self._start_index is not None and row.revision > self._start_index:
+            return self._join_newer_row(row)
         return self._with_record(row, record)
 
-    def _join_new(self, row: Row, rereads: int = _REREADS_MAX) -> Row | None:
+    def _join_newer_row(self, row: Row, rereads_left: int = _REREADS_MAX) -> Row | None:
         """Join a row that was written after the export began, by looking up its current record."""
         name = command.expiry_key(row.table, row.key)
         stored = self._source.get(EXPIRY_TABLE, name)
         if stored is None:  # the row is permanent, or it has just expired together with its record
             current = self._source.get(row.table, row.key)
-            if current is None or current.revision == row.revision or not rereads:
+            if current is None or current.revision == row.revision or not rereads_left:
                 return current
-            return self._join_new(current, rereads - 1)  # it was rewritten, perhaps with an expiry
-        _, record = _decode(stored) or (None, None)
+            return self._join_newer_row(current, rereads_left - 1)  # it was rewritten, perhaps with an expiry
+        _, record = _decode_record(stored) or (None, None)
         if record is None or record.revision < row.revision:
             return row
         # A newer record means that the row was rewritten again, and that it expires now.
@@ -169,7 +169,7 @@ class Expiries:
         return row._replace(expires_in=max(round(record.seconds - age_s, 3), min(record.seconds, _OVERDUE_S)))
 
 
-def _decode(row: Row) -> tuple[command.Expiring, _ExpiryRecord] | None:
+def _decode_record(row: Row) -> tuple[command.Expiring, _ExpiryRecord] | None:
     """Decode a row of EXPIRY_TABLE into its stored form and the resolved record. Return None if invalid."""
     record = command.read_expiry_record(values.from_json(row.value))
     if record is None:

@@ -26,7 +26,7 @@ from neumann.offline.tools.import_records import (
     check_decoded,
     is_escaped,
     lines_of,
-    name_of,
+    checked_name,
 )
 
 _BACKSLASH_ESCAPE = re.compile(r'\\[\\"]')
@@ -369,7 +369,9 @@ def _records(text: TextIO, header: _Header, reading: Reading, as_text: set[str])
             check_decoded(header.delimiter.join(cells.values()))
             cells.pop("", None)
             key = cells.pop(header.key, "")
-            key = name_of(key[1:] if not reading.raw and is_escaped(key, True) else key.strip(), header.key)
+            key = checked_name(
+                key[1:] if not reading.raw and is_escaped(key, True) else key.strip(), header.key
+            )
             seconds = _seconds(cells.pop(EXPIRES_COLUMN, ""), reading.decimal)
             fields = {
                 name: unescaped(cell) if name in as_text else _parse(cell, reading.decimal)

@@ -24,9 +24,9 @@ ROW_CHARS_MAX = HTTP_BODY_BYTES_MAX
 """The limit for the length of a row. A longer one would not fit into a request."""
 TOO_LONG = f"the row is longer than {ROW_CHARS_MAX:,} characters, and {VALUE_LIMIT_TEXT}"
 
-_FORMULA = ("=", "+", "-", "@", "\t", "\r", "'")
+_FORMULA_STARTS = ("=", "+", "-", "@", "\t", "\r", "'")
 """A spreadsheet may evaluate a cell that starts with one of these. The last one is the escape itself."""
-_ESCAPED = tuple(f"'{start}" for start in _FORMULA)
+_ESCAPED_STARTS = tuple(f"'{start}" for start in _FORMULA_STARTS)
 _UNDECODED = re.compile("[\udc80-\udcff]")
 """The characters that `errors="surrogateescape"` substitutes for bytes that it cannot decode."""
 
@@ -81,7 +81,7 @@ Notify = Callable[[Notice], object]
 
 def escape(text: str) -> str:
     """Prefix an apostrophe where a spreadsheet would otherwise evaluate the text."""
-    return f"'{text}" if text.startswith(_FORMULA) else text
+    return f"'{text}" if text.startswith(_FORMULA_STARTS) else text
 
 
 def escape_key(key: str) -> str:
@@ -91,7 +91,9 @@ def escape_key(key: str) -> str:
 
 def is_escaped(cell: str, is_key: bool = False) -> bool:
     """Return whether `escape`, or `escape_key` for a key, could have added the cell's first character."""
-    return cell.startswith(_ESCAPED) or (is_key and cell.startswith("'") and cell[1:] != cell[1:].strip())
+    return cell.startswith(_ESCAPED_STARTS) or (
+        is_key and cell.startswith("'") and cell[1:] != cell[1:].strip()
+    )
 
 
 def lines_of(text: TextIO) -> Iterator[str]:
@@ -116,7 +118,7 @@ def check_decoded(text: str) -> None:
         raise BadInput(f"{shown} is not UTF-8", remedy="--encoding names the encoding, such as cp1252")
 
 
-def name_of(value: object, what: str) -> str:
+def checked_name(value: object, what: str) -> str:
     """Return `value` as a table name or key. Raises BadInput, naming `what`, unless it is non-empty text."""
     if not isinstance(value, str) or not value:
         raise BadInput(f"{what} is {json.dumps(value, ensure_ascii=False):.40}", remedy="it must be text")

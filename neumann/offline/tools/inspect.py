@@ -28,7 +28,7 @@ from neumann.format.segment import SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, SegmentH
 from neumann.format.times import time_text
 from neumann.storage.store.table_reader import Table
 
-_OPS = {code.value: code.name.lower() for code in Code}
+_OP_NAMES = {code.value: code.name.lower() for code in Code}
 
 
 Fields = dict[str, object]
@@ -66,8 +66,8 @@ def inspect_file(disk: Disk, path: str, *, entries: bool) -> Inspection:
     finally:
         file.close()
 
-    reader = next((read for prefix, read in _READERS.items() if magic.startswith(prefix)), None)
-    reader = reader or _by_name(posixpath.basename(path))
+    reader = next((read for prefix, read in _READER_BY_MAGIC.items() if magic.startswith(prefix)), None)
+    reader = reader or _reader_by_name(posixpath.basename(path))
     if reader is None:
         raise BadInput(
             f"{path} is not a neumann file: it starts with {magic!r}",
@@ -77,7 +77,7 @@ def inspect_file(disk: Disk, path: str, *, entries: bool) -> Inspection:
     return reader(disk, path, entries)
 
 
-def _by_name(name: str) -> Reader | None:
+def _reader_by_name(name: str) -> Reader | None:
     """Return the reader that a file's name suggests, for a file whose magic bytes are corrupt."""
     parsers: tuple[tuple[Callable[[str], object], bytes], ...] = (
         (names.parse_segment, b"NEUWAL"),
@@ -85,11 +85,11 @@ def _by_name(name: str) -> Reader | None:
         (names.parse_manifest, b"NEUMAN"),
         (names.parse_history, b"NEUHST"),
     )
-    prefix = next((prefix for parse, prefix in parsers if parse(name)), _NAMES.get(name))
-    return None if prefix is None else _READERS[prefix]
+    prefix = next((prefix for parse, prefix in parsers if parse(name)), _MAGIC_BY_FILE_NAME.get(name))
+    return None if prefix is None else _READER_BY_MAGIC[prefix]
 
 
-def _segment(disk: Disk, path: str, entries: bool) -> Inspection:
+def _inspect_segment(disk: Disk, path: str, entries: bool) -> Inspection:
     data = read_file(disk, path)
     header = segment_format.decode_header(data, path)
     fields = {
@@ -100,10 +100,10 @@ def _segment(disk: Disk, path: str, entries: bool) -> Inspection:
         "previous_chain": f"{header.previous_chain:08x}",
         "bytes": len(data),
     }
-    return Inspection("segment", fields, _frames(data, header, entries))
+    return Inspection("segment", fields, _describe_frames(data, header, entries))
 
 
-def _frames(data: bytes, segment: SegmentHeader, entries: bool) -> Iterator[Fields]:
+def _describe_frames(data: bytes, segment: SegmentHeader, entries: bool) -> Iterator[Fields]:
     """Describe each frame of a segment, or each entry, up to the first bytes that do not continue the log."""
     offset, before = SEGMENT_HEADER_BYTES, None
     while offset < len(data):
@@ -122,12 +122,12 @@ def _frames(data: bytes, segment: SegmentHeader, entries: bool) -> Iterator[Fiel
             else:
                 yield {"offset": offset, "unused_bytes": len(data) - offset}
             return
-        yield from _entries(frame) if entries else [_frame_line(frame, offset)]
+        yield from _describe_entries(frame) if entries else [_describe_frame(frame, offset)]
         before = frame.header
         offset += len(frame.data)
 
 
-def _frame_line(frame: Frame, offset: int) -> Fields:
+def _describe_frame(frame: Frame, offset: int) -> Fields:
     header = frame.header
     return {
         "offset": offset,
@@ -141,13 +141,13 @@ def _frame_line(frame: Frame, offset: int) -> Fields:
     }
 
 
-def _entries(frame: Frame) -> Iterator[Fields]:
+def _describe_entries(frame: Frame) -> Iterator[Fields]:
     """Describe each log entry of a frame."""
     header = frame.header
     common = {"term": header.term, "time": time_text(header.time_ns)}
     if header.kind is not Kind.DATA:
         entry = special.decode(frame)
-        fields = {} if entry is None else _fields(entry)
+        fields = {} if entry is None else _json_fields(entry)
         yield {"index": header.first_index, **common, "op": header.kind.name.lower(), **fields}
         return
 
@@ -155,46 +155,48 @@ def _entries(frame: Frame) -> Iterator[Fields]:
     if commands is None:
         yield {"index": header.first_index, **common, "op": "unreadable", "last_index": header.last_index}
     for index, one in enumerate(commands or (), header.first_index):
-        yield {"index": index, **common, **_command_line(one)}
+        yield {"index": index, **common, **_describe_command(one)}
 
 
-def _command_line(one: Any) -> Fields:
+def _describe_command(one: Any) -> Fields:
     """Describe one command of the log, without the content of its value. It may be malformed."""
     try:
         op, table_name, key, condition, session, serial, value = one
-        inside = {"session": session, "serial": serial} if session else {}
+        session_fields = {"session": session, "serial": serial} if session else {}
         match command.code_of(op):
             case Code.OPEN:
                 return {"op": "open"}
             case Code.BATCH:
                 operations = command.operations_of(one)
-                rows = [f"{_OPS.get(code, '?')} {table}/{row_key}" for code, table, row_key, *_ in operations]
-                return {"op": "batch", "rows": rows} | inside
+                rows = [
+                    f"{_OP_NAMES.get(code, '?')} {table}/{row_key}" for code, table, row_key, *_ in operations
+                ]
+                return {"op": "batch", "rows": rows} | session_fields
             case Code.PUT | Code.DELETE | Code.CHECK | None:
-                line = {"op": _OPS.get(op, "?"), "table": table_name, "key": key} | inside
+                line = {"op": _OP_NAMES.get(op, "?"), "table": table_name, "key": key} | session_fields
                 if value is not None:
                     line["value_bytes"] = len(value)
-                return line | ({"condition": _shown(condition)} if condition is not None else {})
+                return line | ({"condition": _json_value(condition)} if condition is not None else {})
             case unhandled:
                 assert_never(unhandled)
     except (ValueError, TypeError, IndexError):
         return {"op": "unreadable"}
 
 
-def _table(disk: Disk, path: str, entries: bool) -> Inspection:
+def _inspect_table(disk: Disk, path: str, entries: bool) -> Inspection:
     table = Table(disk, path, None)
-    fields = _fields(table.ref)
-    items = _rows(table) if entries else _table_blocks(table)
+    fields = _json_fields(table.ref)
+    items = _describe_rows(table) if entries else _describe_blocks(table)
     return Inspection("table", fields | {"bytes": table.file_bytes}, items)
 
 
-def _table_blocks(table: Table) -> Iterator[Fields]:
+def _describe_blocks(table: Table) -> Iterator[Fields]:
     for number, columns in enumerate(table.chunks()):
         table_name, key = command.split_row_key(columns.keys[0])
         yield {"block": number, "rows": len(columns.keys), "table": table_name, "first_key": key}
 
 
-def _rows(table: Table) -> Iterator[Fields]:
+def _describe_rows(table: Table) -> Iterator[Fields]:
     for columns in table.chunks():
         for position, address in enumerate(columns.keys):
             value, revision, time_ns = columns.version(position)
@@ -204,7 +206,7 @@ def _rows(table: Table) -> Iterator[Fields]:
             yield line | {"value_bytes": size}
 
 
-def _manifest(disk: Disk, path: str, entries: bool) -> Inspection:
+def _inspect_manifest(disk: Disk, path: str, entries: bool) -> Inspection:
     manifest = manifest_format.decode(read_file(disk, path), path)
     fields = {
         "id": manifest.snapshot_id,
@@ -217,19 +219,19 @@ def _manifest(disk: Disk, path: str, entries: bool) -> Inspection:
         "timeline": str(manifest.history.timeline),
         "members": [f"{m.node_id}={m.address} {m.role}" for m in manifest.configuration.members],
         "sessions": len(manifest.sessions),
-        "pause": _shown(manifest.pause),
-        "archiving": _shown(manifest.archiving),
-        "compaction": _shown(manifest.compaction),
+        "pause": _json_value(manifest.pause),
+        "archiving": _json_value(manifest.archiving),
+        "compaction": _json_value(manifest.compaction),
         "feature_level": manifest.feature_level,
         "block_bytes": manifest.block_bytes,
     }
-    items = (_fields(ref) for ref in manifest.tables)
+    items = (_json_fields(ref) for ref in manifest.tables)
     return Inspection("manifest", fields, items)
 
 
-def _history(disk: Disk, path: str, entries: bool) -> Inspection:
+def _inspect_history(disk: Disk, path: str, entries: bool) -> Inspection:
     history = history_format.decode(read_file(disk, path), path)
-    items = (_fields(one) for one in history.records)
+    items = (_json_fields(one) for one in history.records)
     return Inspection(
         "history", {"cluster_id": history.cluster_id.hex(), "timeline": str(history.timeline)}, items
     )
@@ -249,11 +251,11 @@ class _RecordFile(NamedTuple):
         data = read_file(disk, path)
         decoded = self.decode(data, path)
         if self.decode_slot is None:
-            return Inspection(self.kind, _fields(decoded), iter(()))
+            return Inspection(self.kind, _json_fields(decoded), iter(()))
         _, record = decoded
-        return Inspection(self.kind, _fields(record), self._slots(data, path))
+        return Inspection(self.kind, _json_fields(record), self._describe_slots(data, path))
 
-    def _slots(self, data: bytes, path: str) -> Iterator[Fields]:
+    def _describe_slots(self, data: bytes, path: str) -> Iterator[Fields]:
         """Describe each slot by its sequence number, or by its corruption."""
         assert self.decode_slot is not None
         for slot in range(SLOT_COUNT):
@@ -263,28 +265,28 @@ class _RecordFile(NamedTuple):
                 yield {"slot": slot, "offset": slot * SLOT_BYTES, "damage": error.message}
 
 
-def _fields(record: Any) -> Fields:
+def _json_fields(record: Any) -> Fields:
     """Return the fields of a NamedTuple in a form that JSON can hold."""
-    return {name: _shown(value) for name, value in record._asdict().items()}
+    return {name: _json_value(value) for name, value in record._asdict().items()}
 
 
-def _shown(value: Any) -> Any:
+def _json_value(value: Any) -> Any:
     """Convert a value for JSON: bytes to hex, a timeline to its name, and a tuple to a list."""
     if isinstance(value, bytes):
         return value.hex()
     if hasattr(value, "counter"):  # A Timeline.
         return str(value)
     if isinstance(value, tuple):
-        return [_shown(item) for item in value]
+        return [_json_value(item) for item in value]
     return value
 
 
 # The keys are the first six magic bytes, which name the kind of file.
-_READERS: dict[bytes, Reader] = {
-    SEGMENT_MAGIC[:6]: _segment,
-    table.MAGIC[:6]: _table,
-    b"NEUMAN": _manifest,
-    b"NEUHST": _history,
+_READER_BY_MAGIC: dict[bytes, Reader] = {
+    SEGMENT_MAGIC[:6]: _inspect_segment,
+    table.MAGIC[:6]: _inspect_table,
+    b"NEUMAN": _inspect_manifest,
+    b"NEUHST": _inspect_history,
     b"NEUVOT": _RecordFile("vote", node_files.decode_vote, node_files.decode_vote_slot).read,
     b"NEUMRK": _RecordFile("sync mark", node_files.decode_mark, node_files.decode_mark_slot).read,
     b"NEUIDT": _RecordFile("identity", node_files.decode_identity).read,
@@ -292,7 +294,7 @@ _READERS: dict[bytes, Reader] = {
     b"NEURST": _RecordFile("restored", restored_format.decode).read,
     b"NEUDIV": _RecordFile("diverged", node_files.decode_diverged).read,
 }
-_NAMES = {
+_MAGIC_BY_FILE_NAME = {
     names.MANIFEST: b"NEUMAN",
     names.VOTE: b"NEUVOT",
     names.SYNC_MARK: b"NEUMRK",

@@ -44,7 +44,7 @@ class LineJournal:
         """Save the lines of a batch that is about to be sent."""
         descriptor = os.open(self.pending_path, _NEW_FILE, _OWNER_ONLY)
         try:
-            _append(descriptor, lines)
+            _append_durably(descriptor, lines)
             RealDisk().sync_dir(os.path.dirname(self.path))
         except BaseException:
             self.abort()
@@ -54,7 +54,7 @@ class LineJournal:
 
     def commit(self, lines: Iterable[str]) -> None:
         """Append the final lines of the prepared batch to the undo file, and remove the pending file."""
-        _append(self._descriptor, lines)
+        _append_durably(self._descriptor, lines)
         os.unlink(self.pending_path)
 
     def abort(self) -> None:
@@ -91,7 +91,7 @@ def open_journal(path: str) -> Iterator[LineJournal]:
             os.unlink(path)
 
 
-def _append(descriptor: int, lines: Iterable[str]) -> None:
+def _append_durably(descriptor: int, lines: Iterable[str]) -> None:
     """Append lines and sync them. A failed write is truncated away, so that it leaves no partial line."""
     size = os.fstat(descriptor).st_size
     try:

@@ -64,15 +64,15 @@ def read_stopped(disk: Disk, root: str) -> StoppedStore | OnlySnapshot:
     if manifest is None:
         return OnlySnapshot("it is not the complete directory of a node")
 
-    has_peers = OnlySnapshot("only its cluster knows which later writes were acknowledged")
+    needs_cluster = OnlySnapshot("only its cluster knows which later writes were acknowledged")
     try:
         store = _apply_log(disk, paths, manifest)
     except Corrupt as error:
         if len(manifest.configuration.voters) > 1:
-            return has_peers
+            return needs_cluster
         remedy = f"restore the store, or read older rows with --snapshot and a directory in {paths.snapshots}"
         raise Corrupt(error.message, remedy=remedy, detail=error.detail) from error
-    return store if store.manifest.configuration.voters == (stored_node_id(disk, root),) else has_peers
+    return store if store.manifest.configuration.voters == (stored_node_id(disk, root),) else needs_cluster
 
 
 def _apply_log(disk: Disk, paths: Paths, manifest: Manifest) -> StoppedStore:

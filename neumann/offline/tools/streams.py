@@ -14,7 +14,7 @@ from neumann.env.disk import sync_name
 from neumann.env.files import naming_full_disk
 from neumann.env.scratch import naming_full_tmpdir
 
-_PRIVATE = 0o640
+_GROUP_READABLE = 0o640
 """The mode of data files and backups."""
 _OWNER_ONLY = 0o600
 
@@ -49,29 +49,31 @@ def private_output(path: str) -> Iterator[TextIO]:
     written directly.
     """
     try:
-        old = os.stat(path)
+        existing = os.stat(path)
     except FileNotFoundError:
-        old = None
-    if old is not None and not stat.S_ISREG(old.st_mode):
+        existing = None
+    if existing is not None and not stat.S_ISREG(existing.st_mode):
         with naming_full_disk(path), open(path, "w", encoding="utf-8", newline="") as file:
             yield file
         return
     path = os.path.realpath(path)
     temporary = f"{path}.{os.urandom(4).hex()}.tmp"  # in /tmp, another user could plant a predictable name
     try:
-        number = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _OWNER_ONLY if old else _PRIVATE)
+        descriptor = os.open(
+            temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _OWNER_ONLY if existing else _GROUP_READABLE
+        )
     except OSError as error:
         raise OSError(error.errno, error.strerror, path) from None  # Report the name that the user knows.
 
     try:
-        with naming_full_disk(path), open(number, "w", encoding="utf-8", newline="") as file:
-            if old is not None:
-                # The old file's group permission must not pass to a different group.
-                is_same_group = os.fstat(number).st_gid == old.st_gid
-                os.fchmod(number, old.st_mode & (_PRIVATE if is_same_group else _OWNER_ONLY))
+        with naming_full_disk(path), open(descriptor, "w", encoding="utf-8", newline="") as file:
+            if existing is not None:
+                # The existing file's group permission must not pass to a different group.
+                is_same_group = os.fstat(descriptor).st_gid == existing.st_gid
+                os.fchmod(descriptor, existing.st_mode & (_GROUP_READABLE if is_same_group else _OWNER_ONLY))
             yield file
             file.flush()
-            os.fsync(number)
+            os.fsync(descriptor)
         os.replace(temporary, path)
         sync_name(path)
     except BaseException:

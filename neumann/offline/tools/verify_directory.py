@@ -45,7 +45,7 @@ from neumann.storage.wal.scan import scan, used_bytes
 from neumann.storage.wal.segment import Segment
 from neumann.storage.wal.verify import verify_segment
 
-_REMEDY_MEMBER = (
+_REMEDY_REJOIN = (
     "run neumann-admin rejoin on this node to fetch an intact copy from the cluster; "
     "restore a single node with neumann-admin restore"
 )
@@ -56,7 +56,7 @@ _REMEDY_RESTORED = "delete it: it only prevents the same restore from running tw
 _REMEDY_JOURNAL = "rerun the interrupted command: restore, init-cluster or rejoin"
 _REMEDY_REWRITTEN = "delete it: the node writes it again"
 _REMEDY_PUBLISHED = "the node relinks missing files within a minute; delete a corrupt snapshot"
-_KINDS = ("state", "log", "manifests", "tables", "snapshots")
+_FILE_KINDS = ("state", "log", "manifests", "tables", "snapshots")
 
 
 class Corruption(NamedTuple):
@@ -95,7 +95,7 @@ class Report:
     """
 
     data_dir: str
-    scopes: dict[str, Scope] = field(default_factory=lambda: {kind: Scope() for kind in _KINDS})
+    scopes: dict[str, Scope] = field(default_factory=lambda: {kind: Scope() for kind in _FILE_KINDS})
     corruption: list[Corruption] = field(default_factory=list)
     not_read: list[str] = field(default_factory=list)
     state: State | None = None
@@ -112,9 +112,9 @@ def verify_directory(
     if not (disk.exists(paths.raft) or disk.exists(paths.store)):
         raise NotFound(f"{root} is not a data directory", remedy="pass the node's directory as --data-dir")
 
-    report = _read_all(disk, paths, progress)
+    report = _run_pass(disk, paths, progress)
     if suspects := {corruption.path for corruption in report.corruption}:
-        report = _read_all(disk, paths, progress)
+        report = _run_pass(disk, paths, progress)
         report.corruption = [corruption for corruption in report.corruption if corruption.path in suspects]
 
     if content and not report.corruption:
@@ -157,7 +157,7 @@ class _Pass:
                 self.progress(sum(scope.bytes for scope in self.report.scopes.values()), self.expected_bytes)
 
 
-def _read_all(disk: Disk, paths: Paths, progress: Progress | None) -> Report:
+def _run_pass(disk: Disk, paths: Paths, progress: Progress | None) -> Report:
     """Run one pass over all files, and return its findings."""
     files = [f"{folder}/{name}" for folder in (paths.wal, paths.store) for name in disk.list(folder)]
     run = _Pass(disk, paths, Report(paths.root), progress, sum(_stat(disk, path)[0] for path in files))
@@ -166,7 +166,7 @@ def _read_all(disk: Disk, paths: Paths, progress: Progress | None) -> Report:
     _verify_store(run)
     _verify_published(run)
     if not run.report.corruption and not disk.exists(paths.journal):  # a start finishes a swap first
-        _verify_start(run, mark)
+        _verify_startable(run, mark)
     _note_unread(disk, paths, run.report)
     return run.report
 
@@ -186,9 +186,9 @@ def _verify_node_files(run: _Pass) -> SyncMark | None:
     scope, mark = report.scopes["state"], None
     histories = [f"{paths.raft}/{name}" for name in disk.list(paths.raft) if names.parse_history(name)]
     for path, decode, remedy in (
-        (paths.identity, node_files.decode_identity, _REMEDY_MEMBER),
+        (paths.identity, node_files.decode_identity, _REMEDY_REJOIN),
         (paths.restored, restored_format.decode, _REMEDY_RESTORED),
-        (paths.diverged, node_files.decode_diverged, _REMEDY_MEMBER),
+        (paths.diverged, node_files.decode_diverged, _REMEDY_REJOIN),
         (paths.journal, journal_format.decode, _REMEDY_JOURNAL),
         (paths.archived, node_files.decode_note, _REMEDY_REWRITTEN),
         (paths.skipped, node_files.decode_skipped, _REMEDY_REWRITTEN),
@@ -226,14 +226,14 @@ def _verify_log(run: _Pass, mark: SyncMark | None) -> None:
         if parsed is None:
             continue
         timeline, first_index = parsed
-        with run.checking(path, _REMEDY_MEMBER):
+        with run.checking(path, _REMEDY_REJOIN):
             if mark is not None and first_index > mark.segment_first:
                 if not mark.clean:
                     report.not_read.append(f"{path}: after the last synced entry, {mark.index}")
                     continue
                 raise Corrupt(f"{path}: {_AFTER_END}", detail={"first_index": first_index})
             if mark is not None and first_index == mark.segment_first:
-                previous, end, size = _read_open(disk, path, mark, report)
+                previous, end, size = _verify_open_segment(disk, path, mark, report)
             else:
                 summary = verify_segment(disk, path)
                 previous, end, size = summary.header.previous, summary.end, summary.bytes
@@ -252,10 +252,12 @@ def _verify_log(run: _Pass, mark: SyncMark | None) -> None:
                 )
     if mark is not None and max((end.index for end in ends.values()), default=0) < mark.index:
         what = f"{paths.wal}: the log ends before entry {mark.index}, which the sync mark records as durable"
-        report.corruption.append(Corruption(paths.wal, what, _REMEDY_MEMBER, None, mark.index))
+        report.corruption.append(Corruption(paths.wal, what, _REMEDY_REJOIN, None, mark.index))
 
 
-def _read_open(disk: Disk, path: str, mark: SyncMark, report: Report) -> tuple[LogPoint, LogPoint, int]:
+def _verify_open_segment(
+    disk: Disk, path: str, mark: SyncMark, report: Report
+) -> tuple[LogPoint, LogPoint, int]:
     """Check the segment that contains the sync mark, up to that mark."""
     data = read_file(disk, path)
     header = segment_format.decode_header(data, path)
@@ -286,7 +288,7 @@ def _verify_store(run: _Pass) -> None:
     disk, paths, report = run.disk, run.paths, run.report
     for name in disk.list(paths.store):
         path = f"{paths.store}/{name}"
-        with run.checking(path, _REMEDY_MEMBER):
+        with run.checking(path, _REMEDY_REJOIN):
             if names.parse_table(name):
                 _verify_table(disk, path, report)
             elif names.parse_manifest(name):
@@ -329,7 +331,7 @@ def _verify_published(run: _Pass) -> None:
                     _verify_table(disk, path, report)
 
 
-def _verify_start(run: _Pass, mark: SyncMark | None) -> None:
+def _verify_startable(run: _Pass, mark: SyncMark | None) -> None:
     """Check, as the start of a node does, that no file is missing and that the intact files fit together."""
     disk, paths = run.disk, run.paths
 
@@ -340,7 +342,7 @@ def _verify_start(run: _Pass, mark: SyncMark | None) -> None:
     disk.exists(f"{paths.snapshots}/{names.LATEST}")
 
     if not adopt.has_member_state(disk, paths):  # For example, an extracted backup.
-        with run.checking(paths.root, _REMEDY_MEMBER):
+        with run.checking(paths.root, _REMEDY_REJOIN):
             if adopt.newest_data(disk, paths) is None and adopt.has_log(disk, paths):
                 raise adopt.leftover_log_error(paths.root)
         return
@@ -352,14 +354,14 @@ def _verify_start(run: _Pass, mark: SyncMark | None) -> None:
         return
     if disk.exists(paths.diverged):
         what = f"{paths.diverged}: this replica has diverged, and does not serve"
-        run.report.corruption.append(Corruption(paths.diverged, what, _REMEDY_MEMBER))
+        run.report.corruption.append(Corruption(paths.diverged, what, _REMEDY_REJOIN))
 
     with run.checking(paths.store, _REMEDY_MISSING):
         identity, manifest = adopt.read_identity(disk, paths), load_newest(disk, paths.store)
         if manifest is None:
             raise Corrupt(f"{paths.store} has no manifest")
         check_lineage(disk, identity, manifest, mark, paths)
-        with run.checking(paths.wal, _REMEDY_MEMBER):
+        with run.checking(paths.wal, _REMEDY_REJOIN):
             files = LogFiles(disk, paths.wal, identity.cluster_id, identity.timeline)
             examine(files, list_segments(files)[0], Expected(mark, manifest.point))
 

@@ -33,10 +33,10 @@ from neumann.storage.snapshot.publish import list_published, open_published
 from neumann.storage.snapshot.verify import Summary, verify_snapshot
 from neumann.storage.store.manifests import kept_manifests, load_newest
 
-_TRIES = 10
+_READ_ATTEMPTS = 10
 _STATE_KEYS = ("content", "restored", "snapshot")
 """Keys of JSON output that may contain the description of a state."""
-_REMEDY = "the --format json of stats, verify-checksums --content, restore, snapshot or cluster-info"
+_JSON_REFERENCES = "the --format json of stats, verify-checksums --content, restore, snapshot or cluster-info"
 
 
 class Reference(NamedTuple):
@@ -100,7 +100,8 @@ def read_reference(disk: Disk, path: str) -> Reference:
             if reference is not None:
                 return reference
     raise BadInput(
-        f"--against {path} does not describe a state", remedy=f"pass a snapshot's manifest, or {_REMEDY}"
+        f"--against {path} does not describe a state",
+        remedy=f"pass a snapshot's manifest, or {_JSON_REFERENCES}",
     )
 
 
@@ -125,7 +126,7 @@ def state_in(disk: Disk, paths: Paths) -> State:
     Raises NotFound if there is no snapshot, and Corrupt if the rows differ from those that the restore of
     this state recorded.
     """
-    for _ in range(_TRIES):
+    for _ in range(_READ_ATTEMPTS):
         manifest = load_newest(disk, paths.store)
         if manifest is None:
             raise NotFound(f"{paths.store} holds no state")
@@ -133,28 +134,28 @@ def state_in(disk: Disk, paths: Paths) -> State:
             content = read_content(disk, paths.store, manifest)
         except FileNotFoundError:
             continue  # A running server has deleted a table file. Start again with its newest snapshot.
-        return _check_restored(disk, paths, manifest, content)
+        return _checked_state(disk, paths, manifest, content)
     raise RefusedByState(f"{paths.store} changes faster than it can be read", remedy="try again")
 
 
-def _check_restored(disk: Disk, paths: Paths, manifest: Manifest, content: ContentSummary) -> State:
+def _checked_state(disk: Disk, paths: Paths, manifest: Manifest, content: ContentSummary) -> State:
     """Return the snapshot's `State`. If a restore created it, check the rows against the restore's record."""
     state = State(manifest.snapshot_id, manifest.point.index, content, frozenset({manifest.point.index}))
     try:
-        noted = restored_format.decode(read_file(disk, paths.restored), paths.restored)
+        restored = restored_format.decode(read_file(disk, paths.restored), paths.restored)
     except (FileNotFoundError, Corrupt):
         return state  # If the record is corrupt, `verify_directory` reports that.
-    if (noted.timeline, noted.base_index) != (manifest.history.timeline, manifest.point.index):
+    if (restored.timeline, restored.base_index) != (manifest.history.timeline, manifest.point.index):
         return state  # The record describes another snapshot.
 
-    if (noted.rows, noted.digest) != content:
+    if (restored.rows, restored.digest) != content:
         raise Corrupt(
             f"{paths.store}: holds {row_count(content.rows)} "
             f"with content digest {content.digest.hex()}, and "
-            f"{paths.restored} records {noted.rows} and {noted.digest.hex()}",
+            f"{paths.restored} records {restored.rows} and {restored.digest.hex()}",
             remedy=f"run: {admin_command('restore', '--again')}",
         )
-    return state._replace(indexes=state.indexes | {noted.reached_index})
+    return state._replace(indexes=state.indexes | {restored.reached_index})
 
 
 class SnapshotReport(NamedTuple):
@@ -202,9 +203,9 @@ def check_layout(reference: Reference, layouts: Mapping[str, bytes], where: str)
     Raises NotFound if the reference's snapshot is not among them, and Corrupt if its digest differs.
     """
     if reference.id not in layouts:
-        here = ", ".join(layouts) or "none"
+        actual = ", ".join(layouts) or "none"
         raise NotFound(
-            f"{where} does not hold snapshot {reference.id}, which {reference.where} names; it holds {here}"
+            f"{where} does not hold snapshot {reference.id}, which {reference.where} names; it holds {actual}"
         )
 
     layout = layouts[reference.id]
@@ -225,17 +226,17 @@ def check_content(reference: Reference, state: State, where: str) -> None:
     if state.content.digest == reference.content:
         return
 
-    here = f"{row_count(state.content.rows)} with content digest {state.content.digest.hex()}"
+    actual = f"{row_count(state.content.rows)} with content digest {state.content.digest.hex()}"
     rows = "rows" if reference.rows is None else row_count(reference.rows)
     there = f"{reference.where} records {rows} with {reference.content.hex()}"
     if reference.index not in state.indexes:
         raise RefusedByState(
-            f"{where}: holds {here} as of index {state.index}, and {there} as of {reference.index}: "
+            f"{where}: holds {actual} as of index {state.index}, and {there} as of {reference.index}: "
             "these are different points in time",
             remedy="compare at one index: "
             + admin_command("restore", "--until-index", reference.index, "--to", "DIR"),
         )
     raise Corrupt(
-        f"{where}: holds {here} at index {reference.index}, and {there}",
+        f"{where}: holds {actual} at index {reference.index}, and {there}",
         remedy="find the rows with neumann-admin query on both sides; do not trust either yet",
     )
