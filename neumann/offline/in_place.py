@@ -119,7 +119,7 @@ class BackupRows:
         try:
             self._view = View({}, (), reader.open(backup))
         except (Corrupt, FileNotFoundError) as error:
-            self._view = self._rebuild(error, lambda _: None)
+            self._view = self._rebuild(error, failed_read=lambda _: None)
 
     def get(self, key: str, mark: str) -> Version | None:
         while True:
@@ -156,7 +156,10 @@ class BackupRows:
             try:
                 for run in view.versions(start, stop, reverse, blocks_per_read):
                     yield run
-                    start, stop = (start, run.keys[0]) if reverse else (run.keys[-1] + "\0", stop)
+                    if reverse:
+                        stop = run.keys[0]
+                    else:
+                        start = run.keys[-1] + "\0"  # The lowest key after this run.
                 return
             except (Corrupt, FileNotFoundError) as error:
                 self._replace_view(
@@ -189,10 +192,10 @@ class BackupRows:
                 older = self._reader.open(source)
                 failed_read(View({}, (), older))
                 view, _ = self._reader.replay(path, older)
-            except (Corrupt, FileNotFoundError) as again:
+            except (Corrupt, FileNotFoundError) as source_error:
                 if not source.directory:  # the empty initial state has no files, so the log is at fault
                     raise
-                corrupt[source.directory] = str(again)
+                corrupt[source.directory] = str(source_error)
                 continue
 
             _log.warning("%s; its rows are rebuilt from %s and the log", corruption, _display_name(source))

@@ -78,9 +78,12 @@ class PastState:
     def get(self, table: str, key: str) -> Row | None:
         """Return the row, or None if it did not exist at that time."""
         version = self._rows.get(row_key(text("table", table), text("key", key)))
-        if version is None or version[0] is None:
+        if version is None:
             return None
-        return Row(table, key, unpack_value(version[0]), version[1], version[2])
+        packed, revision, time_ns = version
+        if packed is None:  # A tombstone: the row was deleted.
+            return None
+        return Row(table, key, unpack_value(packed), revision, time_ns)
 
     def scan(
         self,
@@ -108,9 +111,12 @@ class PastState:
         self, table: str, start: str, stop: str, prefix: str, limit: int | None, reverse: bool
     ) -> Iterator[Row]:
         bounds = text("start", start), text("stop", stop), text("prefix", prefix)
+        key_range = scan_range(text("table", table), *bounds)
+
         count = 0
         with _translating_os_errors():
-            for run in self._rows.runs(*scan_range(text("table", table), *bounds), reverse=reverse):
+            for run in self._rows.runs(*key_range, reverse=reverse):
+                # A run holds consecutive rows as columns, in ascending order even in a reverse scan.
                 rows = list(zip(*run, strict=True))
                 for row, packed, revision, time_ns in reversed(rows) if reverse else rows:
                     if limit is not None and count >= limit:
@@ -169,12 +175,13 @@ def query_without_logging(
 
 def check_same_cluster(disk: Disk, root: str, plan: Plan) -> None:
     """Raise WrongHistory unless the plan's repository belongs to the cluster of the data directory `root`."""
-    archived = plan.path.cut.history.cluster_id
-    own = read_identity(disk, Paths(root)).cluster_id if disk.exists(Paths(root).identity) else b""
-    if own != archived:
-        holds = f"cluster {own.hex()}" if own else "no cluster"
+    paths = Paths(root)
+    archived_id = plan.path.cut.history.cluster_id
+    local_id = read_identity(disk, paths).cluster_id if disk.exists(paths.identity) else b""
+    if local_id != archived_id:  # Rule R11 in docs/internals/architecture.md.
+        local_cluster = f"cluster {local_id.hex()}" if local_id else "no cluster"
         raise WrongHistory(
-            f"{root} holds {holds}, but {plan.request.repo} holds cluster {archived.hex()}",
+            f"{root} holds {local_cluster}, but {plan.request.repo} holds cluster {archived_id.hex()}",
             remedy="name the repository of that directory with --repo",
         )
 
@@ -185,7 +192,8 @@ def open_downloaded(env: Env, plan: Plan, progress: Progress | None) -> PastStat
     The directory is removed on return. Its table files stay readable, because they are open.
     """
     with scratch_directory() as directory:
-        needed, free = bytes_to_replay(env, plan.path, directory), env.disk.free_bytes(directory)
+        needed = bytes_to_replay(env, plan.path, directory)
+        free = env.disk.free_bytes(directory)
         if needed > free:
             raise DiskFull(
                 f"{directory} has {free} bytes free and {needed} are needed",
@@ -218,12 +226,12 @@ def open_newest(disk: Disk, root: str) -> PastState:
     paths = Paths(root)
     for attempt in range(1, _OPEN_ATTEMPTS + 1):
         try:
-            if disk.exists(paths.store) and (manifest := load_newest(disk, paths.store)) is not None:
+            manifest = load_newest(disk, paths.store) if disk.exists(paths.store) else None
+            if manifest is not None:
                 return _open_manifest(disk, paths.store, manifest)
-            if (
-                disk.exists(paths.snapshots)
-                and (published := newest_complete(disk, paths.snapshots)) is not None
-            ):
+
+            published = newest_complete(disk, paths.snapshots) if disk.exists(paths.snapshots) else None
+            if published is not None:
                 return open_snapshot(disk, published.path)
         except FileNotFoundError:  # A running node may have deleted the snapshot's files meanwhile.
             if attempt == _OPEN_ATTEMPTS:

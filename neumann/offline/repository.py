@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -21,7 +21,7 @@ from neumann.backup import copy, expire, listing, manage, verify
 from neumann.backup.archive.targets import Target, TargetKind, datetime_text, parse_target, parse_time
 from neumann.backup.data_directory.adopt import stored_node_id
 from neumann.backup.files.access import opened
-from neumann.backup.restore.destination import Destination
+from neumann.backup.restore.destination import Destination, RestorePlan
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.plan import Plan, Request, locate_base
 from neumann.backup.restore.prepare import planned, planned_restore
@@ -176,23 +176,20 @@ class Repository:
             target, timeline = _recovery_target(env, until, until_index, until_name, exclusive, timeline)
             request = Request(target, data_dir=root, timeline=timeline)
             destination = Destination.of(config, as_new_cluster=as_new_cluster, again=again)
+
             with (
                 _hinting_at_time_format(until, target),
                 planned_restore(env, request, destination, files, dry_run=dry_run) as plan,
             ):
                 if dry_run:
-                    index, time_ns, base, notes = _reached(plan)
-                    refusal, why_skipped = forecast_restore(env, plan)
-                    if refusal:
-                        notes += (f"the restore will be refused: {refusal}",)
-                    elif why_skipped:
-                        notes += (f"the restore will change nothing: {why_skipped}; again=True repeats it",)
-                    return RestoreResult(index, time_ns, base, notes, dry_run=True)
+                    return _dry_run_result(env, plan)
+                # If root runs the restore, the new files must still belong to the directory's owner.
                 with giving_leftovers_to_owner(root):
                     report = execute_plan(env, plan, progress)
                     give_to_owner(root)
-        return RestoreResult(
-            *_reached(report.plan),
+
+        return replace(
+            _planned_result(report.plan),
             rows=report.restored.rows,
             content_digest=report.restored.digest.hex(),
             timeline=str(report.restored.timeline),
@@ -239,12 +236,14 @@ class Repository:
 
         with opened(self.location, self._key_file) as (env, files):
             target, timeline = _recovery_target(env, until, until_index, until_name, exclusive, timeline)
-            check, open_state = (locate_base, open_downloaded) if download else (None, open_in_place)
+            check = locate_base if download else None  # A download needs all table files of the backup.
             with (
                 _hinting_at_time_format(until, target),
                 planned(env, Request(target, timeline=timeline), files, check=check) as plan,
             ):
-                return open_state(env, plan, progress)
+                if download:
+                    return open_downloaded(env, plan, progress)
+                return open_in_place(env, plan, progress)
 
     def diff(
         self,
@@ -470,17 +469,36 @@ class Repository:
         )
         with (
             opened(self.location, self._key_file) as (env, files),
-            opened(target.location, target._key_file, target_profile, may_be_new=True) as (_, there),
+            opened(target.location, target._key_file, target_profile, may_be_new=True) as (_, target_files),
         ):
             return copy.copy(
-                files, there, env.clock.wall_ns, progress, backups_only=backups_only, start_over=start_over
+                files,
+                target_files,
+                env.clock.wall_ns,
+                progress,
+                backups_only=backups_only,
+                start_over=start_over,
             )
 
 
-def _reached(plan: Plan) -> tuple[int, int, str, tuple[str, ...]]:
-    """The first fields of a RestoreResult."""
-    cut, base = plan.path.cut, plan.path.snapshot
-    return cut.index, cut.time_ns, base.manifest.snapshot_id if base.directory else "", plan.notes
+def _planned_result(plan: Plan) -> RestoreResult:
+    """Return a result with the fields that the plan alone determines."""
+    end, snapshot = plan.path.cut, plan.path.snapshot
+    # The empty state before the first log entry has no directory.
+    base = snapshot.manifest.snapshot_id if snapshot.directory else ""
+    return RestoreResult(end.index, end.time_ns, base, plan.notes)
+
+
+def _dry_run_result(env: Env, plan: RestorePlan) -> RestoreResult:
+    """Return what the restore would reach, with a note if it would be refused or change nothing."""
+    result = _planned_result(plan)
+    notes = result.notes
+    refusal, why_skipped = forecast_restore(env, plan)
+    if refusal:
+        notes += (f"the restore will be refused: {refusal}",)
+    elif why_skipped:
+        notes += (f"the restore will change nothing: {why_skipped}; again=True repeats it",)
+    return replace(result, notes=notes, dry_run=True)
 
 
 def _log_notes(changes: RowChanges) -> RowChanges:
@@ -518,7 +536,7 @@ def _recovery_target(
     env: Env, until: BoundLike | None, index: int | None, name: str | None, exclusive: bool, timeline: str
 ) -> tuple[Target, str]:
     """Return the recovery target, and the timeline on which to find it."""
-    if [until, index, name].count(None) != 2:
+    if sum(given is not None for given in (until, index, name)) != 1:
         raise BadInput(
             "name exactly one recovery target",
             remedy='until="latest", until=an aware datetime, until_index=N or until_name=NAME',

@@ -58,7 +58,9 @@ def export_rows(
             progress(count, -1)
             yield row
 
-    for line in _csv_lines(counted_rows(), raw) if as_csv else map(_json_line, counted_rows()):
+    rows = counted_rows()
+    lines = _csv_lines(rows, raw=raw) if as_csv else map(_json_line, rows)
+    for line in lines:
         write(line)
     return Exported(count, expiring)
 
@@ -67,15 +69,22 @@ def _rows_with_expiry(source: Source, tables: Sequence[str], prefix: str) -> Ite
     """Yield the rows of each table once, with their `expires_in` filled in."""
     expiries = Expiries(source, tables, prefix)
     for table in dict.fromkeys(tables):
-        row = None
+        has_rows = False
         for row in source.rows(table, prefix):
+            has_rows = True
             if joined := expiries.join(row):
                 yield joined
-        if row is None:
-            message = f"table {table} has no rows" + (f" with the prefix {prefix!r}" if prefix else "")
-            existing = source.tables()
-            remedy = f"existing tables: {', '.join(existing) or 'none'}"
-            raise NotFound(message, remedy=remedy, detail={"tables": existing})
+        if not has_rows:
+            raise _no_rows_error(source, table, prefix)
+
+
+def _no_rows_error(source: Source, table: str, prefix: str) -> NotFound:
+    message = f"table {table} has no rows"
+    if prefix:
+        message += f" with the prefix {prefix!r}"
+    existing = source.tables()
+    remedy = f"existing tables: {', '.join(existing) or 'none'}"
+    return NotFound(message, remedy=remedy, detail={"tables": existing})
 
 
 def _json_line(row: Row) -> str:
@@ -96,7 +105,8 @@ def _csv_lines(rows: Iterable[Row], raw: bool) -> Iterator[str]:
             # A tagged value, such as bytes, only looks like a map in JSON (see format/values.py).
             is_map = isinstance(row.value, dict) and not values.looks_tagged(row.value)
             fields = row.value if is_map else {"value": row.value}
-            for name in fields.keys() & {"key", EXPIRES_COLUMN}:
+            if reserved := fields.keys() & {"key", EXPIRES_COLUMN}:
+                name = reserved.pop()
                 message = f"{row.table}/{row.key} has a field named {name}, which is a reserved CSV column"
                 raise BadInput(message, remedy="export JSON Lines: omit --csv")
             if row.expires_in is not None:

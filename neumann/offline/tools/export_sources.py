@@ -90,9 +90,9 @@ class ViewSource:
 
     def get(self, table: str, key: str) -> Row | None:
         packed, revision, time_ns = self._view.get(row_key(table, key)) or (None, 0, 0)
-        return (
-            None if packed is None else Row(table, key, values.to_json(packed), revision, time_text(time_ns))
-        )
+        if packed is None:
+            return None
+        return Row(table, key, values.to_json(packed), revision, time_text(time_ns))
 
     def index(self) -> None:
         return None
@@ -145,10 +145,14 @@ class Expiries:
             if current is None or current.revision == row.revision or not rereads_left:
                 return current
             return self._join_newer_row(current, rereads_left - 1)  # it was rewritten, perhaps with an expiry
-        _, record = _decode_record(stored) or (None, None)
-        if record is None or record.revision < row.revision:
+
+        decoded = _decode_record(stored)
+        if decoded is None:
             return row
-        # A newer record means that the row was rewritten again, and that it expires now.
+        _, record = decoded
+        if record.revision < row.revision:  # The record is left over from an earlier revision.
+            return row
+        # A newer record applies too: the row was rewritten again, and is an expiring row now.
         return self._with_record(row, record._replace(revision=row.revision))
 
     def _with_record(self, row: Row, record: _ExpiryRecord | None) -> Row:
@@ -166,7 +170,10 @@ class Expiries:
             if target_ns >= record.written_ns
         )
         age_s = max(0, now_ns - record.written_ns - undone_ns) / NS_PER_S
-        return row._replace(expires_in=max(round(record.seconds - age_s, 3), min(record.seconds, _OVERDUE_S)))
+
+        remaining_s = round(record.seconds - age_s, 3)
+        minimum_s = min(record.seconds, _OVERDUE_S)
+        return row._replace(expires_in=max(remaining_s, minimum_s))
 
 
 def _decode_record(row: Row) -> tuple[command.Expiring, _ExpiryRecord] | None:

@@ -91,9 +91,9 @@ def escape_key(key: str) -> str:
 
 def is_escaped(cell: str, is_key: bool = False) -> bool:
     """Return whether `escape`, or `escape_key` for a key, could have added the cell's first character."""
-    return cell.startswith(_ESCAPED_STARTS) or (
-        is_key and cell.startswith("'") and cell[1:] != cell[1:].strip()
-    )
+    if cell.startswith(_ESCAPED_STARTS):
+        return True
+    return is_key and cell.startswith("'") and cell[1:] != cell[1:].strip()
 
 
 def lines_of(text: TextIO) -> Iterator[str]:

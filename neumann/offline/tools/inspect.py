@@ -14,13 +14,14 @@ from typing import Any, NamedTuple, assert_never
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk
 from neumann.errors import BadInput, Corrupt, NeumannError
-from neumann.format import command, names, node_files, special, table
+from neumann.format import command, names, node_files, special
 from neumann.format import frame as frame_format
 from neumann.format import history as history_format
 from neumann.format import journal as journal_format
 from neumann.format import manifest as manifest_format
 from neumann.format import restored as restored_format
 from neumann.format import segment as segment_format
+from neumann.format import table as table_format
 from neumann.format.command import Code
 from neumann.format.frame import Frame, Kind
 from neumann.format.record import SLOT_BYTES, SLOT_COUNT
@@ -105,26 +106,33 @@ def _inspect_segment(disk: Disk, path: str, entries: bool) -> Inspection:
 
 def _describe_frames(data: bytes, segment: SegmentHeader, entries: bool) -> Iterator[Fields]:
     """Describe each frame of a segment, or each entry, up to the first bytes that do not continue the log."""
-    offset, before = SEGMENT_HEADER_BYTES, None
+    offset = SEGMENT_HEADER_BYTES
+    previous = None
     while offset < len(data):
         try:
             frame = frame_format.decode(data, offset)
-            if before is not None:
-                frame_format.check_follows(before, frame.header)
-            elif (frame.header.first_index, frame.header.parent) != (
-                segment.first_index,
-                segment.previous_chain,
-            ):
-                raise Corrupt("the first frame does not continue what the segment's header names")
+            if previous is None:
+                _check_first_frame(frame, segment)
+            else:
+                frame_format.check_follows(previous, frame.header)
         except NeumannError as error:
             if any(data[offset:]):
                 yield {"offset": offset, "damage": error.message}
-            else:
+            else:  # Only zeros follow, as in the preallocated part of a segment.
                 yield {"offset": offset, "unused_bytes": len(data) - offset}
             return
-        yield from _describe_entries(frame) if entries else [_describe_frame(frame, offset)]
-        before = frame.header
+
+        if entries:
+            yield from _describe_entries(frame)
+        else:
+            yield _describe_frame(frame, offset)
+        previous = frame.header
         offset += len(frame.data)
+
+
+def _check_first_frame(frame: Frame, segment: SegmentHeader) -> None:
+    if frame.header.first_index != segment.first_index or frame.header.parent != segment.previous_chain:
+        raise Corrupt("the first frame does not continue what the segment's header names")
 
 
 def _describe_frame(frame: Frame, offset: int) -> Fields:
@@ -154,20 +162,21 @@ def _describe_entries(frame: Frame) -> Iterator[Fields]:
     commands = command.decode_body(frame.body)
     if commands is None:
         yield {"index": header.first_index, **common, "op": "unreadable", "last_index": header.last_index}
-    for index, one in enumerate(commands or (), header.first_index):
-        yield {"index": index, **common, **_describe_command(one)}
+        return
+    for index, logged_command in enumerate(commands, header.first_index):
+        yield {"index": index, **common, **_describe_command(logged_command)}
 
 
-def _describe_command(one: Any) -> Fields:
+def _describe_command(logged_command: Any) -> Fields:
     """Describe one command of the log, without the content of its value. It may be malformed."""
     try:
-        op, table_name, key, condition, session, serial, value = one
+        op, table_name, key, condition, session, serial, value = logged_command
         session_fields = {"session": session, "serial": serial} if session else {}
         match command.code_of(op):
             case Code.OPEN:
                 return {"op": "open"}
             case Code.BATCH:
-                operations = command.operations_of(one)
+                operations = command.operations_of(logged_command)
                 rows = [
                     f"{_OP_NAMES.get(code, '?')} {table}/{row_key}" for code, table, row_key, *_ in operations
                 ]
@@ -176,7 +185,9 @@ def _describe_command(one: Any) -> Fields:
                 line = {"op": _OP_NAMES.get(op, "?"), "table": table_name, "key": key} | session_fields
                 if value is not None:
                     line["value_bytes"] = len(value)
-                return line | ({"condition": _json_value(condition)} if condition is not None else {})
+                if condition is not None:
+                    line["condition"] = _json_value(condition)
+                return line
             case unhandled:
                 assert_never(unhandled)
     except (ValueError, TypeError, IndexError):
@@ -231,7 +242,7 @@ def _inspect_manifest(disk: Disk, path: str, entries: bool) -> Inspection:
 
 def _inspect_history(disk: Disk, path: str, entries: bool) -> Inspection:
     history = history_format.decode(read_file(disk, path), path)
-    items = (_json_fields(one) for one in history.records)
+    items = (_json_fields(record) for record in history.records)
     return Inspection(
         "history", {"cluster_id": history.cluster_id.hex(), "timeline": str(history.timeline)}, items
     )
@@ -284,7 +295,7 @@ def _json_value(value: Any) -> Any:
 # The keys are the first six magic bytes, which name the kind of file.
 _READER_BY_MAGIC: dict[bytes, Reader] = {
     SEGMENT_MAGIC[:6]: _inspect_segment,
-    table.MAGIC[:6]: _inspect_table,
+    table_format.MAGIC[:6]: _inspect_table,
     b"NEUMAN": _inspect_manifest,
     b"NEUHST": _inspect_history,
     b"NEUVOT": _RecordFile("vote", node_files.decode_vote, node_files.decode_vote_slot).read,

@@ -39,9 +39,16 @@ def list_jobs(source: Source, queue: str, state: JobState, now_ns: int) -> Itera
     if state in ("waiting", "running"):
         yield from (_job_of(row, row.time) for row in _taken_rows(source, prefix, state))
     if state in ("waiting", "delayed"):
-        for row in source.rows(DUE, prefix):
-            match split_key(row.key):  # The key of a timer has a fourth part.
-                case _, int() as due_ns, _ if (due_ns <= now_ns) == (state == "waiting"):
+        yield from _undelivered_jobs(source, prefix, state, now_ns)
+
+
+def _undelivered_jobs(source: Source, prefix: str, state: JobState, now_ns: int) -> Iterator[ListedJob]:
+    """Yield the jobs in DUE that are in `state`, which is "waiting" or "delayed"."""
+    for row in source.rows(DUE, prefix):
+        match split_key(row.key):
+            case _queue, int() as due_ns, _job_id:  # This skips timers, whose keys have a fourth part.
+                job_state = "waiting" if due_ns <= now_ns else "delayed"
+                if job_state == state:
                     yield _job_of(row, time_text(due_ns))
 
 

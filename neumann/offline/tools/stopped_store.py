@@ -72,7 +72,10 @@ def read_stopped(disk: Disk, root: str) -> StoppedStore | OnlySnapshot:
             return needs_cluster
         remedy = f"restore the store, or read older rows with --snapshot and a directory in {paths.snapshots}"
         raise Corrupt(error.message, remedy=remedy, detail=error.detail) from error
-    return store if store.manifest.configuration.voters == (stored_node_id(disk, root),) else needs_cluster
+
+    # The log can change the membership, so the voters at its end decide.
+    is_sole_voter = store.manifest.configuration.voters == (stored_node_id(disk, root),)
+    return store if is_sole_voter else needs_cluster
 
 
 def _apply_log(disk: Disk, paths: Paths, manifest: Manifest) -> StoppedStore:

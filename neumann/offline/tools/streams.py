@@ -55,13 +55,19 @@ def private_output(path: str) -> Iterator[TextIO]:
     if existing is not None and not stat.S_ISREG(existing.st_mode):
         with naming_full_disk(path), open(path, "w", encoding="utf-8", newline="") as file:
             yield file
-        return
-    path = os.path.realpath(path)
-    temporary = f"{path}.{os.urandom(4).hex()}.tmp"  # in /tmp, another user could plant a predictable name
+    else:
+        with _atomic_output(os.path.realpath(path), existing) as output:
+            yield output
+
+
+@contextmanager
+def _atomic_output(path: str, existing: os.stat_result | None) -> Iterator[TextIO]:
+    """Open a temporary file that replaces `path` on success. `existing` describes the file now at `path`."""
+    # The name is random, because in /tmp another user could plant a file under a predictable one.
+    temporary = f"{path}.{os.urandom(4).hex()}.tmp"
+    mode = _OWNER_ONLY if existing else _GROUP_READABLE
     try:
-        descriptor = os.open(
-            temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _OWNER_ONLY if existing else _GROUP_READABLE
-        )
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     except OSError as error:
         raise OSError(error.errno, error.strerror, path) from None  # Report the name that the user knows.
 

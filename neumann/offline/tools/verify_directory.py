@@ -57,6 +57,8 @@ _REMEDY_JOURNAL = "rerun the interrupted command: restore, init-cluster or rejoi
 _REMEDY_REWRITTEN = "delete it: the node writes it again"
 _REMEDY_PUBLISHED = "the node relinks missing files within a minute; delete a corrupt snapshot"
 _FILE_KINDS = ("state", "log", "manifests", "tables", "snapshots")
+_PAIR_FILE = "pair"
+"""The file with a token that ties store/ to raft/ (see storage/store/pair.py)."""
 
 
 class Corruption(NamedTuple):
@@ -125,6 +127,19 @@ def verify_directory(
     return report
 
 
+class _SegmentExtent(NamedTuple):
+    """The verified part of a segment: the entries after `previous` and up to `end`."""
+
+    previous: LogPoint
+    end: LogPoint
+    size_bytes: int
+
+
+class _FileStat(NamedTuple):
+    size_bytes: int
+    inode: int
+
+
 @dataclass
 class _Pass:
     """What the checks of one pass share. They add their findings to `report`."""
@@ -160,12 +175,18 @@ class _Pass:
 def _run_pass(disk: Disk, paths: Paths, progress: Progress | None) -> Report:
     """Run one pass over all files, and return its findings."""
     files = [f"{folder}/{name}" for folder in (paths.wal, paths.store) for name in disk.list(folder)]
-    run = _Pass(disk, paths, Report(paths.root), progress, sum(_stat(disk, path)[0] for path in files))
-    mark = _verify_node_files(run)
+    expected_bytes = sum(_stat(disk, path).size_bytes for path in files)
+    run = _Pass(disk, paths, Report(paths.root), progress, expected_bytes)
+
+    _verify_record_files(run)
+    mark = _verify_vote_and_sync_mark(run)
     _verify_log(run, mark)
     _verify_store(run)
     _verify_published(run)
-    if not run.report.corruption and not disk.exists(paths.journal):  # a start finishes a swap first
+
+    # A journal means that a swap of the directory's state, such as a restore, was interrupted. The files need
+    # not fit together then, because a start finishes the swap first.
+    if not run.report.corruption and not disk.exists(paths.journal):
         _verify_startable(run, mark)
     _note_unread(disk, paths, run.report)
     return run.report
@@ -180,10 +201,9 @@ def _check_commit_note(data: bytes, path: str) -> None:
         node_files.decode_committed(data, path)
 
 
-def _verify_node_files(run: _Pass) -> SyncMark | None:
-    """The files beside the log. Returns the sync mark, if there is one."""
-    disk, paths, report = run.disk, run.paths, run.report
-    scope, mark = report.scopes["state"], None
+def _verify_record_files(run: _Pass) -> None:
+    """Check the small state files that are written as a whole, by decoding them."""
+    disk, paths = run.disk, run.paths
     histories = [f"{paths.raft}/{name}" for name in disk.list(paths.raft) if names.parse_history(name)]
     for path, decode, remedy in (
         (paths.identity, node_files.decode_identity, _REMEDY_REJOIN),
@@ -193,71 +213,92 @@ def _verify_node_files(run: _Pass) -> SyncMark | None:
         (paths.archived, node_files.decode_note, _REMEDY_REWRITTEN),
         (paths.skipped, node_files.decode_skipped, _REMEDY_REWRITTEN),
         (paths.committed, _check_commit_note, _REMEDY_REWRITTEN),
-        (f"{paths.raft}/pair", node_files.decode_note, _REMEDY_REWRITTEN),
-        (f"{paths.store}/pair", node_files.decode_note, _REMEDY_REWRITTEN),
+        (f"{paths.raft}/{_PAIR_FILE}", node_files.decode_note, _REMEDY_REWRITTEN),
+        (f"{paths.store}/{_PAIR_FILE}", node_files.decode_note, _REMEDY_REWRITTEN),
         *((path, history_format.decode, _REMEDY_REWRITTEN) for path in histories),
     ):
         with run.checking(path, remedy):
             data = read_file(disk, path)
             decode(data, path)
-            scope.add(len(data))
+            run.report.scopes["state"].add(len(data))
+
+
+def _verify_vote_and_sync_mark(run: _Pass) -> SyncMark | None:
+    """Check the two files that store their record in two slots. Return the sync mark, if it is readable."""
+    mark = None
     for path, decode_slot in (
-        (paths.vote, node_files.decode_vote_slot),
-        (paths.sync_mark, node_files.decode_mark_slot),
+        (run.paths.vote, node_files.decode_vote_slot),
+        (run.paths.sync_mark, node_files.decode_mark_slot),
     ):
         with run.checking(path, _REMEDY_SLOTS):
-            data = read_file(disk, path)
-            if path == paths.sync_mark:
-                mark = node_files.decode_mark(data, path)[1]
+            data = read_file(run.disk, path)
+            if path == run.paths.sync_mark:
+                # One intact slot is enough for this, so take the mark before a bad slot raises below.
+                _, mark = node_files.decode_mark(data, path)
             for slot in range(SLOT_COUNT):
                 decode_slot(data, slot, path)
             if len(data) != SLOT_COUNT * SLOT_BYTES:
                 raise Corrupt(f"{path}: {len(data) - SLOT_COUNT * SLOT_BYTES} bytes follow its slots")
-            scope.add(len(data))
+            run.report.scopes["state"].add(len(data))
     return mark
 
 
 def _verify_log(run: _Pass, mark: SyncMark | None) -> None:
     """Check each segment, that it continues the one before it, and that the log reaches the sync mark."""
-    disk, paths, report = run.disk, run.paths, run.report
-    ends: dict[Timeline, LogPoint] = {}
-    for name in disk.list(paths.wal):
-        path, parsed = f"{paths.wal}/{name}", names.parse_segment(name)
+    wal = run.paths.wal
+    ends: dict[Timeline, LogPoint] = {}  # How far each timeline's log has been read.
+    for name in run.disk.list(wal):
+        parsed = names.parse_segment(name)
         if parsed is None:
             continue
         timeline, first_index = parsed
+        path = f"{wal}/{name}"
+
         with run.checking(path, _REMEDY_REJOIN):
-            if mark is not None and first_index > mark.segment_first:
-                if not mark.clean:
-                    report.not_read.append(f"{path}: after the last synced entry, {mark.index}")
-                    continue
-                raise Corrupt(f"{path}: {_AFTER_END}", detail={"first_index": first_index})
-            if mark is not None and first_index == mark.segment_first:
-                previous, end, size = _verify_open_segment(disk, path, mark, report)
-            else:
-                summary = verify_segment(disk, path)
-                previous, end, size = summary.header.previous, summary.end, summary.bytes
-                if mark is not None and not summary.sealed:
-                    raise Corrupt(
-                        f"{path}: ends at entry {end.index} without a seal",
-                        detail={"offset": size, "first_index": end.index + 1},
-                    )
-            report.scopes["log"].add(size, end.index - first_index + 1)
-            before = ends.get(timeline)
-            ends[timeline] = end
-            if before is not None and previous != before:
+            extent = _verify_synced_part(run, path, first_index, mark)
+            if extent is None:
+                continue
+            run.report.scopes["log"].add(extent.size_bytes, entries=extent.end.index - first_index + 1)
+
+            log_end = ends.get(timeline)
+            ends[timeline] = extent.end
+            if log_end is not None and extent.previous != log_end:
                 raise Corrupt(
-                    f"{path}: continues entry {previous.index}, and the log before it ends at {before.index}",
-                    detail={"first_index": before.index + 1},
+                    f"{path}: continues entry {extent.previous.index}, "
+                    f"and the log before it ends at {log_end.index}",
+                    detail={"first_index": log_end.index + 1},
                 )
-    if mark is not None and max((end.index for end in ends.values()), default=0) < mark.index:
-        what = f"{paths.wal}: the log ends before entry {mark.index}, which the sync mark records as durable"
-        report.corruption.append(Corruption(paths.wal, what, _REMEDY_REJOIN, None, mark.index))
+
+    last_index = max((end.index for end in ends.values()), default=0)
+    if mark is not None and last_index < mark.index:
+        message = f"{wal}: the log ends before entry {mark.index}, which the sync mark records as durable"
+        run.report.corruption.append(Corruption(wal, message, _REMEDY_REJOIN, first_index=mark.index))
 
 
-def _verify_open_segment(
-    disk: Disk, path: str, mark: SyncMark, report: Report
-) -> tuple[LogPoint, LogPoint, int]:
+def _verify_synced_part(
+    run: _Pass, path: str, first_index: int, mark: SyncMark | None
+) -> _SegmentExtent | None:
+    """Check a segment as far as it is synced. Return None if it is skipped, as it begins after the mark."""
+    if mark is not None and first_index > mark.segment_first:
+        if mark.clean:
+            raise Corrupt(f"{path}: {_AFTER_END}", detail={"first_index": first_index})
+        run.report.not_read.append(f"{path}: after the last synced entry, {mark.index}")
+        return None
+
+    if mark is not None and first_index == mark.segment_first:
+        return _verify_open_segment(run.disk, path, mark, run.report)
+
+    # A segment before the mark must be sealed. Without a mark, it is unknown which segment is still open.
+    summary = verify_segment(run.disk, path)
+    if mark is not None and not summary.sealed:
+        raise Corrupt(
+            f"{path}: ends at entry {summary.end.index} without a seal",
+            detail={"offset": summary.bytes, "first_index": summary.end.index + 1},
+        )
+    return _SegmentExtent(summary.header.previous, summary.end, summary.bytes)
+
+
+def _verify_open_segment(disk: Disk, path: str, mark: SyncMark, report: Report) -> _SegmentExtent:
     """Check the segment that contains the sync mark, up to that mark."""
     data = read_file(disk, path)
     header = segment_format.decode_header(data, path)
@@ -280,7 +321,7 @@ def _verify_open_segment(
     if unsynced > 0:
         what = f"{unsynced} bytes after the last synced entry, {mark.index}"
         report.not_read.append(f"{path}: {what}")
-    return header.previous, end, mark.offset
+    return _SegmentExtent(header.previous, end, mark.offset)
 
 
 def _verify_store(run: _Pass) -> None:
@@ -292,11 +333,17 @@ def _verify_store(run: _Pass) -> None:
             if names.parse_table(name):
                 _verify_table(disk, path, report)
             elif names.parse_manifest(name):
-                data = read_file(disk, path)
-                for ref in manifest_format.decode(data, path).tables:
-                    if not disk.exists(f"{paths.store}/{names.table_name(ref.digest)}") and disk.exists(path):
-                        raise Corrupt(f"{path}: its table file {ref.name} is missing")
-                report.scopes["manifests"].add(len(data))
+                _verify_manifest(run, path)
+
+
+def _verify_manifest(run: _Pass, path: str) -> None:
+    data = read_file(run.disk, path)
+    for ref in manifest_format.decode(data, path).tables:
+        table_path = f"{run.paths.store}/{names.table_name(ref.digest)}"
+        # If the manifest is gone too, the running server has just deleted this snapshot.
+        if not run.disk.exists(table_path) and run.disk.exists(path):
+            raise Corrupt(f"{path}: its table file {ref.name} is missing")
+    run.report.scopes["manifests"].add(len(data))
 
 
 def _verify_table(disk: Disk, path: str, report: Report) -> None:
@@ -313,20 +360,19 @@ def _verify_published(run: _Pass) -> None:
     disk, paths, report = run.disk, run.paths, run.report
 
     # Most of their table files are hard links to those in store/, which were verified there.
-    read = {_stat(disk, f"{paths.store}/{name}")[1] for name in disk.list(paths.store)}
+    verified_inodes = {_stat(disk, f"{paths.store}/{name}").inode for name in disk.list(paths.store)}
     for published in list_published(disk, paths.snapshots):
         if not published.complete and disk.exists(published.path):
             what = f"{published.path}: {published.corruption}"
-            is_unread = published.manifest is None
-            path = f"{published.path}/{names.MANIFEST}" if is_unread else published.path
+            path = f"{published.path}/{names.MANIFEST}" if published.manifest is None else published.path
             report.corruption.append(Corruption(path, what, _REMEDY_PUBLISHED))
             continue
 
         report.scopes["snapshots"].add(published.bytes)
         for name in disk.list(published.path):
             path = f"{published.path}/{name}"
-            if names.parse_table(name) and (inode := _stat(disk, path)[1]) not in read:
-                read.add(inode)
+            if names.parse_table(name) and (inode := _stat(disk, path).inode) not in verified_inodes:
+                verified_inodes.add(inode)
                 with run.checking(path, _REMEDY_PUBLISHED):
                     _verify_table(disk, path, report)
 
@@ -357,13 +403,15 @@ def _verify_startable(run: _Pass, mark: SyncMark | None) -> None:
         run.report.corruption.append(Corruption(paths.diverged, what, _REMEDY_REJOIN))
 
     with run.checking(paths.store, _REMEDY_MISSING):
-        identity, manifest = adopt.read_identity(disk, paths), load_newest(disk, paths.store)
+        identity = adopt.read_identity(disk, paths)
+        manifest = load_newest(disk, paths.store)
         if manifest is None:
             raise Corrupt(f"{paths.store} has no manifest")
         check_lineage(disk, identity, manifest, mark, paths)
         with run.checking(paths.wal, _REMEDY_REJOIN):
             files = LogFiles(disk, paths.wal, identity.cluster_id, identity.timeline)
-            examine(files, list_segments(files)[0], Expected(mark, manifest.point))
+            segments, _ = list_segments(files)
+            examine(files, segments, Expected(mark, manifest.point))
 
 
 def _note_unread(disk: Disk, paths: Paths, report: Report) -> None:
@@ -377,14 +425,14 @@ def _note_unread(disk: Disk, paths: Paths, report: Report) -> None:
                 if directory == paths.wal
                 else names.parse_manifest(name) or names.parse_table(name)
             )
-            if not is_known and name != "pair":  # store/pair.py
+            if not is_known and name != _PAIR_FILE:
                 report.not_read.append(f"{directory}/{name}: unknown file")
 
 
-def _stat(disk: Disk, path: str) -> tuple[int, int]:
+def _stat(disk: Disk, path: str) -> _FileStat:
     """Return the size and the inode of a file, or zeros if it was deleted."""
     try:
         stat = disk.stat(path)
     except FileNotFoundError:
-        return 0, 0
-    return stat.size_bytes, stat.inode
+        return _FileStat(size_bytes=0, inode=0)
+    return _FileStat(stat.size_bytes, stat.inode)

@@ -17,12 +17,7 @@ from typing import Any, NamedTuple
 from neumann.backup.replay.content import ContentSummary, read_content
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk, Files
-from neumann.errors import (
-    BadInput,
-    Corrupt,
-    NotFound,
-    RefusedByState,
-)
+from neumann.errors import BadInput, Corrupt, NotFound, RefusedByState
 from neumann.format import manifest as manifest_format
 from neumann.format import restored as restored_format
 from neumann.format.counts import row_count
@@ -90,12 +85,14 @@ def read_reference(disk: Disk, path: str) -> Reference:
     if data.startswith(manifest_format.MAGIC):
         manifest = manifest_format.decode(data, path)
         return Reference(path, manifest.point.index, manifest.snapshot_id, layout_digest(manifest))
+
     try:
         body = json.loads(data)
     except ValueError:
         body = None
     if isinstance(body, Mapping):
-        for fields in (body, *(body[key] for key in _STATE_KEYS if isinstance(body.get(key), Mapping))):
+        nested = [body[key] for key in _STATE_KEYS if isinstance(body.get(key), Mapping)]
+        for fields in (body, *nested):
             reference = _reference_in(path, fields)
             if reference is not None:
                 return reference
@@ -107,17 +104,20 @@ def read_reference(disk: Disk, path: str) -> Reference:
 
 def _reference_in(path: str, fields: Mapping[str, Any]) -> Reference | None:
     """Return the reference in one JSON object, or None if the object does not describe a state."""
-    index, name = fields.get("index"), fields.get("id", "")
+    index = fields.get("index")
+    snapshot_id = fields.get("id", "")
     rows = fields.get("rows", fields.get("total_entries"))
+    if not (isinstance(index, int) and isinstance(snapshot_id, str) and isinstance(rows, int | None)):
+        return None
+
     try:
         content = bytes.fromhex(fields.get("content_digest") or "")
-        layout = bytes.fromhex(fields.get("digest") or "") if name else b""
+        layout = bytes.fromhex(fields.get("digest") or "") if snapshot_id else b""
     except (ValueError, TypeError):
         return None
-    is_complete = isinstance(index, int) and isinstance(name, str) and isinstance(rows, int | None)
-    return (
-        Reference(path, index, name, layout, rows, content) if is_complete and (content or layout) else None
-    )
+    if not content and not layout:
+        return None
+    return Reference(path, index, snapshot_id, layout, rows, content)
 
 
 def state_in(disk: Disk, paths: Paths) -> State:
@@ -173,14 +173,19 @@ def check_snapshot(
     Raises Corrupt if it is not intact. With a reference, it also raises the errors of `check_content` or
     `check_layout`.
     """
-    summary, state = verify_snapshot(files, path), None
+    summary = verify_snapshot(files, path)
+
+    state = None
     if content or (reference is not None and reference.content):
         rows = read_content(files, path, open_published(files, path))
         state = State(summary.id, summary.index, rows, frozenset({summary.index}))
-    if reference is not None and state is not None and reference.content:
-        check_content(reference, state, path)
-    elif reference is not None:
-        check_layout(reference, {summary.id: summary.layout_digest}, path)
+
+    if reference is not None:
+        if reference.content:
+            assert state is not None
+            check_content(reference, state, path)
+        else:
+            check_layout(reference, {summary.id: summary.layout_digest}, path)
     return SnapshotReport(summary, state)
 
 
@@ -228,15 +233,15 @@ def check_content(reference: Reference, state: State, where: str) -> None:
 
     actual = f"{row_count(state.content.rows)} with content digest {state.content.digest.hex()}"
     rows = "rows" if reference.rows is None else row_count(reference.rows)
-    there = f"{reference.where} records {rows} with {reference.content.hex()}"
+    recorded = f"{reference.where} records {rows} with {reference.content.hex()}"
     if reference.index not in state.indexes:
         raise RefusedByState(
-            f"{where}: holds {actual} as of index {state.index}, and {there} as of {reference.index}: "
+            f"{where}: holds {actual} as of index {state.index}, and {recorded} as of {reference.index}: "
             "these are different points in time",
             remedy="compare at one index: "
             + admin_command("restore", "--until-index", reference.index, "--to", "DIR"),
         )
     raise Corrupt(
-        f"{where}: holds {actual} at index {reference.index}, and {there}",
+        f"{where}: holds {actual} at index {reference.index}, and {recorded}",
         remedy="find the rows with neumann-admin query on both sides; do not trust either yet",
     )
