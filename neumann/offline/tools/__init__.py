@@ -5,6 +5,10 @@ export_sources.py   where exported rows come from, and their remaining time to l
 import_rows.py      writes records in batches, with counts and warnings
 import_reader.py    decodes a file into records; import_csv.py does so for CSV
 import_records.py   what both readers share
+csv_header.py       finds the header and the delimiter of a CSV file
+csv_rows.py         splits CSV into rows, and continues after invalid ones
+csv_columns.py      infers which CSV columns are text
+csv_values.py       parses one CSV cell
 journal.py          the undo file of a revert
 list_jobs.py        lists the jobs of the queues by their state
 stopped_store.py    reads every acknowledged row of a stopped store
