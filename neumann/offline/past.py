@@ -233,7 +233,7 @@ def open_newest(disk: Disk, root: str) -> PastState:
             published = newest_complete(disk, paths.snapshots) if disk.exists(paths.snapshots) else None
             if published is not None:
                 return open_snapshot(disk, published.path)
-        except FileNotFoundError:  # A running node may have deleted the snapshot's files meanwhile.
+        except FileNotFoundError:  # A running node may have deleted the snapshot's files, so retry.
             if attempt == _OPEN_ATTEMPTS:
                 raise
     raise NotFound(f"{root} holds no snapshot", remedy="name the node's --data-dir, or --snapshot DIR")

@@ -358,7 +358,7 @@ class Repository:
         from neumann.offline.changes.steps import Steps
 
         if table is None and writer is None:
-            # The result would be every change of a day, and reverting it would undo them all.
+            # The result would be every change, by default of a whole day, and a revert would undo them all.
             raise BadInput("history needs a table or a writer", remedy="neumann-admin history lists both")
 
         selection = Selection([table] if isinstance(table, str) else table, key=key)

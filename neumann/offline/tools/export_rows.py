@@ -1,8 +1,8 @@
 """Writes the rows of a `Source` as JSON Lines or CSV, for `neumann-admin export`.
 
 A JSON line holds one whole row, with its table, revision and time. A CSV file holds one table: the column
-`key`, and a column for each top-level field of the values. A value without fields goes into the column
-`value`. `neumann-admin import` reads both formats.
+`key`, and a column for each top-level field of the values. A value that is not a map goes into the column
+`value`, and a remaining lifetime into EXPIRES_COLUMN. `neumann-admin import` reads both formats.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ def csv_records(text: TextIO, reading: Reading, notify: Notify) -> Iterator[Reco
 
 def _read_records(text: TextIO, header: Header, reading: Reading, text_columns: set[str]) -> Iterator[Record]:
     """Yield a record for each row after the header. An invalid row becomes a record with an error."""
-    # If `value` is the only field, it is the whole value. An export writes values without fields that way.
+    # If `value` is the only field, it is the whole value. An export writes all but maps that way.
     has_bare_values = set(header.names) - {"", EXPIRES_COLUMN} == {header.key, "value"}
 
     def unescaped(cell: str) -> str:
