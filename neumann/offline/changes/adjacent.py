@@ -1,4 +1,4 @@
-"""Reads many rows of a past state with one scan, if they are adjacent."""
+"""Reads many adjacent rows of a past state with one scan, instead of one lookup for each."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from neumann.storage.machine.apply import Lookup, Rows
 from neumann.storage.store.view import View
 
 GROUP_ROWS = 500
-"""A scan reads a block of every table file, which fewer rows are not worth."""
+"""The fewest rows that are worth a scan, which reads a block of every table file."""
 _PAGE_BYTES = 1024 * 1024
 
 
 class Wanted(NamedTuple):
-    """The first and the last address of the rows that will be read, and their number."""
+    """The rows that will be read: their first and last address (see `row_key`), and their number."""
 
     first: str
     last: str
@@ -25,9 +25,13 @@ class Wanted(NamedTuple):
 
 
 def lookup_for(wanted: Wanted, view: View) -> Lookup:
-    """One scan covers rows that are adjacent or absent. Those beyond its page are read one by one."""
+    """Return a function like `view.get` that is faster for the wanted rows, if they are many and adjacent.
+
+    It reads one page of rows ahead. An address outside that page is looked up separately.
+    """
     if not wanted.is_worth_a_scan:
         return view.get
+
     first, last, rows = wanted
     page: Rows = {}
     page_bytes = 0
@@ -36,5 +40,7 @@ def lookup_for(wanted: Wanted, view: View) -> Lookup:
         page_bytes += sum(map(len, filter(None, run.values)))
         if len(page) >= rows or page_bytes >= _PAGE_BYTES:
             break
+
+    # Up to this address, a row that the page lacks is known to be absent.
     covered = next(reversed(page), last)
     return lambda address: page.get(address) if first <= address <= covered else view.get(address)

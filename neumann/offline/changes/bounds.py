@@ -1,4 +1,10 @@
-"""Finds the state that a bound of a diff or a history means, by the rules of a restore."""
+"""Resolves the bounds of a diff or a history to states of the store, by the rules of a restore.
+
+A bound is what the user passes as `since` or `until`: a time, an index, the name of a restore point, or
+"latest". `target_of` turns it into a recovery target, and `Planner` into the `Plan` of a restore that is
+never carried out. The plan's cut (`plan.path.cut`) is the last log entry that the state includes. `bound_of`
+converts a cut to the exact `Bound` that results report.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +35,20 @@ SHORT_HISTORY = "the history starts at the oldest restorable state"
 
 _DAY_NS = 86_400 * NS_PER_S
 _INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3}){1,6}")
-"""After a restore an index has ten digits, so seconds since 1970 need a leading @."""
+"""An index, with or without commas.
+
+After a restore an index has ten digits, so a time in seconds since 1970 needs a leading @.
+"""
 _EXACT = re.compile(r"([0-9]{1,20})@([0-9]+-[0-9a-f]*)")
+"""The text of a `Bound`: INDEX@TIMELINE."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """The state after the log entry `index` on a timeline. Both it and its text, `INDEX@TIMELINE`, are
-    accepted as a bound, and always mean the same state."""
+    """The state after the log entry `index` on a timeline.
+
+    Both it and its text, `INDEX@TIMELINE`, are accepted as a bound, and always mean the same state.
+    """
 
     index: int
     time_ns: int
@@ -62,8 +74,11 @@ def bound_of(cut: CutPoint) -> Bound:
 
 
 class Planner(ExitStack):
-    """Plans how to read the states at bounds in place. The plans share one catalog, and so each download of
-    the log. They last until the end of the `with` block."""
+    """Plans how to read the state at a bound directly from the repository.
+
+    All plans share one catalog of the archive, and so each download of the log. They are valid until the end
+    of the `with` block. In the methods, `last` is the plan of the later bound.
+    """
 
     def __init__(self, env: Env, files: RepositoryFiles, timeline: str, running: Running) -> None:
         super().__init__()
@@ -74,7 +89,7 @@ class Planner(ExitStack):
         self._now_ns = env.clock.wall_ns()
         self._catalog: Catalog | None = None
         self.warnings: list[str] = []
-        """Those of the first plan that has any. The other bound would only repeat them."""
+        """The warnings of the first plan that has any. The other bound would only repeat them."""
 
     @cached_property
     def backups(self) -> list[Snapshot]:
@@ -101,6 +116,7 @@ class Planner(ExitStack):
             if is_old and end.target.kind is TargetKind.LATEST:
                 return last, ["the log has no entry of the last day; give an earlier start to see older ones"]
             since = parse_target("1 day ago", now_ns=max(1, end.cut.time_ns) if is_old else self._now_ns)
+
         try:
             first = self._plan_start(since, last)
         except BeyondArchive as refusal:
@@ -109,10 +125,12 @@ class Planner(ExitStack):
             target, _ = target_of(since, self._now_ns)
             if OLDEST not in refusal.detail or not target.is_relative:
                 raise
+
             first = self.oldest(last)
             if is_default or not first.path.cut.index:
                 return first, [SHORT_HISTORY]
             return first, [f"{SHORT_HISTORY}, because {refusal.message}"]
+
         _check_order(first, last)
         return first, []
 
@@ -121,21 +139,27 @@ class Planner(ExitStack):
         target, timeline = target_of(bound, self._now_ns)
         if timeline:
             return self._plan(target, timeline)
+
         try:
             return self._plan(target, self._timeline)
         except (BadInput, BeyondArchive) as refusal:
-            # The other two cases are an ambiguous name, and an index that only a rival has reached.
+            # If the target was undone, the refusal names the timeline that has it, so try that one.
+            # An ambiguous name stays refused, as does an index that only a conflicting timeline has reached.
             is_undone = isinstance(refusal, BadInput if target.kind is TargetKind.INDEX else BeyondArchive)
             if not is_undone or "timeline" not in refusal.detail:
                 raise
             return self._plan(target, str(refusal.detail["timeline"]))
 
     def at(self, history: History, index: int) -> Plan:
-        """Plan the state at an index of this lineage."""
+        """Plan the state at `index` on the timeline of `history`, or on one of its ancestors."""
         return self._plan(parse_target(until_index=index), str(history.timeline))
 
     def oldest(self, last: Plan) -> Plan:
-        """Plan the oldest state before `last` that is followed by log. Older backups have outlived theirs."""
+        """Plan the oldest state before `last` that is followed by archived log.
+
+        There may be older backups, which have outlived their log. Raises BeyondArchive if there is no such
+        state.
+        """
         if oldest := self.oldest_state(last):
             return self.at(last.path.cut.history, oldest.point.index)
         if last.catalog.is_empty:
@@ -159,17 +183,22 @@ class Planner(ExitStack):
         )
 
     def _plan_start(self, since: BoundLike, last: Plan) -> Plan:
-        """The refusal of a time that is too early has the earliest valid index in `detail["oldest"]`."""
+        """Plan the earlier bound, with a more helpful refusal for a time that is too early.
+
+        That BeyondArchive has the earliest valid index in `detail["oldest"]`.
+        """
         try:
             return self.plan(since)
         except BeyondArchive as refusal:
             target, _ = target_of(since, self._now_ns)
             if target.kind is not TargetKind.TIME:
                 raise
+
             oldest = self.oldest_state(last)
             created_ns = last.path.cut.history.records[0].time_ns
             if oldest is None or target.time_ns >= (oldest.time_ns or created_ns):
                 raise
+
             event = "the oldest restorable log begins" if oldest.point.index else "the store was created"
             raise BeyondArchive(
                 f"{target.text} is before {event}, at {time_text(oldest.time_ns or created_ns)}",
@@ -186,8 +215,9 @@ class Planner(ExitStack):
 
 
 def remedy_without_log(plan: Plan) -> str:
-    """For a repository without any log. If the cluster did archive one, that is elsewhere or lost."""
+    """Return the remedy for a repository without any log."""
     if expects_log(plan.catalog, [plan.path.snapshot]):
+        # The cluster did archive a log, so that is elsewhere or lost.
         otherwise = "restore the missing files"
     else:
         otherwise = "set [backup] protect to archive it from now on"
@@ -201,6 +231,7 @@ def target_of(bound: object, now_ns: int) -> tuple[Target, str]:
     """Return the recovery target that a bound means, and its timeline if it carries one, or ""."""
     if isinstance(bound, Bound | str) and (exact := _EXACT.fullmatch(str(bound))):
         return parse_target(until_index=int(exact[1])), exact[2]
+
     match bound:
         case Target():
             return bound, ""
@@ -219,6 +250,7 @@ def target_of(bound: object, now_ns: int) -> tuple[Target, str]:
 
 
 def _check_order(first: Plan, last: Plan) -> None:
+    """Raise WrongHistory if the two states are unrelated, and BadInput if they are swapped."""
     start = first.path
     end = last.path
     if start.cut.history.records[0] != end.cut.history.records[0]:
@@ -226,6 +258,7 @@ def _check_order(first: Plan, last: Plan) -> None:
             f"{bound_of(start.cut)} and {bound_of(end.cut)} have no history in common",
             remedy="choose two bounds of one cluster",
         )
+
     if start.target.kind is end.target.kind is TargetKind.TIME:
         is_swapped = start.target.time_ns > end.target.time_ns
     else:
@@ -238,6 +271,6 @@ def _check_order(first: Plan, last: Plan) -> None:
 
 
 def leads_to(start: CutPoint, end: CutPoint) -> bool:
-    """Whether the state at `end` includes every entry up to `start`."""
+    """Return whether the state at `end` includes every entry up to `start`."""
     last_shared = min(end.index, start.history.shared_index(end.history))
     return end.history.descends_from(start.history) and start.index <= last_shared

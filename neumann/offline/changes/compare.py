@@ -1,4 +1,8 @@
-"""The diff of two states."""
+"""Computes the diff of two states in a repository, for `Repository.diff`.
+
+Only a row that the log wrote between the states can differ. So `Comparison` replays that log, records the
+written rows in a temporary database, and then looks up each of them in both states.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +31,7 @@ from neumann.offline.in_place import InPlaceReader
 from neumann.progress import Progress
 
 _KEYS_LISTED = 5
+"""How many keys of a table's transient rows are kept as examples."""
 _ROWS_WORTH_A_SCAN = 4 * GROUP_ROWS
 """After so many rows, one scan finds out whether the others need a lookup of their expiry."""
 
@@ -42,10 +47,11 @@ def diff(
     running: Running = NOT_RUNNING,
     progress: Progress | None = None,
 ) -> RowChanges:
-    """See `Repository.diff`."""
+    """Return the rows that differ between two bounds. See `Repository.diff` for the arguments."""
     selection = Selection(tables, prefix)
     changes = SpooledList(list[Change])
     transient: dict[str, TransientRows] = {}
+
     with Planner(env, files, text("timeline", timeline), running) as planner:
         first, last = planner.between(since, until)
         start = first.path.cut
@@ -57,6 +63,8 @@ def diff(
                 if change.before.content != change.after.content:
                     yield change
                     continue
+
+                # The row ended as it began. It is transient if clients created and deleted it in between.
                 comparison.transactions.ignore(change.table, change.key)
                 if change.after.packed is None and deleted_at > start.index:
                     transient[change.table] = _with_row(transient.get(change.table), change.key, deleted_at)
@@ -64,12 +72,21 @@ def diff(
         changes.extend(differing())
         warnings = tuple(planner.warnings)
         notes = *selection.notes(comparison.new), *warnings
+
     extent = Extent(bound_of(start), bound_of(end), end.history.cluster_id.hex(), notes, warnings)
     return RowChanges(changes, extent, comparison.transactions, transient)
 
 
 class Comparison:
-    """Replays the log between two states, which may lie on either side of a restore."""
+    """The selected rows that were written between two states, each as it is in both.
+
+    The constructor replays the log, and iteration reads the rows. The states may be on either side of a
+    restore.
+
+    Attributes:
+        new: The rows at the later state.
+        transactions: The replayed entries that wrote a selected row together with other rows or jobs.
+    """
 
     def __init__(
         self,
@@ -85,20 +102,24 @@ class Comparison:
         self._touched = _TouchedRows()
         self._start = start = first.path.cut
         self._end = end = last.path.cut
+
         observer = Observer(selection.is_concerned, self._observe)
         self._is_one_lineage = leads_to(start, end)
         if self._is_one_lineage:
             spans = [Span.between(first, last)]
             [(self._old, self.new)] = replay_spans(reader, spans, observer, progress, selection)
         else:
+            # The states are on different branches. Replay each from the last entry that they share.
             fork = planner.at(end.history, min(end.index, start.history.shared_index(end.history)))
             spans = [Span.between(fork, first), Span.between(fork, last)]
             # A row that one side wrote is also read on the other, so both need all their rows.
             (_, self._old), (_, self.new) = replay_spans(reader, spans, observer, progress, None)
 
     def __iter__(self) -> Iterator[tuple[Change, int]]:
-        """Yield each selected row that was written, even if it ended as it began. With it comes the index at
-        which a client deleted a value that was put between the states, or 0."""
+        """Yield `(change, deleted_at)` for each selected row that was written, even if it ended as it began.
+
+        `deleted_at` is the index at which a client deleted a value that was put between the states, or 0.
+        """
         may_expire = True
         touched = iter(self._touched)
         rows_read = 0
@@ -107,12 +128,14 @@ class Comparison:
                 records = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
                 may_expire = any(view.scan(*records, limit=1) for view in (self._old, self.new))
             rows_read += len(group)
+
             rows = Wanted(row_key(*group[0][:2]), row_key(*group[-1][:2]), len(group))
             old = lookup_for(rows, self._old)
-            # In one lineage, a row whose last write deleted it needs no lookup.
+            # If the log leads from one state to the other, a row that it deleted last needs no lookup.
             # Across a restore, that delete may have been undone.
             needs_lookup = not self._is_one_lineage or any(is_live for *_, is_live in group)
             new = lookup_for(rows, self.new) if needs_lookup else None
+
             for table, key, writes, index, time_ns, deleted_at, _ in group:
                 before = read_state(old, self._start.history, table, key, may_expire)
                 after = ABSENT if new is None else read_state(new, self._end.history, table, key, may_expire)
@@ -120,6 +143,7 @@ class Comparison:
                 yield Change(table, key, before, after, kind, writes, index, time_ns), deleted_at
 
     def _observe(self, entry: AppliedEntry) -> None:
+        """Record the selected rows of a replayed entry, and what else the entry wrote."""
         written = written_rows(entry)
         if rows := self._selection.among(written):
             is_expiry = written[rows[0]] is Write.EXPIRE
@@ -132,7 +156,7 @@ class Comparison:
 
 
 class _TouchedRows(Spool):
-    """The rows that the log wrote."""
+    """A temporary SQLite table with one record for each row that the log wrote."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -155,9 +179,11 @@ class _TouchedRows(Spool):
         )
 
     def __iter__(self) -> Iterator[tuple[str, str, int, int, int, int, int]]:
-        """Yield table, key, number of writes, the index and time of the last write, the index at which a
-        client deleted the last value that this log put or 0, and whether the last write kept the row. The
-        rows are in key order."""
+        """Yield `(table, key, writes, index, time_ns, deleted_at, is_live)` for each row, in key order.
+
+        `index` and `time_ns` are those of the last write, and `is_live` is whether that write kept the row.
+        `deleted_at` is the index at which a client deleted the last value that this log put, or 0.
+        """
         with scratch_errors():
             yield from self._db.execute(
                 "SELECT name, key, writes, entry, time_ns, deleted_at, is_live"
@@ -166,6 +192,7 @@ class _TouchedRows(Spool):
 
 
 def _with_row(known: TransientRows | None, key: str, deleted_at: int) -> TransientRows:
+    """Return a table's transient rows, extended by one that was deleted at the index `deleted_at`."""
     rows, keys, since, until = known or (0, (), deleted_at - 1, deleted_at)
     return TransientRows(
         rows + 1, (*keys, key)[:_KEYS_LISTED], min(since, deleted_at - 1), max(until, deleted_at)

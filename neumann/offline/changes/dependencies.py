@@ -1,9 +1,11 @@
-"""Finds the entries whose conditions a diff or a history depends on.
+"""Finds the log entries whose conditions a diff or a history has to evaluate.
 
-The log has no outcomes, so a replay looks up the row of every condition, and soon has read the whole backup.
-A question about a few rows needs few of those outcomes. Going backwards through the log, an entry is needed
-if it may change a selected row, or a row that a later needed entry reads. Whether an entry is a resend
-depends only on its session and serial, so that adds no dependency.
+The log does not record whether a conditional write succeeded. A full replay therefore looks up the row of
+every condition, and soon has read the whole backup. A query about a few rows needs few of those outcomes.
+
+This module walks the log backwards. An entry is needed if it may change a selected row, or a row that a later
+needed entry reads. Whether an entry is a resend depends only on its session and serial number, so that adds
+no dependency. The replay (trace.py) skips the conditions of all other entries.
 """
 
 from __future__ import annotations
@@ -26,10 +28,14 @@ DEPENDENCIES_MAX = 20_000
 def needed_entries(
     catalog: Catalog, parts: Sequence[LogPart], start_index: int, selection: Selection
 ) -> set[int] | None:
-    """Return the indexes of the entries whose conditions decide the selected changes after `start_index`, or
-    None if they are too many."""
+    """Return the indexes of the entries whose conditions decide the selected changes after `start_index`.
+
+    Returns None if there are too many dependencies. The replay must then evaluate all conditions.
+    """
+    # The rows that the replay must get right, each by its `_identity`.
     rows = set() if selection.key is None else {command.expiry_key(*selection.row)}
     entries: set[int] = set()
+
     for index, entry in _newest_first(catalog, parts):
         if _is_plain_write_elsewhere(entry, selection):
             continue
@@ -37,6 +43,7 @@ def needed_entries(
         is_conditional = has_conditions(entry)
         if not is_observed and not is_conditional:
             continue  # It is applied in any case, and reads nothing.
+
         steps = steps_of(entry)
         writes = [step for step in steps if step[0] != CHECK]
         if is_observed:
@@ -44,14 +51,17 @@ def needed_entries(
         if is_conditional and rows and any(_identity(address) in rows for _, address, _, _ in writes):
             entries.add(index)
             rows.update(_identity(address) for _, address, condition, _ in steps if condition)
+
         if len(rows) + len(entries) >= DEPENDENCIES_MAX:
             return None
     return entries
 
 
 def _is_plain_write_elsewhere(entry: object, selection: Selection) -> bool:
-    """HOT PATH. Most entries write one other row without a condition. Taking them apart would cost several
-    times as much as their replay."""
+    """Return whether the entry writes a single unselected row, without a condition.
+
+    HOT PATH. Most entries do, and splitting them into steps would cost several times as much as their replay.
+    """
     match entry:
         case (command.PUT | command.DELETE, table, key, None, _, _, _) if type(table) is type(key) is str:
             return table != EXPIRY_TABLE and not selection.has(table, key)
@@ -59,8 +69,10 @@ def _is_plain_write_elsewhere(entry: object, selection: Selection) -> bool:
 
 
 def _observed_rows(entry: Command, writes: list[Step], selection: Selection) -> list[str]:
-    """Return the rows that are read to describe this entry's changes. There are none unless it may change a
-    selected row."""
+    """Return the `_identity` of each row that is read to describe this entry's changes.
+
+    There are none unless the entry may change a selected row.
+    """
     selected = []
     removed_records = []
     for _, address, _, packed in writes:
@@ -73,20 +85,22 @@ def _observed_rows(entry: Command, writes: list[Step], selection: Selection) -> 
         is_selected_job = selection.has_jobs and packed is not None and is_waiting_job(table, key)
         if is_selected_job or selection.has(table, key):
             selected.append(command.expiry_key(table, key))
-    # The removal of a record does not name its row, so it may end the expiry of a selected one. The leader's
-    # cannot: it deletes the row too, unless the record is left over from an earlier value.
+
+    # The removal of an expiry record does not name its row, so it may end the expiry of a selected row. A
+    # removal by the leader cannot: it deletes the row too, unless the record belongs to an earlier value.
     if selected or (removed_records and not command.is_expiry(entry)):
         return selected + removed_records
     return []
 
 
 def _identity(address: str) -> str:
-    """A row and its expiry record are read together, so both go by the key of the record."""
+    """Return one name for both a row and its expiry record, which are read together: the record's key."""
     table, key = split_row_key(address)
     return key if table == EXPIRY_TABLE else command.expiry_key(table, key)
 
 
 def _newest_first(catalog: Catalog, parts: Sequence[LogPart]) -> Iterator[tuple[int, Command]]:
+    """Yield the index and the command of each data entry in `parts`, in reverse order."""
     catalog.reader.prefetch(part.segment for part in reversed(parts))
     for part in reversed(parts):
         for _, _, header, frame in reversed(list(frames_in(catalog, part))):

@@ -1,6 +1,7 @@
 """Declares the JSON documents of GET /admin/changes: a list of writers, or a summary of changes.
 
-helper_jobs.py builds them from the records of writer_list.py and summary.py.
+helper_jobs.py builds them from the records of writer_list.py and summary.py. Where `since` and `until` are
+integers, they are log indexes, and mean the entries after `since`, up to and including `until`.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from typing import TypedDict
 
 
 class BoundJson(TypedDict):
+    """The state after one log entry. `time` is None for the state before the first entry."""
+
     index: int
     time: str | None
     timeline: str
@@ -24,7 +27,7 @@ class LogWindowJson(TypedDict):
 
 
 class RunJson(TypedDict):
-    """A run of one writer. The puts and deletes are counted by table."""
+    """The writes that one run of a program attempted, counted by table."""
 
     writer: str | None
     since: int
@@ -36,12 +39,16 @@ class RunJson(TypedDict):
 
 
 class TableCountsJson(TypedDict):
+    """The attempted writes to one table, or their sum for several."""
+
     tables: list[str]
     puts: int
     deletes: int
 
 
 class WriterJson(RunJson):
+    """An item in the list of writers: one run, or several that were merged to save space."""
+
     title: str
     lines: list[TableCountsJson]
 
@@ -61,6 +68,8 @@ class DifferenceJson(TypedDict):
 
 
 class SampleJson(TypedDict):
+    """One change of one row, shown as an example."""
+
     table: str
     key: str
     kind: str
@@ -72,6 +81,8 @@ class SampleJson(TypedDict):
 
 
 class GroupJson(TypedDict):
+    """Changes with the same table, writer, kind and fields. The class `Group` explains the other keys."""
+
     table: str
     writer: str | None
     kind: str
@@ -92,6 +103,8 @@ class GroupJson(TypedDict):
 
 
 class OmittedJson(TypedDict):
+    """The totals of the groups of one table and kind that were too small to be listed."""
+
     table: str
     kind: str
     fields: list[str]
@@ -101,6 +114,8 @@ class OmittedJson(TypedDict):
 
 
 class BucketJson(TypedDict):
+    """One interval in the histogram of changes over time. `counts` is by kind of change."""
+
     start_time: str
     end_time: str
     counts: dict[str, int]

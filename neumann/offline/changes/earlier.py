@@ -1,6 +1,7 @@
-"""Warns that the start of a history may leave out a part of an incident.
+"""Warns that an incident may have begun before the window, the range of the log that a history reads.
 
-The advice is always a history. A revert with an earlier start would also undo good changes, unseen.
+The advice is always to run another `history` command. A revert with an earlier start would also undo good
+changes, which the user has not seen.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from neumann.remedy import shell_word
 
 
 class EarlierLog:
-    """The log before a window. Use it while the planner is open."""
+    """Builds warnings and advice about the log before a window. Use it while the planner is open."""
 
     def __init__(self, planner: Planner, window: LogWindow, query: Query) -> None:
         self.start_index = window.start.path.cut.index
         self.is_excluded = query.has_both_bounds
-        """Two bounds are meant exactly as they are, as in the commands that a summary prints."""
+        """Whether the user ruled out older log by giving both bounds, as the commands in a summary do."""
         self._planner = planner
         self._window = window
         self._query = query
@@ -32,12 +33,16 @@ class EarlierLog:
         return ""
 
     def advice(self, since: int = 0) -> str:
-        """Name the command that starts at this index, or as near as the log allows. "" if there is none."""
+        """Return advice to run the same query from the index `since`, or as near as the log allows.
+
+        Returns "" if older log is excluded, or if the command would not start before this window.
+        """
         if self.is_excluded or not self.start_index or self._oldest_index is None:
             return ""
         since = max(since, self._oldest_index)
         if since >= self.start_index:
             return ""
+
         query = self._query
         options = [*query.filter.options(), "--from", str(since), *self._end(since), *query.command_options]
         if query.timeline:
@@ -47,6 +52,7 @@ class EarlierLog:
 
     @cached_property
     def _oldest_index(self) -> int | None:
+        """The earliest index at which a history can start, or None if there is none."""
         try:
             oldest = self._planner.oldest_state(self._window.last)
         except (ColdObject, Corrupt, FileNotFoundError):
@@ -55,14 +61,16 @@ class EarlierLog:
         return None if oldest is None else oldest.point.index
 
     def _end(self, since: int) -> list[str]:
-        """A history cannot cross a gap."""
+        """Return the --to option for a command that starts at `since`, unless its default is right."""
         window = self._window
         if window.index_before_gap is not None and since < window.index_before_gap:
+            # A history cannot cross a gap in the log.
             return ["--to", str(window.index_before_gap)]
         return [] if self._query.until == "latest" else ["--to", str(bound_of(window.last.path.cut))]
 
 
 def _command(table: str, options: Sequence[str]) -> str:
+    """Return a history command for the shell. An empty `table` means all tables."""
     if table.startswith("-"):
         options = [*options, "--", table]
     elif table:

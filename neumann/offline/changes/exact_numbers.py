@@ -1,8 +1,10 @@
 """Protects the numbers in a file of changes from JSON tools that compute with doubles, such as jq 1.6.
 
-Such a tool rounds large integers, and turns 5.0 into 5. So each of those numbers gets a note: its path, a
-copy, and its text. A tool changes the copy just as it changes the number, and leaves the text alone. An edit
-of the value leaves the copy alone, so the two can be told apart.
+Such a tool rounds large integers, and turns 5.0 into 5. So each of these fragile numbers gets a note with its
+path, a copy, and its text. For the value `{"price": 5.0}`, the note is `[["price"], 5.0, "5.0"]`.
+
+A tool changes the copy just as it changes the number, and leaves the text alone. A user who edits the value
+leaves the copy alone, so rounding can be told apart from an edit.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from neumann.format import values
 from neumann.format.command import is_number
 
 _Path = tuple[str | int, ...]
+"""The map keys and list positions that lead to a number inside a value."""
 _EXACT_INTEGER_MAX = 2**53
 
 
@@ -26,14 +29,19 @@ def notes_of(value: Any) -> list[list[object]]:
 
 
 def repaired(value: Any, notes: object) -> Any:
-    """Return the value with the numbers that a tool has changed put back. It is changed in place."""
+    """Put back the numbers that a tool has changed, in place, and return the value.
+
+    Raises BadInput if the notes are invalid, or if a rounded number may have been moved by an edit.
+    """
     rounded = [(path, copy, exact) for path, copy, exact in _parsed(notes) if repr(copy) != repr(exact)]
     if not rounded:
         return value
+
     try:
         numbers = {path: repr(number) for path, number in _numbers(value, ())}
     except RecursionError as error:
         raise BadInput("this value is nested too deeply") from error
+
     texts = set(numbers.values())
     for path, copy, exact in rounded:
         if numbers.get(path) == repr(copy):
@@ -51,7 +59,7 @@ def _is_fragile(number: float) -> bool:
 
 
 def _has_fragile_number(items: Iterable[Any]) -> bool:
-    """This walk builds no paths, so it takes a fraction of the time of `_numbers`."""
+    """Search for a fragile number without building paths, in a fraction of the time of `_numbers`."""
     for item in items:
         kind = type(item)
         if kind is str:
@@ -65,6 +73,7 @@ def _has_fragile_number(items: Iterable[Any]) -> bool:
 
 
 def _numbers(value: Any, path: _Path) -> Iterator[tuple[_Path, float]]:
+    """Yield each number in `value` with its path. `path` is that of `value` itself."""
     if isinstance(value, dict | list):
         for step, item in value.items() if isinstance(value, dict) else enumerate(value):
             if not isinstance(item, str):
@@ -74,6 +83,7 @@ def _numbers(value: Any, path: _Path) -> Iterator[tuple[_Path, float]]:
 
 
 def _parsed(notes: Any) -> Iterator[tuple[_Path, object, object]]:
+    """Validate the notes, and yield the path, the copy and the exact number of each."""
     for note in notes if isinstance(notes, list) else [notes]:
         match note:
             case [[*path], copy, str() as text] if all(type(step) in (str, int) for step in path):

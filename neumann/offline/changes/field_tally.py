@@ -1,4 +1,8 @@
-"""Counts the updates of one field by program and by new value."""
+"""Counts the updates of one field by program and by new value, for `history --field`.
+
+This extends tally.py, which explains series and samples. It lets a summary report, for example, that one
+program set `price` to 0 in 5,000 updates.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +17,10 @@ from neumann.client.undo.spool import decode, encode, scratch_errors
 from neumann.offline.changes.tally import Likeness, Tally
 
 _FREQUENT_CHANGES = 2
-"""A value gets its sample with this change, so that values which never repeat take little space."""
+"""A value gets a sample only once it has this many changes, so that unique values take little space."""
 _CHANGES_AT_ONCE = 32
 
+# Counts one update. Parameters: ?1 series, ?2 match key, ?3 spelling, ?4 index, ?5 time, ?6 encoded change.
 _COUNT = f"""
 INSERT INTO new_values VALUES (?1, ?2, ?3, 1, 1, ?4, ?4, ?5, ?5, NULL)
 ON CONFLICT (series, match_key) DO UPDATE SET
@@ -29,7 +34,7 @@ ON CONFLICT (series, match_key) DO UPDATE SET
 
 
 class FrequentValue(NamedTuple):
-    """The updates of a series that --where selects with this value."""
+    """A repeated new value, with the totals of the updates that --where selects with it in one series."""
 
     value: Any
     sample: Change
@@ -42,10 +47,14 @@ class FrequentValue(NamedTuple):
 
 
 class FieldTally(Tally):
-    """Takes the updates that changed `field`. Whatever else they changed, a program has one series a table.
+    """A tally of the updates that changed `field`, which also counts each new value.
 
-    A number matches several texts, such as "0.0" and "0.00", so those are counted together. `spelling` keeps
-    a text as long as it is the only form of its value, so that a postal code is not shown as a number."""
+    A program has one series for each table, whatever other fields its updates changed.
+
+    In --where, a number matches several texts, such as "0.0" and "0.00", so those are counted together under
+    one `match_key`. The column `spelling` keeps a text as long as it is the only form of its value, so that a
+    postal code is not shown as a number.
+    """
 
     def __init__(self, writers: Sequence[str], field: str) -> None:
         super().__init__(writers)
@@ -59,9 +68,11 @@ class FieldTally(Tally):
     def _group(
         self, changes: list[Change], writer: str | None
     ) -> Iterator[tuple[Likeness, int, list[Change]]]:
+        """Group an entry's updates by table only, and count their new values along the way."""
         by_table: dict[str, list[Change]] = {}
         for change in changes:
             by_table.setdefault(change.table, []).append(change)
+
         for table, updates in by_table.items():
             likeness = Likeness(table, writer, "updated", (self.field,))
             self._count_values(self._id_of(likeness), updates)
@@ -69,6 +80,7 @@ class FieldTally(Tally):
             yield likeness, crc32(repr(value).encode()), updates
 
     def _count_values(self, series: int, updates: list[Change]) -> None:
+        """Count the new value of each update, unless the field was removed or the value has no match key."""
         for change in updates:
             value = value_at(change.after.value, (self.field,))
             if value is MISSING or (key := match_key(value)) is None:

@@ -1,4 +1,7 @@
-"""`where`, `only`, `changed` and `field`, which select changes by their content, and `writer`."""
+"""Selects the changes of a history by their kind, their fields and their values.
+
+A filter looks at the old and the new value of a row. Which rows are read at all is up to selection.py.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +20,18 @@ KINDS = ("inserted", "updated", "deleted", "expired", "restored")
 
 
 class Filter:
-    """See `Repository.history`. Raises BadInput if an argument is invalid.
+    """The conditions that a change must meet. Raises BadInput if an argument is invalid.
 
-    `field` selects the updates that changed this top-level field, whatever else they changed.
-    `accepts` ignores `writers`, which select whole log entries (runs.py)."""
+    See `Repository.history` for the arguments.
+
+    Attributes:
+        field: Selects the updates that changed this top-level field, whatever else they changed.
+        has_fields: Whether `where`, `changed` or `field` was given.
+        accepts_all: Whether `accepts` has nothing to check.
+        where_fields: The fields that `where` names.
+        writers: The selected programs or runs. They select whole log entries (runs.py), so `accepts` ignores
+            them.
+    """
 
     def __init__(
         self,
@@ -46,6 +57,7 @@ class Filter:
                 f"{argument} selects updates, so no change can also be {only}",
                 remedy="leave out one of the two",
             )
+
         self.field = None if field is None else text("field", field)
         self.has_fields = names_fields or bool(where)
         self._only = only
@@ -73,23 +85,29 @@ class Filter:
         return [word for option in options for word in option]
 
     def accepts(self, change: Change) -> bool:
+        """Return whether the change meets all conditions other than `writers`."""
         if self._kind not in (None, change.kind):
             return False
         if not self.has_fields:
             return True
+
         old, new = change.before.value, change.after.value
         if self.field is not None and is_same(value_at(old, (self.field,)), value_at(new, (self.field,))):
             return False
         if not self._wanted and self._changed is None:
             return True
+
         if self._wanted and not self._has_wanted_values(old if change.kind == "deleted" else new):
             return False
         if change.kind != "updated":
             return True
+
+        # An update must have changed every field of `where`, and exactly the fields of `changed`.
         fields = set(changed_fields(old, new))
         return self._wanted.keys() <= fields and self._changed in (None, fields)
 
     def _has_wanted_values(self, row: object) -> bool:
+        """Return whether `row` is a map with all the values of `where`."""
         if not isinstance(row, dict):
             return False
         for name in self._wanted:
@@ -99,6 +117,7 @@ class Filter:
 
 
 def _names(argument: str, names: Iterable[str]) -> tuple[str, ...]:
+    """Validate the list of names in an argument, and return it without duplicates."""
     if isinstance(names, str) or not isinstance(names, Iterable):
         raise BadInput(f"{argument} must be a list of names, not {names!r}")
     return tuple(dict.fromkeys(text(f"a name in {argument}", name) for name in names))
@@ -111,7 +130,10 @@ def _writers(writer: str | Iterable[str]) -> tuple[str, ...]:
 
 
 def _refuse_nested(name: str, row: Mapping[str, Any]) -> None:
-    """A name may contain a dot. But if it is a path into this row, "no change" would be a wrong answer."""
+    """Raise BadInput if `name`, which the row lacks, looks like a path into one of its fields.
+
+    A top-level name may contain a dot. But if the user meant a path, "no change" would be a wrong result.
+    """
     outer, dot, _ = name.partition(".")
     if dot and isinstance(row.get(outer), dict | list):
         raise BadInput(

@@ -1,6 +1,10 @@
-"""The JSON documents of GET /admin/changes. They are made in a helper process of a node.
+"""Builds the JSON documents of GET /admin/changes, which the web console shows.
 
-Values are shortened JSON text, so that the document stays small, and JavaScript rounds no number.
+A node runs `summarize_changes` in a helper process (see server/changes.py). It reads a summary of changes or
+a list of writers from the repository, and converts that to the types of documents.py.
+
+Values of rows are sent as shortened JSON text, so that the document stays small, and JavaScript rounds no
+number.
 """
 
 from __future__ import annotations
@@ -62,6 +66,7 @@ _VALUE_CHARS = 160
 _CONTEXT_CHARS = 20
 """How much of their common start two long values keep."""
 _FIELDS_MAX = 8
+"""The most differences that one sample shows."""
 
 
 def summarize_changes(disk: Disk, params: SummarizeChangesRequest) -> SummarizeChangesResult:
@@ -70,9 +75,11 @@ def summarize_changes(disk: Disk, params: SummarizeChangesRequest) -> SummarizeC
     table, writer, field = params["table"], params.get("writer"), params.get("field")
     if field and not (table or writer):
         raise BadInput("the list of writers has no fields", remedy="add a table or a writer")
+
     steps = NO_STEPS
     if "progress" in params:
         steps = timed_steps(partial(save_progress, disk, params["progress"]), _PROGRESS_S)
+
     with opened(params["location"], params["key_file"]) as (env, files):
         now_ns = env.clock.wall_ns()
         query = Query(
@@ -92,12 +99,15 @@ def summarize_changes(disk: Disk, params: SummarizeChangesRequest) -> SummarizeC
 
 
 def _read(read: Callable[[Query], _Result], query: Query) -> _Result:
+    """Return `read(query)`, or an empty result with a note if the query starts after the end of the log."""
     try:
         return read(query)
     except BeyondArchive:
         # The log of an idle store ends before "1 hour ago", and only a write would extend it.
         if query.until != "latest" or not isinstance(query.since, Target):
             raise
+
+        # Read the empty window at the end of the log, to learn when the log ends.
         result = read(query._replace(since="latest", filter=Filter()))
         if result.until.time_ns >= query.since.time_ns:
             raise
@@ -145,7 +155,7 @@ def _summary_json(summary: Summary) -> SummaryJson:
 
 
 def _bound_json(bound: Bound) -> BoundJson:
-    """The state before the first entry has no time."""
+    # The state before the first entry has no time.
     time = time_text(bound.time_ns) if bound.time_ns else None
     return {"index": bound.index, "time": time, "timeline": bound.timeline}
 
@@ -194,6 +204,7 @@ def _bucket_json(bucket: Bucket) -> BucketJson:
 
 
 def _sample_json(change: RowChange, field: str | None) -> SampleJson:
+    """Describe one change by its differences: those inside `field`, or all if that is None."""
     changed = _differences(change) if field is None else _differences_inside(change, field)
     return {
         "table": change.table,
@@ -208,12 +219,13 @@ def _sample_json(change: RowChange, field: str | None) -> SampleJson:
 
 
 def _differences(change: RowChange) -> list[tuple[str | None, str | None, str | None]]:
-    """Return (field, text before, text after). The field None is the whole value; the text None is absent."""
+    """Return a difference for each changed field, or for the whole value unless both sides have fields."""
     rows = change.before, change.after
     maps = [row.value for row in rows if row is not None and _has_named_fields(row.value)]
     if len(maps) < len(rows):
         before, after = (None if row is None else _json_text(row.value) for row in rows)
         return [] if before == after else [(None, before, after)]
+
     old, new = maps
     return [
         (name, _text_if_present(old.get(name, MISSING)), _text_if_present(new.get(name, MISSING)))
@@ -222,7 +234,7 @@ def _differences(change: RowChange) -> list[tuple[str | None, str | None, str | 
 
 
 def _differences_inside(change: RowChange, field: str) -> list[tuple[str | None, str | None, str | None]]:
-    """The same for one field of an update, with the paths inside a map."""
+    """Return the differences in one field of an update. Those inside a map are named by their paths."""
     assert change.before is not None
     assert change.after is not None
     return [
@@ -240,7 +252,7 @@ def _text_if_present(value: object) -> str | None:
 
 
 def _difference_json(field: str | None, before: str | None, after: str | None) -> DifferenceJson:
-    """Long values are shown from where they start to differ."""
+    """Shorten both sides of a difference. Long values are shown from where they start to differ."""
     start = 0
     if before is not None and after is not None and max(len(before), len(after)) > _VALUE_CHARS:
         start = max(0, _shared_length(before, after) - _CONTEXT_CHARS)
@@ -261,5 +273,6 @@ def _json_text(value: object) -> str:
 
 
 def _shortened(text: str, start: int = 0) -> str:
+    """Return up to `_VALUE_CHARS` characters from `start`, with an ellipsis wherever text was cut."""
     end = start + _VALUE_CHARS
     return f"{'…' if start else ''}{text[start:end]}{'…' if end < len(text) else ''}"

@@ -1,4 +1,14 @@
-"""Every applied change of one row, or of whole tables."""
+"""Reads every applied change of one row, or of whole tables, from the log in a repository.
+
+`read_history` serves both `Repository.history` and the summary (summary.py):
+
+1. `find_window` resolves the query's bounds to a window, the range of the log to read.
+2. `_Reading` replays the parts of that window that the query needs.
+3. `_Tracer` turns each replayed entry into changes, and passes those that match to a consumer.
+
+Besides the changes, the user gets notes, such as that a table has no rows. Warnings are the notes that a
+revert repeats.
+"""
 
 from __future__ import annotations
 
@@ -41,20 +51,22 @@ from neumann.offline.in_place import InPlaceReader
 from neumann.storage.store.view import View
 
 Consumer = Callable[[list[Change], list[str]], None]
-"""Gets the selected changes of one entry, and the table of each other row that it wrote. A restore has no
-limit on its size, so each of its changes comes alone."""
+"""Receives the selected changes of one entry, and the table of each other row that the entry wrote.
+
+A restore can change any number of rows, so each of its changes comes in a separate call.
+"""
 JobConsumer = Callable[[int, list[RowName], JobCounts], None]
-"""Gets the index, the selected rows and the jobs of one entry."""
+"""Receives the index of an entry, its selected rows, and the queue jobs that it added or finished."""
 
 FIELDS_NAMED = 100
-"""The keys of a map can be data, so a list of fields needs a limit."""
+"""The most field names in a list. The keys of a map can be data, so there may be any number of them."""
 
 _RECORDS = row_key(EXPIRY_TABLE, "")
 _ROWS_WORTH_A_SCAN = 1000
 
 
 def history(env: Env, files: RepositoryFiles, query: Query, steps: Steps = NO_STEPS) -> RowChanges:
-    """See `Repository.history`."""
+    """Return the changes that the query selects, oldest first. See `Repository.history`."""
     changes = SpooledList(list[Change])
     transactions = Transactions()
 
@@ -80,7 +92,7 @@ def read_history(
     steps: Steps,
     consume_jobs: JobConsumer | None = None,
 ) -> Extent:
-    """Pass the selected changes to `consume`, oldest first."""
+    """Pass the selected changes to `consume`, oldest first. Return the bounds that were read, with notes."""
     with Planner(env, files, text("timeline", query.timeline), query.running) as planner:
         window = find_window(planner, query, steps.checking)
         reading = _Reading(
@@ -90,6 +102,7 @@ def read_history(
             reading.read_writers()
         else:
             reading.read_all()
+
     start, end = window.start.path.cut, window.last.path.cut
     warnings = *planner.warnings, *reading.warnings
     notes = *reading.notes, *warnings
@@ -104,7 +117,11 @@ def read_history(
 
 
 class _Reading:
-    """Replays the parts of a window that a query needs, and collects what the user should know."""
+    """Replays the parts of a window that a query needs, and collects what the user should know.
+
+    Call either `read_all` or `read_writers`, once. `notes`, `warnings` and `field_warning` then hold the
+    messages for the `Extent`.
+    """
 
     def __init__(
         self,
@@ -130,6 +147,7 @@ class _Reading:
         self._names = Names(window.last.catalog)
 
     def read_all(self) -> None:
+        """Read the changes of all writers, beginning with those of a restore that undid the start."""
         start, restore, first, last, span, *_ = self._window
         selection = self._query.selection
         tracer = _Tracer(selection, self._query.filter, self._consume, self._consume_jobs, self._names)
@@ -143,6 +161,7 @@ class _Reading:
         )
         last_rows = self._replay(spans, selection, tracer)
         self.notes += selection.notes(last_rows)
+
         if warning := self._earlier.warning():
             if self._query.filter.has_fields:
                 self.warnings.append(warning)
@@ -150,7 +169,10 @@ class _Reading:
                 self.field_warning = warning
 
     def read_writers(self) -> None:
-        """The log alone shows when the writers wrote, so only that part is replayed."""
+        """Read the changes of the writers that the query names.
+
+        A fast pass over the log (runs.py) shows when they wrote, so only that part is replayed.
+        """
         window, query = self._window, self._query
         is_whole = query.selection.has_all_rows and query.filter.accepts_all
         runs, self.warnings = select_runs(
@@ -182,17 +204,22 @@ class _Reading:
             self.notes.append("the selected writers changed none of the selected rows in this window")
 
     def _replay(self, spans: list[Span], selection: Selection, tracer: _Tracer) -> View:
-        """Return the rows at the end."""
+        """Replay the spans through the tracer, and return the rows at the end of the last span."""
         observer = Observer(selection.is_concerned, tracer.observe)
         replays = replay_spans(self._reader, spans, observer, self._steps.replaying, selection)
+        # The replays are lazy. Run them all, and keep only the last result.
         [(_, last_rows)] = islice(replays, len(spans) - 1, None)
+
         if tracer.rejected and not tracer.accepted:
             self.notes.append(tracer.explain_rejections())
         return last_rows
 
 
 class _Tracer:
-    """Turns entries into changes, and passes on those that the filter accepts."""
+    """Turns replayed entries into changes, and passes on those that the filter accepts.
+
+    `accepted` and `rejected` count the changes that the filter has seen.
+    """
 
     def __init__(
         self,
@@ -213,24 +240,30 @@ class _Tracer:
         self._rejected_fields: set[str] = set()
 
     def observe(self, entry: AppliedEntry) -> None:
-        # The history of one row skips parts of the log, so it does not see every record.
+        """Pass the selected changes and the jobs of one entry to the consumers."""
+        # The history of one row skips parts of the log, so it does not see every expiry record.
         may_expire = self._selection.key is not None or self._records.may_exist(entry)
         if not self._selection.has_session(entry.session):
             return
+
         selected = self._offer_changes(entry, may_expire)
         if self._consume_jobs and (selected or self._selection.has_jobs) and (jobs := jobs_in(entry.written)):
             self._consume_jobs(entry.index, [(change.table, change.key) for change in selected], jobs)
 
     def _offer_changes(self, entry: AppliedEntry, may_expire: bool) -> list[Change]:
+        """Build a change for each selected row that the entry altered, and return the accepted ones."""
         written = written_rows(entry)
         rows = sorted(self._selection.among(written))
         if not rows:
             return []
+
+        # An expiry by the leader has no writer, so a query for writers never selects it.
         writer = None
         if entry.session or Write.EXPIRE not in written.values():
             writer = str(self._names.writer_of(entry.session, entry.history.timeline))
         elif self._filter.writers:
             return []
+
         earlier = entry.before_many(Wanted(row_key(*rows[0]), row_key(*rows[-1]), len(rows)))
         changes = []
         for row in rows:
@@ -244,14 +277,20 @@ class _Tracer:
             if _differ(before, after):
                 kind = "expired" if write is Write.EXPIRE else kind_between(before, after)
                 changes.append(Change(table, key, before, after, kind, 1, entry.index, entry.time_ns, writer))
+
+        # Only the unselected rows are left in `written`.
         return self.offer(changes, [table for table, _ in written]) if changes else []
 
     def offer(self, changes: list[Change], others: list[str]) -> list[Change]:
-        """Pass on the changes that the filter accepts, and return them."""
+        """Pass on the changes that the filter accepts, and return them.
+
+        `others` has the table of each other row that the entry wrote. Those of rejected changes are appended.
+        """
         if self._filter.accepts_all:
             self.accepted += len(changes)
             self._consume(changes, others)
             return changes
+
         selected = []
         for change in changes:
             if self._filter.accepts(change):
@@ -265,6 +304,7 @@ class _Tracer:
         return selected
 
     def _reject(self, change: Change) -> None:
+        """Count a rejected change, and collect the field names that `explain_rejections` may need."""
         self.rejected += 1
         if self._filter.field is not None and not self.accepted and change.kind == "updated":
             for name in changed_fields(change.before.value, change.after.value):
@@ -276,6 +316,7 @@ class _Tracer:
         field, others = self._filter.field, sorted(self._rejected_fields)
         if field is None or field in others:
             return f"the filter matches none of the changes in this window ({self.rejected:,})"
+
         names = ", ".join(map(repr, others[:FIELDS_NAMED])) + (", ..." if len(others) > FIELDS_NAMED else "")
         return (
             f"no update changed the top-level field {field!r} in this window; "
@@ -284,20 +325,28 @@ class _Tracer:
 
 
 class _ExpiryRecords:
-    """Finds out whether rows need a lookup of their expiry, which costs as much as that of their value."""
+    """Tracks whether the store has any expiry record, the internal row that says when another row expires.
+
+    Without any, the lookup of each row's expiry can be skipped, which costs as much as that of its value.
+    """
 
     def __init__(self) -> None:
         self._rows = 0
-        self._exist: bool | None = None
+        self._exist: bool | None = None  # None while unknown
 
     def may_exist(self, entry: AppliedEntry) -> bool:
-        """Call this for each entry of one replay that writes a selected row or any expiry record."""
+        """Return False if there is certainly no expiry record before or after this entry.
+
+        Call this for each entry of one replay that writes a selected row or any expiry record.
+        """
         if self._exist:
             return True
         for address in entry.written:
             if address.startswith(_RECORDS):
                 self._exist = True
                 return True
+
+        # The replay has written no record so far, but the state at its start may have some.
         if self._exist is None:
             self._rows += len(entry.written)
             if self._rows < _ROWS_WORTH_A_SCAN:
@@ -313,11 +362,13 @@ def _differ(before: RowState, after: RowState) -> bool:
 def _undone_rows(
     planner: Planner, reader: InPlaceReader, first: Plan, restored: Plan, selection: Selection
 ) -> Iterator[tuple[RowName, RowState, RowState]]:
-    """Yield the rows that a restore may have changed. For one row, the log that it undid is not needed."""
+    """Yield each row that a restore may have changed, with its states before and after the restore."""
     if selection.key is None:
         for change, _ in Comparison(planner, reader, first, restored, selection, None):
             yield (change.table, change.key), change.before, change.after
         return
+
+    # One row is simply read in both states, so the log that the restore undid is not needed.
     states = [Span.between(first, first), Span.between(restored, restored)]
     (old, _), (new, _) = replay_spans(
         reader, states, Observer(lambda _: False, lambda _: None), None, selection

@@ -1,4 +1,7 @@
-"""Recognizes the jobs that an entry added or finished (format/job_rows.py). A revert changes no job."""
+"""Recognizes the queue jobs that a log entry added or finished. A revert reports them, but changes no job.
+
+A job is a row that moves between the internal tables DUE, TAKEN and FAILED (format/job_rows.py).
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,11 @@ def is_waiting_job(table: str, key: str) -> bool:
 
 
 def jobs_in(written: Rows) -> JobCounts | None:
-    """Count the jobs of one entry. A job that a worker takes, returns or gives up on only moves."""
+    """Count the jobs that an entry added and finished, or return None if it wrote no table of jobs."""
     addresses = [address for address in written if address.startswith(_TABLES)]
     if not addresses:
         return None
+
     waiting, released, failed = set(), set(), set()
     for address in addresses:
         table, key = split_row_key(address)
@@ -39,6 +43,8 @@ def jobs_in(written: Rows) -> JobCounts | None:
             failed.add(job)
         elif is_waiting_job(table, key):
             waiting.add(job)
+
+    # A job that a worker takes, returns or gives up on only moves, so it counts as neither.
     return JobCounts(
         added=Counter(queue for queue, _ in waiting - released),
         finished=Counter(queue for queue, _ in released - waiting - failed),

@@ -1,4 +1,7 @@
-"""Changes as JSON Lines, without loss: what `neumann-admin diff` writes and `revert --input` reads.
+"""Writes and reads changes as JSON Lines, without loss.
+
+This is the format that `neumann-admin diff` writes and `revert --input` reads. A revert also uses it for its
+undo file, in which it records its own writes. A change there is pending until it is known to have committed.
 
 Values have the form of format/values.py. Times are text, because many JSON tools round large integers. For
 the same reason, a value can have `exact_numbers` beside it (exact_numbers.py).
@@ -37,6 +40,8 @@ class _SideJson(TypedDict):
 
 
 class _ChangeJson(TypedDict):
+    """One line. See `RowChange` for the fields."""
+
     table: str
     key: str
     kind: str
@@ -87,9 +92,10 @@ def _line(fields: _ChangeJson) -> str:
 
 
 def read_changes(lines: Iterable[bytes], name: str, *, may_be_torn: bool = False) -> Iterator[RowChange]:
-    """Parse the lines of the file `name`. Raise BadInput at the first invalid one.
+    """Parse the lines of the file `name`. Raises BadInput at the first invalid line.
 
-    With `may_be_torn`, its writer was killed, so an incomplete last line is ignored."""
+    Pass `may_be_torn` if the process that wrote the file was killed. An incomplete last line is then ignored.
+    """
     for number, line in enumerate(lines, 1):
         if len(line) > LINE_BYTES_MAX:
             raise _invalid_line(name, number, BadInput(f"the line is longer than {LINE_BYTES_MAX:,} bytes"))
@@ -98,6 +104,7 @@ def read_changes(lines: Iterable[bytes], name: str, *, may_be_torn: bool = False
             raise _invalid_line(name, number, BadInput("this is a JSON array", remedy=remedy))
         if not line.strip():
             continue
+
         try:
             yield _change(values.parse(line))
         except BadInput as error:
@@ -126,6 +133,7 @@ def with_pending(changes: Iterable[RowChange], pending: Iterable[RowChange]) -> 
 def _side_json(row: Row | None, expires_ns: int | None) -> _SideJson | None:
     if row is None:
         return None
+
     value = values.plain(row.value)
     fields: _SideJson = {
         "value": value,
@@ -143,6 +151,7 @@ def _change(fields: Any) -> RowChange:
     key = _field(fields, "key", str)
     before, before_expires_ns = _side(table, key, _field(fields, "before", dict | None))
     after, after_expires_ns = _side(table, key, _field(fields, "after", dict | None))
+
     change = _class_of(fields)(
         table,
         key,
@@ -162,7 +171,11 @@ def _change(fields: Any) -> RowChange:
 
 
 def _class_of(fields: dict[str, Any]) -> type[RowChange]:
-    """Files of 0.5.0 have no `kind`. The other kinds follow from `before` and `after`, even after an edit."""
+    """Return the class of change that a line describes.
+
+    Files of 0.5.0 have no `kind`. Inserts, updates and deletes need none: `RowChange` derives their kind from
+    `before` and `after`, which is right even after an edit.
+    """
     match fields:
         case {"pending": True}:
             return PendingChange
@@ -174,8 +187,10 @@ def _class_of(fields: dict[str, Any]) -> type[RowChange]:
 
 
 def _side(table: str, key: str, fields: Any) -> tuple[Row | None, int | None]:
+    """Parse `before` or `after` into the row and its expiry time. Both are None for an absent row."""
     if fields is None:
         return None, None
+
     value = _field(fields, "value", object)
     packed = values.from_json(exact_numbers.repaired(value, fields.get("exact_numbers", [])))
     revision = _field(fields, "revision", int)
@@ -185,7 +200,10 @@ def _side(table: str, key: str, fields: Any) -> tuple[Row | None, int | None]:
 
 
 def _field(fields: object, name: str, kind: Any) -> Any:
-    """No field has a default: a missing `before` would otherwise delete the row."""
+    """Return a field of a JSON object. Raises BadInput if it is missing or has the wrong type.
+
+    No field has a default, because a revert would take a missing `before` as a reason to delete the row.
+    """
     if not isinstance(fields, dict) or name not in fields:
         raise BadInput(f"the field {name} is missing")
     if not isinstance(fields[name], kind) or (kind is int and isinstance(fields[name], bool)):

@@ -1,4 +1,7 @@
-"""The arguments of a history, and the part of the log that their bounds mean."""
+"""Defines the query of a history, and finds its window: the range of the log between its bounds.
+
+Each end of a window is a state of the store, given as the `Plan` of a restore to it (see bounds.py).
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ class Query(NamedTuple):
     timeline: str = ""
     running: Running = NOT_RUNNING
     command_options: Sequence[str] = ()
-    """What a history command in a warning needs besides the query, such as the repository."""
+    """Further options for the history command that a warning suggests, such as the repository."""
 
     @property
     def has_both_bounds(self) -> bool:
@@ -37,9 +40,18 @@ class Query(NamedTuple):
 
 
 class LogWindow(NamedTuple):
-    """The log leads from `first` to `last`. `first` is `start`, unless a `restore` has undone that state.
+    """The range of the log that a history reads, from `first` to `last`.
 
-    `span` is all of that log. It is None for one row of any writer, which needs only parts of it."""
+    Attributes:
+        start: The state at which the history starts.
+        restore: The restore that has undone `start`, if any.
+        first: The state just after that restore, or else `start`.
+        last: The state at which the history ends.
+        span: All of the log from `first` to `last`. None for one row of any writer, which needs only parts of
+            it (skipping.py).
+        notes: Messages for the user, such as that the start was moved.
+        index_before_gap: Where the log breaks off, if the default start was moved past a gap.
+    """
 
     start: Plan
     restore: HistoryRecord | None
@@ -48,10 +60,9 @@ class LogWindow(NamedTuple):
     span: Span | None
     notes: list[str]
     index_before_gap: int | None = None
-    """Where the log breaks off, if the default start was moved past a gap."""
 
     def parts(self) -> list[LogPart]:
-        """The entries of `span`, without those between its backup and `first`."""
+        """Return the log of `span`, without the entries between its backup and `first`."""
         assert self.span is not None
         index = self.first.path.cut.index
         return [
@@ -66,15 +77,18 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
     is_one_row = query.selection.key is not None and not query.filter.writers
     last = planner.plan(query.until)
     end = last.path.cut
+
     notes: list[str] = []
     if query.since is None and is_one_row:
         start = planner.oldest(last)
     else:
         start, notes = planner.start_of_history(query.since, last)
+
     restore = None if leads_to(start.path.cut, end) else _restore_between(start.path.cut, end)
     first = start if restore is None else planner.at(end.history, restore.base_index)
     if is_one_row:
         return LogWindow(start, restore, first, last, None, notes)
+
     if progress is not None:
         _scan_segments(first, last, progress)
     try:
@@ -89,6 +103,7 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
             if not last.catalog.is_empty:
                 gap.remedy = f"restore the missing files, or start after them, at index {resumed}"
             raise
+
         reached = index_before_gaps(first, last)
         first = planner.at(end.history, resumed)
         notes = [f"the history starts at index {resumed}, after a gap in the log: {gap.message}"]
@@ -96,11 +111,15 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
 
 
 def _scan_segments(first: Plan, last: Plan, progress: Progress) -> None:
-    """Do the slow part of making a `Span`, with progress. The catalog keeps the downloads and the results."""
+    """Download and check the segments between two states, and report the progress.
+
+    This is the slow part of creating a `Span`. The catalog keeps the downloads and the results for it.
+    """
     catalog, start, end = last.catalog, first.path.cut, last.path.cut
     stretches = timelines.stretches(end.history)[len(start.history.records) - 1 :]
     ranges = [(one.timeline, start.index + 1, min(one.fork_index, end.index)) for one in stretches]
     total = sum(len(catalog.keys(*one)) for one in ranges)
+
     segments = (segment for one in ranges for segment in catalog.walk(*one, bodies=True))
     for done, segment in enumerate(segments, 1):
         catalog.scan(segment, bodies=True)

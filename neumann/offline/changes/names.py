@@ -1,4 +1,9 @@
-"""Finds out whose session wrote an entry, from the naming entries in the log (format/naming.py)."""
+"""Finds out which program wrote a log entry.
+
+An entry carries only the id of its client session, which is the index at which the session was opened. Just
+after that, a client may log a naming entry (format/naming.py), which ties the session to a `Writer`: one run
+of a program. That entry can be older than the window of the log that a history reads.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from neumann.format.naming import UNNAMED, Writer, read_naming
 
 
 def commands_in(catalog: Catalog, part: LogPart) -> Iterator[tuple[int, int, Any]]:
-    """Yield the index, the time and the decoded command of these entries, even if they had no effect."""
+    """Yield the index, the time and the command of each data entry in `part`, even if it had no effect."""
     for _, _, header, frame in frames_in(catalog, part):
         if header.kind is Kind.DATA:
             for index, command in enumerate(decode_body(frame[HEADER_BYTES:]) or (), header.first_index):
@@ -26,8 +31,12 @@ def commands_in(catalog: Catalog, part: LogPart) -> Iterator[tuple[int, int, Any
 
 
 class Names:
-    """The writers of the sessions on one lineage. `unreadable` has the sessions that may have a name in log
-    that has expired, is corrupt, or is in cold storage."""
+    """Looks up and caches the writers of the sessions on one timeline and its ancestors.
+
+    Attributes:
+        unreadable: The sessions that may have a name in log that has expired, is corrupt, or is in cold
+            storage. They are reported as unnamed.
+    """
 
     def __init__(self, catalog: Catalog) -> None:
         self.unreadable: set[int] = set()
@@ -36,7 +45,7 @@ class Names:
         self._used: dict[str, set[int]] = {}
 
     def add(self, session: int, writer: Writer) -> None:
-        """Keep a name that the caller has read. The first one of a session counts."""
+        """Record the writer of a session, unless it already has one."""
         self._writers.setdefault(session, writer)
 
     def writer_of(self, session: int, timeline: Timeline) -> Writer:
@@ -56,8 +65,10 @@ class Names:
         return {session for session, writer in self._writers.items() if writer in writers}
 
     def _search(self, session: int, timeline: Timeline) -> bool:
-        """Read from the opening of a session to its name or its first use, which follow within moments.
-        Return False if a part of that log is missing."""
+        """Read the log from the opening of a session to its name or its first use, which soon follow.
+
+        Returns False if a part of that log is missing, so that the name may have been missed.
+        """
         reached = session
         for _, first_index in self._catalog.keys(timeline, session + 1, NO_END):
             segment = self._catalog.last_to_begin(timeline, first_index, bodies=True)
@@ -65,17 +76,18 @@ class Names:
                 continue
             last_index = self._catalog.scan(segment, bodies=True).last.index
             used = self._read(segment, last_index)
+
             if session in self._writers:
                 return True
-            if first_index > reached + 1:
+            if first_index > reached + 1:  # The name may be in the gap before this segment.
                 return False
-            if session in used:
+            if session in used:  # A name would have come before the first use.
                 return True
             reached = max(reached, last_index)
         return False
 
     def _read(self, segment: SegmentFile, last_index: int) -> set[int]:
-        """Keep the names in a segment, and return the sessions that it uses."""
+        """Record the names in a segment, and return the sessions that it uses. Each segment is read once."""
         if segment.path not in self._used:
             used = set()
             for _, _, command in commands_in(

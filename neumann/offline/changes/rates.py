@@ -1,10 +1,17 @@
 """Splits a series of log entries where its rate changes sharply. No I/O.
 
-The rate has two factors, the rows of an entry and the time between two entries. Each is taken to be
-exponentially distributed. The span that is likeliest to have another mean than the rest is found in linear
-time, as the largest sum of log-likelihood ratios (Page's CUSUM). If its mean differs enough, and not by
-chance, the series is cut at both ends of the span, and the parts are searched in turn. Unlike a histogram,
-this puts a cut at the very entry at which an incident began.
+A summary uses this to separate an incident, such as a batch job that rewrote a table, from the ordinary
+traffic around it. Unlike a histogram, it puts a cut at the very entry at which the incident began.
+
+The rate has two factors: the size of an entry in rows, and the gap in time between two entries. Each is
+modelled as exponentially distributed.
+
+1. Find the span of values that is likeliest to have another mean than the rest. That is the largest sum of
+   log-likelihood ratios, and takes linear time (Page's CUSUM).
+2. If its mean differs enough, and not by chance, cut the series at both ends of the span.
+3. Search the resulting parts in the same way.
+
+A cut at position `p` lies between the entries `p - 1` and `p`.
 """
 
 from __future__ import annotations
@@ -23,7 +30,7 @@ _SHARP = 5.0
 _SEARCHES_MAX = 32
 """Limits the time for a series that consists of nothing but bursts. The clearest ones are cut first."""
 _GAP_MIN_NS = 100_000
-"""The entries of one frame have the same time."""
+"""Keeps gaps above zero, since the entries of one frame have the same time."""
 _PAUSE_NS = 2 * NS_PER_S
 """A shorter delay does not end a job: it may be a slow disk or a garbage collection."""
 _SLOW_ENTRIES_MIN = 8
@@ -31,14 +38,17 @@ _SLOW_ENTRIES_MIN = 8
 _STRAY_ENTRIES_MAX = 3
 """Other clients may write this many entries between two batches of a job."""
 _RUN_MIN = 16
+"""This many consecutive entries with the same values attract a nearby cut to their edge."""
 _REFINEMENTS_MAX = 5
 _PENALTY_MIN = 4.0
 """The most that one value counts against a span, unless the means differ by more."""
 
 
 class _Span(NamedTuple):
-    """Values whose mean is `inside`, among others whose mean is `outside`. `gain` is the log-likelihood that
-    two means have over one."""
+    """A slice of values whose mean is `inside`, among others whose mean is `outside`.
+
+    `gain` is how much the log-likelihood rises if the values have these two means instead of one.
+    """
 
     start: int
     stop: int
@@ -48,15 +58,24 @@ class _Span(NamedTuple):
 
 
 class _Cut(NamedTuple):
+    """The positions at which to cut out a span, and that span's gain."""
+
     gain: float
     positions: list[int]
 
 
 def steady_parts(times_ns: Sequence[int], sizes: Sequence[int], marks: Sequence[int]) -> list[range]:
-    """Divide the positions of entries into steady parts. `sizes` has their numbers of rows. Entries that
-    wrote the same values have the same mark."""
+    """Divide a series of entries into consecutive ranges of positions, each with a steady rate.
+
+    Args:
+        times_ns: The time of each entry.
+        sizes: The number of rows of each entry.
+        marks: For each entry, a number that is equal for entries that wrote the same values.
+    """
     series = _Series(times_ns, sizes)
     edges = {0, len(sizes)}
+    # A heap of the cuts still to make, highest gain first. Each includes the ends of the range that it
+    # divides.
     candidates: list[tuple[float, list[int]]] = []
 
     def search(start: int, stop: int) -> None:
@@ -75,11 +94,14 @@ def steady_parts(times_ns: Sequence[int], sizes: Sequence[int], marks: Sequence[
 
 
 def _outside_run(marks: Sequence[int], position: int) -> int:
-    """Time cannot tell whether a late entry still belongs to an incident, but its values can. So a cut near
-    the end of a long run of equal marks moves to that end."""
+    """Return the position of a cut, moved to the edge of a long run of equal values if it is near one.
+
+    Time cannot tell whether a late entry still belongs to an incident, but its values can.
+    """
     mark = marks[position]
     before = _leading(mark, reversed(marks[max(0, position - _RUN_MIN) : position]))
     after = _leading(mark, marks[position : position + _RUN_MIN])
+
     if before < after == _RUN_MIN and before < position:
         return position - before
     if after < before == _RUN_MIN and position + after < len(marks):
@@ -92,7 +114,7 @@ def _leading(mark: int, marks: Iterable[int]) -> int:
 
 
 class _Series:
-    """A cut at position `p` lies between the entries `p - 1` and `p`."""
+    """Searches the sizes and gaps of a series for cuts. Gap `i` follows entry `i`."""
 
     def __init__(self, times_ns: Sequence[int], sizes: Sequence[int]) -> None:
         self._times_ns = times_ns
@@ -100,9 +122,11 @@ class _Series:
         self._gaps = array("q", (max(later - earlier, _GAP_MIN_NS) for earlier, later in pairwise(times_ns)))
 
     def best_cut(self, start: int, stop: int) -> _Cut | None:
-        """Sizes come first, because they tell a batch from a single write that came just before it."""
+        """Return the clearest cut strictly between `start` and `stop`, or None if that range is steady."""
         if stop - start < 2:
             return None
+
+        # Sizes come first, because they tell a batch from a single write that came just before it.
         for find in (self._cuts_by_size, self._cuts_by_gap):
             inner = (
                 _Cut(gain, [position for position in positions if start < position < stop])
@@ -113,30 +137,34 @@ class _Series:
         return None
 
     def _cuts_by_size(self, start: int, stop: int) -> list[_Cut]:
+        """Return the cuts around entries that are much larger or smaller than the others."""
         sizes = self._sizes[start:stop]
         if max(sizes) < _SHARP * min(sizes):
             return []
+
         cuts = []
         for span in _deviations(sizes):
             if span.gain < _chance(len(sizes)) - 2:  # Sizes vary far less than the model allows.
                 continue
+
             first, after = start + span.start, start + span.stop
-            if span.inside > span.outside:
+            if span.inside > span.outside:  # the large batches of a job
                 cuts.append(_Cut(span.gain, [first, self._end_of_job(after)]))
-            elif first == start:
+            elif first == start:  # small entries before a job
                 cuts.append(_Cut(span.gain, [after]))
-            elif after == stop or not self._are_strays(first, after):
+            elif after == stop or not self._are_strays(first, after):  # small entries after a job
                 cuts.append(_Cut(span.gain, sorted({self._end_of_job(first), after})))
         return cuts
 
     def _are_strays(self, first: int, after: int) -> bool:
+        """Return whether the entries in `[first, after)` are few and quick enough to fall within a job."""
         return (
             after - first <= _STRAY_ENTRIES_MAX
             and self._times_ns[after] - self._times_ns[first - 1] < _PAUSE_NS
         )
 
     def _end_of_job(self, position: int) -> int:
-        """Move a cut after large batches beyond the job's last batch, which has the remaining rows."""
+        """Move a cut that follows large batches past the job's last batch, which has the remaining rows."""
         sizes = self._sizes
         for last in range(position, min(position + _STRAY_ENTRIES_MAX + 1, len(sizes))):
             ordinary = max([1, *sizes[position:last], *sizes[last + 1 : last + 1 + _SLOW_ENTRIES_MIN]])
@@ -145,9 +173,11 @@ class _Series:
         return position
 
     def _cuts_by_gap(self, start: int, stop: int) -> list[_Cut]:
+        """Return the cuts around a burst (unusually short gaps) and a lull (unusually long ones)."""
         gaps = self._gaps[start : stop - 1]
         if len(gaps) == 1:
             return [_Cut(0, [start + 1])] if gaps[0] >= _PAUSE_NS else []
+
         cuts = []
         for span in _deviations(gaps):
             length = span.stop - span.start
@@ -169,12 +199,15 @@ class _Series:
 
 
 def _chance(count: int) -> float:
-    """A gain that a steady series of this length rarely reaches."""
+    """Return a gain that a steady series of `count` values rarely reaches by chance."""
     return 4 + 1.5 * log(count)
 
 
 def _stands_out(values: Sequence[int], span: _Span) -> bool:
-    """Traffic that always comes in bursts varies more than the model allows, so it needs a higher gain."""
+    """Return whether the span's gain is significant, given how much the other values vary.
+
+    Traffic that always comes in bursts varies more than the model allows, so it needs a higher gain.
+    """
     others = values[: span.start], values[span.stop :]
     squares = sum((value / span.outside - 1) ** 2 for part in others for value in part)
     dispersion = squares / sum(map(len, others))
@@ -182,11 +215,11 @@ def _stands_out(values: Sequence[int], span: _Span) -> bool:
 
 
 def _deviations(values: Sequence[int]) -> list[_Span]:
-    """Return the likeliest span of larger values and that of smaller ones, if they differ sharply. Each
-    search starts with a guess of the span's mean, and is repeated with the means that it has found."""
+    """Return the likeliest span of larger values and that of smaller ones, if they differ sharply."""
     mean = sum(values) / len(values)
     spans = []
     for guess in (mean * _SHARP, mean / _SHARP):
+        # Start with a guess of the span's mean, and repeat with the means found until the span settles.
         span = _likeliest_span(values, guess, mean)
         for _ in range(_REFINEMENTS_MAX):
             if span is None:
@@ -194,17 +227,24 @@ def _deviations(values: Sequence[int]) -> list[_Span]:
             rough, span = span, _likeliest_span(values, span.inside, span.outside)
             if span == rough:
                 break
+
         if span and max(span.inside, span.outside) >= _SHARP * min(span.inside, span.outside):
             spans.append(span)
     return spans
 
 
 def _likeliest_span(values: Sequence[int], inside: float, outside: float) -> _Span | None:
-    """Return the span for which the mean `inside` is likeliest, with its real means. None if that is all or
-    nothing. No single value counts for much against it, so one delay does not cut the end off a burst."""
+    """Return the span that is likeliest to have the mean `inside` rather than `outside`.
+
+    The result has the actual means. Returns None if the span would have all values or none.
+    """
+    # The log-likelihood ratio of two exponential distributions is linear in the value.
     offset = log(outside / inside)
     slope = 1 / outside - 1 / inside
+    # No single value counts for much against a span, so one delay does not cut the end off a burst.
     lowest = -max(_PENALTY_MIN, abs(offset))
+
+    # Find the slice with the largest sum of ratios.
     best = score = 0.0
     start = stop = candidate = 0
     for position, value in enumerate(values):
@@ -215,9 +255,11 @@ def _likeliest_span(values: Sequence[int], inside: float, outside: float) -> _Sp
             candidate = position + 1
         elif score > best:
             best, start, stop = score, candidate, position + 1
+
     count, length = len(values), stop - start
     if length in (0, count):
         return None
+
     total, within = sum(values), sum(values[start:stop])
     inside, outside = within / length, (total - within) / (count - length)
     gain = count * log(total / count) - length * log(inside) - (count - length) * log(outside)

@@ -20,7 +20,7 @@ from neumann.offline.changes.transactions import Transactions
 
 
 class Extent(NamedTuple):
-    """The part of the log that was read, and what the user should know about it."""
+    """The part of the log that was read, and what the user should know about it. See `RowChanges`."""
 
     since: Bound
     until: Bound
@@ -93,7 +93,10 @@ class RowChanges:
 
 
 class _SpooledSource:
-    """Implements `Source`. It owns the files, and the read position that iteration and a revert share."""
+    """The side of a `RowChanges` that a revert uses. It implements `Source` (client/undo/source.py).
+
+    It owns the temporary files, and the read position that iteration and a revert share.
+    """
 
     def __init__(
         self,
@@ -108,6 +111,7 @@ class _SpooledSource:
         self.field_warning = extent.field_warning
         self.where_fields = where_fields
         self.transient = transient
+
         self._count = changes.count
         self._yielded = 0
         self._changes: SpooledList[Change] | None = changes
@@ -126,6 +130,7 @@ class _SpooledSource:
         return change
 
     def remaining(self, *, consume: bool) -> Iterator[Change]:
+        """Return the unread changes. With `consume`, they count as read from now on."""
         if self._changes is None:
             raise _closed()
         if self.is_used_up:
@@ -133,6 +138,7 @@ class _SpooledSource:
                 "these changes have already been read to their end; nothing was written",
                 remedy="call diff or history again; revert(confirm=False) previews without using them up",
             )
+
         remaining = islice(self._changes, self._yielded, None)
         if consume:
             self._unread = iter(())
@@ -150,6 +156,7 @@ class _SpooledSource:
         return self._transactions.jobs(left_out, with_separate=with_separate)
 
     def close(self) -> None:
+        """Drop the references to the temporary files, which releases them."""
         self._changes = None
         self._unread = iter(())
         self._transactions = None

@@ -1,4 +1,7 @@
-"""Counts what each run tried to write in a window, and selects runs by name.
+"""Counts what each run tried to write in a window of the log.
+
+A run is one execution of a client program, identified by a `Writer`. It may have used several sessions, so
+writes are first counted by session, and then added up by the sessions' names (names.py).
 
 This reads only the log and evaluates no condition, which makes it many times as fast as a replay. So a write
 counts even if its condition failed, and a resent write counts twice.
@@ -52,6 +55,7 @@ class Attempts:
         return {*self.puts, *self.deletes}
 
     def may_change(self, table: str) -> bool:
+        """Return whether these writes may affect `table`. A removed expiry record may belong to any table."""
         return not self.tables.isdisjoint((table, EXPIRY_TABLE))
 
     def __add__(self, other: Attempts) -> Attempts:
@@ -76,7 +80,9 @@ def count_runs(
     With `with_jobs`, putting a job into a queue counts as such a write."""
     runs: Runs = {}
     for session, (timeline, attempts) in _count_sessions(window, names, progress, with_jobs).items():
-        if session >= window.first.path.cut.index:  # If it has a name, that was just read.
+        if session >= window.first.path.cut.index:
+            # A session's id is the index that opened it, so this one began in the window. If it has a name,
+            # that was just read, and `add` keeps it. Otherwise this saves a search.
             names.add(session, Writer(UNNAMED, session))
         writer = names.writer_of(session, timeline)
         runs[writer] = runs[writer] + attempts if writer in runs else attempts
@@ -86,10 +92,12 @@ def count_runs(
 def _count_sessions(
     window: LogWindow, names: Names, progress: Progress | None, with_jobs: bool
 ) -> dict[int, tuple[Timeline, Attempts]]:
+    """Return the timeline and the attempts of each session that wrote. Add the names seen to `names`."""
     sessions: dict[int, tuple[Timeline, Attempts]] = {}
     parts = window.parts()
     total = sum(part.through_index - part.after_index for part in parts)
     done = 0
+
     window.last.catalog.reader.prefetch(part.segment for part in parts)
     for part in parts:
         for index, time_ns, command in commands_in(window.last.catalog, part):
@@ -98,12 +106,14 @@ def _count_sessions(
                 if not session and (naming := read_naming(command)):
                     names.add(*naming)
                 continue
+
             if session not in sessions:
                 sessions[session] = part.segment.timeline, Attempts(index - 1, index, time_ns, time_ns)
             _, attempts = sessions[session]
             attempts.until, attempts.last_ns = index, time_ns
             for op, table in writes:
                 (attempts.puts if op == PUT else attempts.deletes)[table] += 1
+
         done += part.through_index - part.after_index
         if progress is not None:
             progress(done, total)
@@ -111,12 +121,13 @@ def _count_sessions(
 
 
 def _writes_of(command: Any, with_jobs: bool) -> tuple[int, list[tuple[int, str]]]:
-    """Return the session of a command, and the operation and the table of each user's row that it writes."""
+    """Return the session of a command, and `(operation, table)` for each user row that it writes."""
     writes = []
     try:
         op, table, key, condition, session, _, value = command
         if not session and is_expiry(command):
             return 0, []
+
         # HOT PATH. This runs for every entry of the window, so it saves the call of `operations_of`.
         rows = value if op == BATCH else [(op, table, key, condition, value)]
         has_records = False
@@ -128,15 +139,17 @@ def _writes_of(command: Any, with_jobs: bool) -> tuple[int, list[tuple[int, str]
         if has_records:
             writes += _writes_of_records(rows)
         return int(session), writes
-    except (AttributeError, TypeError, ValueError):  # It cannot be decoded, so it changed nothing (R3).
+    except (AttributeError, TypeError, ValueError):
+        # A command that cannot be decoded changed nothing (rule R3 in docs/internals/architecture.md).
         return 0, []
 
 
 def _writes_of_records(rows: Sequence[Operation]) -> list[tuple[int, str]]:
-    """Return the writes of expiry records that change a row which the batch does not write.
+    """Return the writes of a batch that change only the expiry of a row, and not its value.
 
-    `Extend` puts a record with the row's revision. A removal does not name its row, so it counts as a write
-    to the table of records. The release of a lock deletes both."""
+    An expiry is stored as a separate record in EXPIRY_TABLE. The removal of a record does not name its row,
+    so it counts as a delete in that table.
+    """
     writes = []
     removed = set()
     for op, table, key, _, packed in rows:
@@ -145,8 +158,11 @@ def _writes_of_records(rows: Sequence[Operation]) -> list[tuple[int, str]]:
         if (record := read_expiry_record(packed)) is None:
             removed.add(key)
         elif record.revision and not is_internal_table(record.table):
+            # `Extend` puts a record with the revision of the existing row.
             writes.append((PUT, record.table))
+
     if removed:
+        # Ignore a record that is deleted together with its row, as in the release of a lock.
         removed -= {expiry_key(table, key) for op, table, key, _, _ in rows if op == DELETE}
     return writes + [(DELETE, EXPIRY_TABLE)] * len(removed)
 
@@ -163,6 +179,7 @@ def select_runs(
         matches = [one for one in runs if name == str(one) or selects_program(name, program_of(str(one)))]
         if not matches:
             raise _unknown(name, runs, names, earlier)
+
         matches = [one for one in matches if tables is None or any(map(runs[one].may_change, tables))]
         if name == UNNAMED and any(one.run for one in matches):
             programs = sorted({program_of(str(one)) for one in matches})
@@ -185,7 +202,7 @@ def warn_of_earlier_runs(writers: Iterable[Writer], earlier: EarlierLog) -> list
 
 
 def _first_possible_write(writer: Writer) -> int:
-    """It follows the entry that opens the session, and the one that names it."""
+    """Return the lowest index of a run's first write: after the entries that open and name its session."""
     return writer.run + (1 if writer.name == UNNAMED else 2)
 
 
@@ -201,15 +218,18 @@ def warn_of_unreadable_names(names: Names) -> list[str]:
 
 
 def _unknown(name: str, runs: Runs, names: Names, earlier: EarlierLog) -> BadInput:
+    """Build the error for a name that matches no run. It lists the known writers, most similar first."""
     program, _, run = name.partition(":")
     known = [str(writer) for writer in runs]
     if len(known) > _NAMES_LISTED:
         known = list({program_of(str(writer)): None for writer in runs})
     known = difflib.get_close_matches(program, known, n=len(known) or 1, cutoff=0)
+
     number = int(run) if run.isdecimal() and len(run) <= 20 else 0
     choices = _listed([exact_selector(one) for one in known]) or "none"
     problem = f"{name!r:.140} wrote nothing in this window, whose writers are: {choices}"
     remedy = "choose one that neumann-admin history lists"
+
     # No session of a run is older than the run.
     lost = [Writer(UNNAMED, session) for session in sorted(names.unreadable) if session >= number]
     if lost:
@@ -218,6 +238,7 @@ def _unknown(name: str, runs: Runs, names: Names, earlier: EarlierLog) -> BadInp
             f"whose names are in log that has expired, is corrupt or is in cold storage: {_listed(lost)}"
         )
         remedy = f"see what they changed, as with history --writer {lost[0]}"
+
     if advice := earlier.advice(number):
         remedy += f"; {advice}"
     return BadInput(problem, remedy=remedy, detail={"writers": known})

@@ -1,4 +1,11 @@
-"""Which rows a diff or a history reads, and what to tell the user if there are no such rows."""
+"""Selects the rows that a diff or a history reads, by table and key.
+
+`written_rows` translates the raw writes of a log entry into user rows, and `Selection` picks among those.
+Afterwards it points out tables and keys that matched nothing, since they may be mistyped.
+
+Raw writes go by address: a table and a key in one string. A row that expires also has an expiry record, which
+is a separate row in the internal EXPIRY_TABLE.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +50,8 @@ def written_rows(entry: AppliedEntry) -> dict[RowName, Write]:
             rows[row] = Write.DELETE if packed is None else Write.PUT
         elif row[0] == EXPIRY_TABLE and (owner := _owner_of_record(entry, address, packed)):
             with_record.append((owner, packed is None))
+
+    # A write of an expiry record changes what the entry means for the record's row.
     for row, is_removed in with_record:
         if rows.get(row) is Write.DELETE:
             rows[row] = Write.EXPIRE if is_removed else Write.DELETE
@@ -52,8 +61,11 @@ def written_rows(entry: AppliedEntry) -> dict[RowName, Write]:
 
 
 def _owner_of_record(entry: AppliedEntry, address: str, packed: bytes | None) -> RowName | None:
+    """Return the row whose expiry is affected by this write of an expiry record, if there is one."""
     if record := command.read_expiry_record(packed):
         return record.table, record.key
+
+    # A removal has no value, so only the old record names the row.
     if (removed := entry.before(address)) and (record := command.read_expiry_record(removed[0])):
         # The leader also removes the records of rows that were overwritten, which changes no row.
         row = record.table, record.key
@@ -63,7 +75,12 @@ def _owner_of_record(entry: AppliedEntry, address: str, packed: bytes | None) ->
 
 
 class Selection:
-    """The rows of `tables`, or of all user tables, that have this `key` or this `prefix`."""
+    """The rows of `tables`, or of all user tables, that have this `key` or this `prefix`.
+
+    Attributes:
+        sessions: The client sessions whose writes are selected, or None for all. See `written_by`.
+        has_jobs: Whether the jobs that those sessions added to queues are selected too.
+    """
 
     def __init__(self, tables: Iterable[str] | None, prefix: str = "", key: str | None = None) -> None:
         if isinstance(tables, str) or not isinstance(tables, Iterable | None):
@@ -74,10 +91,13 @@ class Selection:
         self.key = None if key is None else text("key", key)
         if key is not None and len(self.tables or ()) != 1:
             raise BadInput("a key needs exactly one table", remedy="name the table of that row")
+
         self.sessions: set[int] | None = None
         self.has_jobs = False
         self._prefix = text("prefix", prefix)
         self._seen: set[str] = set()
+
+        # What `is_concerned` looks for: exact addresses if there is a key, and otherwise prefixes.
         if self.tables is None:
             self._addresses: tuple[str, ...] = ("",)
         elif key is None:
@@ -104,17 +124,17 @@ class Selection:
         return part
 
     def has_session(self, session: int) -> bool:
-        """Whether the writes of this session are selected. 0 stands for those without one."""
+        """Return whether the writes of this session are selected. 0 stands for those without one."""
         return self.sessions is None or session in self.sessions
 
     def is_concerned(self, written: Rows) -> bool:
-        """Whether these writes may include a selected row or its expiry."""
+        """Return whether these writes may include a selected row or its expiry."""
         if self.key is not None:
             return any(address in written for address in self._addresses)
         return any(address.startswith(self._addresses) for address in written)
 
     def has(self, table: str, key: str) -> bool:
-        """Whether this row is selected."""
+        """Return whether this row is selected."""
         has_table = not is_internal_table(table) if self.tables is None else table in self.tables
         return has_table and (key.startswith(self._prefix) if self.key is None else key == self.key)
 
@@ -125,11 +145,15 @@ class Selection:
         return rows
 
     def notes(self, end: View) -> list[str]:
-        """Point out each name that matches no row, neither in the log that was read nor in its last state."""
+        """Return a note for each table, key or prefix that matches no row.
+
+        A row counts if `among` has seen it in the log, or if it is in `end`, the last state of that log.
+        """
         if self.tables is None:
             if self._seen or not self._prefix:
                 return []
             return self._missing_key(end, _user_tables(end), "any table")
+
         notes = []
         for table in self.tables:
             if table in self._seen:
@@ -141,11 +165,13 @@ class Selection:
         return notes
 
     def _missing_key(self, end: View, tables: list[str], where: str) -> list[str]:
+        """Return a note if none of `tables` has the key or prefix. `where` names them in the note."""
         given = self._prefix if self.key is None else self.key
         for table in tables:
             found = _first_key(end, table, given)
             if found is not None and self.key in (None, found):
                 return []
+
         what, option = ("prefix", "--prefix-json") if self.key is None else ("key", "--key-json")
         note = f"no row of {where} has the {what} {given!r} in this window"
         if given.startswith("[") or any(_is_tuple_key(_first_key(end, table)) for table in tables):

@@ -1,8 +1,8 @@
-"""Finds the parts of the log that the history of one row needs.
+"""Finds the parts of the log that the history of one row needs, so that the rest is not replayed.
 
-A revision is the index of a write. So if a row has the same revision in two backups of one lineage, and its
-expiry record too, nothing wrote to it between them. A row that is absent from both may still have existed
-between them.
+A revision is the index of a write. So if a row and its expiry record have the same revisions in a backup and
+in a later one that descends from it, nothing wrote to the row between them. Absence shows nothing: a row that
+is absent from both backups may still have existed between them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,13 @@ _log = logging.getLogger("neumann.restore")
 
 
 class _Revisions(NamedTuple):
-    """A row in one backup. `record` is 0 without an expiry record. `newest` also counts its deletion."""
+    """The revisions of a row in one backup.
+
+    Attributes:
+        row: The revision of the row itself.
+        record: The revision of its expiry record, or 0 without one.
+        newest: The index of the last write to either, including a deletion of the record.
+    """
 
     row: int
     record: int
@@ -44,6 +50,8 @@ def spans_of_row(
     between = sorted(
         (one for one in own if base.position <= one.position <= end), key=lambda one: one.position
     )
+
+    # End a span where an unchanged interval begins, and start the next one at the backup that ends it.
     spans = []
     for earlier, later in reversed(list(_unchanged(reader, between, table, key))):
         if start_index < earlier.manifest.point.index:
@@ -56,13 +64,17 @@ def spans_of_row(
 def _unchanged(
     reader: InPlaceReader, backups: list[Snapshot], table: str, key: str
 ) -> Iterator[tuple[Snapshot, Snapshot]]:
-    """Yield the pairs of backups between which the row did not change, newest first. The revisions in the
-    later one tell which earlier one to try, so the backups between the two are not opened."""
+    """Yield the pairs of backups between which the row did not change, newest first.
+
+    `backups` must be sorted, oldest first.
+    """
     remaining = list(backups)
     while len(remaining) > 1:
         later = remaining.pop()
         if (revisions := _revisions_in(reader, later, table, key)) is None:
             continue
+
+        # Try the oldest backup since the row's last write first. If it matches, those between are not opened.
         for number, earlier in enumerate(remaining):
             if earlier.manifest.point.index < revisions.newest:
                 continue
@@ -74,7 +86,10 @@ def _unchanged(
 
 
 def _revisions_in(reader: InPlaceReader, backup: Snapshot, table: str, key: str) -> _Revisions | None:
-    """Return None if the row is absent or the backup is unusable. The log then has the answer."""
+    """Return the row's revisions in a backup, or None if the row is absent or the backup is unusable.
+
+    None is safe: the history then reads the log instead.
+    """
     try:
         rows = View({}, (), reader.open(backup))
         packed, revision, _ = rows.get(row_key(table, key)) or (None, 0, 0)
@@ -84,6 +99,7 @@ def _revisions_in(reader: InPlaceReader, backup: Snapshot, table: str, key: str)
     except (ColdObject, Corrupt, FileNotFoundError) as error:
         _log.warning("the history replays more log, because %s cannot be read: %s", backup.directory, error)
         return None
+
     if contradiction(reader.plan.catalog, backup.manifest) is not None:
         return None
     return _Revisions(revision, 0 if record is None else record_revision, max(revision, record_revision))

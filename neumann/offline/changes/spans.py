@@ -1,4 +1,9 @@
-"""Replays the log between two states, and reports each entry that had an effect."""
+"""Checks and replays spans: ranges of the archived log between two states.
+
+A replay starts from a backup, which it reads directly from the repository, and reports each entry that had an
+effect to an observer (trace.py). A state is given as the `Plan` of a restore to it. Its lineage is its
+timeline together with that timeline's ancestors, and a span may cross from one of those to the next.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +27,14 @@ from neumann.storage.store.view import View
 
 
 class Span:
-    """The log after `start_index` up to `end`, on the lineage of the plan `last`. Its replay begins at the
-    snapshot `base`, which is not after `start_index`.
+    """The log after `start_index` up to `end`, on the lineage of the plan `last`.
 
-    Raises ArchiveGap or Corrupt unless all of it is intact, even if the states at both ends can be restored.
+    Its replay begins at the snapshot `base`, which is not after `start_index`. The constructor raises
+    ArchiveGap or Corrupt unless all of that log is intact, even if the states at both ends can be restored.
+
+    Attributes:
+        parts: The ranges of segments to replay, from `base` on.
+        entries: The number of entries in `parts`.
     """
 
     def __init__(self, last: Plan, base: Snapshot, start_index: int, end: Position) -> None:
@@ -35,6 +44,7 @@ class Span:
         self._start_index = start_index
         self._stretches = timelines.stretches(last.path.cut.history)
         self._history = self._stretches[number].history
+
         reach = follow_log(last.catalog, self._stretches, base, Stop(position=end), bodies=True)
         if not reach.complete:
             error = reach.error or ArchiveGap(
@@ -46,22 +56,27 @@ class Span:
                 error.remedy or "restore the missing files, or choose both bounds on one side of them"
             )
             raise error
+
         self.parts = reach.parts
         self.entries = sum(part.through_index - part.after_index for part in reach.parts)
 
     @classmethod
     def between(cls, first: Plan, last: Plan) -> Self:
-        """The log from the state of one plan to that of another, which continues it."""
+        """Return the span from the state of `first` to that of `last`, which must descend from it."""
         return cls(last, first.path.snapshot, first.path.cut.index, position_of(last))
 
     def replay(
         self, reader: InPlaceReader, observer: Observer, progress: Progress, selection: Selection | None
     ) -> tuple[View, View]:
-        """Return the rows at both ends. They read the repository."""
+        """Replay the span, and return views of the rows at both ends, which read from the repository.
+
+        See `replay_spans` for the effect of `selection`.
+        """
         base = [BackupRows(reader, self._base)]
         needed = None
         if selection is not None and self._base.manifest.tables:
             needed = needed_entries(self._catalog, self.parts, self._start_index, selection)
+
         with scratch_directory() as directory:
             replay = TracedReplay(
                 reader.env.disk,
@@ -79,20 +94,20 @@ class Span:
 
 
 def position_of(plan: Plan) -> Position:
-    """Return the position of a plan's cut on its lineage."""
+    """Return where a plan's state is on its lineage: the number of ancestor timelines, and the index."""
     cut = plan.path.cut
     return len(cut.history.records) - 1, cut.index
 
 
 def index_before_gaps(first: Plan, last: Plan) -> int:
-    """The last index that the log from `first` reaches on its way to `last`."""
+    """Return the last index that the log from `first` reaches on its way to `last`."""
     stretches = timelines.stretches(last.path.cut.history)
     stop = Stop(position=position_of(last))
     return follow_log(last.catalog, stretches, first.path.snapshot, stop, bodies=False).cursor.index
 
 
 def index_after_gaps(backups: Sequence[Snapshot], first: Plan, last: Plan) -> int | None:
-    """The index of the oldest backup after `first` whose log leads to `last`. None if there is none."""
+    """Return the index of the oldest backup after `first` whose log leads to `last`, or None."""
     stretches = timelines.stretches(last.path.cut.history)
     end = position_of(last)
     reached = first.path.cut.index
@@ -102,6 +117,7 @@ def index_after_gaps(backups: Sequence[Snapshot], first: Plan, last: Plan) -> in
             reach = follow_log(last.catalog, stretches, backup, Stop(position=end), bodies=False)
             if reach.complete:
                 return index
+            # The other backups up to here would run into the same gap.
             reached = reach.cursor.index
     return None
 
@@ -113,7 +129,7 @@ def replay_spans(
     progress: Progress | None,
     selection: Selection | None,
 ) -> Iterator[tuple[View, View]]:
-    """Replay one span at each step, and yield the rows at its ends. `progress` counts the entries of all.
+    """Replay the spans lazily, and yield the rows at both ends of each. `progress` counts all their entries.
 
     With a `selection`, the result is exact only for the selected rows that the span writes, and for the row
     of a selection with a key. That needs far fewer reads of the backup."""

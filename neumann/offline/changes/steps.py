@@ -1,4 +1,7 @@
-"""The progress of a history. Its passes over the log differ too much in speed to share one estimate."""
+"""Reports the progress of a history, separately for each pass over the log.
+
+The passes differ too much in speed to share one estimate.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from neumann.progress import Progress
 
 
 class Steps(NamedTuple):
-    """A callback for each pass."""
+    """A progress callback for each pass: checking segments, counting writes by writer, and replaying."""
 
     checking: Progress | None = None
     counting: Progress | None = None
@@ -30,6 +33,7 @@ def timed_steps(show: Show, interval_s: float) -> Steps:
 
     def advance(title: str, done: int, total: int) -> None:
         nonlocal called_s, shown_s
+        # A pass is taken to begin at the last report before its own first one.
         began_s.setdefault(title, called_s)
         called_s = monotonic_s()
         if called_s - shown_s >= interval_s:

@@ -1,4 +1,9 @@
-"""What happened, and when: a history as a few groups of changes, and as counts over time."""
+"""Summarizes a history as a few groups of similar changes, and as counts over time.
+
+`neumann-admin history` and the web console show a summary, so that an operator can find an incident.
+`summarize` counts the changes (tally.py), groups them, and adds a histogram and samples. `revert_options` and
+`writer_options` then give the options of the revert that undoes a group, or all that a writer did.
+"""
 
 from __future__ import annotations
 
@@ -32,21 +37,38 @@ GROUPS_LISTED = 15
 VALUES_LISTED = 8
 
 _BUCKETS = 120
+"""The most intervals in the histogram."""
 _BUCKET_MIN_NS = 1_000_000
 _SLICES = 10
-"""A group whose bounds are those of the whole window is shown in this many parts."""
+"""A series that the user zooms in on is shown in up to this many parts (see `_divide`)."""
 _SAMPLES = 10
 _ENTRIES_SAMPLED = 40
 _USUAL_SHARE = 0.8
+"""The share of a group's samples that must have a value for it to count as usual."""
 _USUAL_CHARACTERS_MAX = 40
 _BURST_CHANGES_PER_S = 10
+"""A period with at least this rate is a burst."""
 _TINY_SHARE = 0.05
+"""A value with less than this share of a burst's changes may have repeated by chance."""
 _OUTSTANDING = 5
 """A value stands out if it is this many times as frequent as any value that is not listed."""
 
 
 class Group(NamedTuple):
-    """All changes that are alike after the index `since`, up to the index `until`."""
+    """All changes that are alike after the index `since`, up to the index `until`.
+
+    Attributes:
+        likeness: The table, writer, kind and changed fields that the changes share.
+        entries: The number of log entries that made the changes.
+        may_be_older: Whether such changes seem to have been under way before the log that was read.
+        usual: The new value of each field that has the same one in most samples. In the summary of a field,
+            all changes of the group have that value, and a group without one has all of its program's changes
+            within its bounds.
+        other_tables: The other tables that the same entries wrote.
+        includes_others: Whether it includes the groups of its program's frequent values or periods.
+        is_period: In the summary of a field, whether it has only one period of its program's changes, such as
+            a burst.
+    """
 
     likeness: Likeness
     changes: int
@@ -56,18 +78,11 @@ class Group(NamedTuple):
     first_ns: int
     last_ns: int
     may_be_older: bool
-    """Whether it was under way at the start of the window."""
     usual: dict[str, Any]
-    """The new value of each field that has the same one in most samples. In the summary of a field, all
-    changes of the group have that value, and a group without one has all of its program's changes
-    within its bounds."""
     other_tables: tuple[str, ...]
-    """The other tables that the same entries wrote."""
     samples: list[RowChange]
     includes_others: bool = False
-    """Whether it includes the groups of its program's frequent values or periods."""
     is_period: bool = False
-    """In the summary of a field, whether it has only one period of its program's changes, such as a burst."""
 
 
 @dataclass(slots=True)
@@ -82,6 +97,7 @@ class Omitted:
     changes: int = 0
 
     def add(self, fields: Sequence[str], changes: int) -> None:
+        """Count one more group, with its changed fields and its number of changes."""
         named = sorted({*self.fields, *fields})
         self.fields = named[:FIELDS_NAMED]
         self.has_more_fields |= len(named) > FIELDS_NAMED
@@ -90,7 +106,10 @@ class Omitted:
 
 
 class Bucket(NamedTuple):
-    """The changes in a span of time, by kind. `since` and `until` are their bounds, or 0 without any."""
+    """One interval of the histogram, with its changes counted by kind.
+
+    They are after the index `since`, up to the index `until`. Both are 0 if there are no changes.
+    """
 
     start_ns: int
     end_ns: int
@@ -136,15 +155,19 @@ def summarize(
     tally = Tally(writers) if field is None else FieldTally(writers, field)
     extent = read_history(env, files, query, tally.add, steps)
     tally.finish()
+
     omitted: list[Omitted] = []
     if isinstance(tally, FieldTally):
         groups = _groups_of_field(tally, extent, limit)
     else:
         groups, omitted = _largest_groups(tally, extent, limit or GROUPS_LISTED, query.has_both_bounds)
     buckets = _buckets(tally, extent)
+
+    # Take samples from every group, and then thin them out evenly.
     share = max(2, math.ceil(_SAMPLES / max(1, len(groups))))
     samples = [one for group in groups for one in spread(group.samples, share)]
     samples.sort(key=lambda change: change.index)
+
     return Summary(
         query.selection.tables or (),
         query.filter,
@@ -161,14 +184,18 @@ def summarize(
 
 
 def revert_options(summary: Summary, group: Group) -> list[str]:
-    """Return the options of `neumann-admin revert` that select exactly the changes of a group. If the summary
-    had a `where`, add that. For the summary of a field, add its `changed` too.
+    """Return the options of `neumann-admin revert` that select exactly the changes of a group.
 
-    There are none for expiries, whose rows would expire again, for a restore, which is undone by reverting a
-    diff, or for a field that --changed cannot name."""
+    If the query had a `where`, the caller must add that. For the summary of a field, it must add the query's
+    `changed` too.
+
+    There are no options for expiries, whose rows would expire again, for a restore, which is undone by
+    reverting a diff, or for a field that --changed cannot name.
+    """
     table, writer, kind, fields = group.likeness
     if writer is None or kind == "expired" or any(not field or "\0" in field for field in fields):
         return []
+
     words = _scope(group.since, group.until, [table], [writer])
     if (field := summary.filter.field) is not None:
         if group.usual and field not in summary.filter.where_fields:
@@ -198,7 +225,10 @@ def _repeated(option: str, values: Sequence[str]) -> list[str]:
 
 
 class _Part(NamedTuple):
-    """A group without its samples. `sampled` has indexes of its entries, including the first and the last."""
+    """Consecutive entries of a series: a candidate for a `Group`, whose samples are not loaded yet.
+
+    `sampled` has the indexes of evenly spaced entries, including the first and the last.
+    """
 
     likeness: Likeness
     changes: int
@@ -212,11 +242,14 @@ class _Part(NamedTuple):
 def _largest_groups(
     tally: Tally, extent: Extent, limit: int, is_chosen: bool
 ) -> tuple[list[Group], list[Omitted]]:
+    """Return the `limit` groups with the most changes, oldest first, and the totals of all others."""
     parts = (
         _part_of(series, positions, extent.since)
         for series in tally.series()
         for positions in _divide(series, extent, is_chosen)
     )
+
+    # A min-heap keeps the largest parts so far. Among equals, the part that came last is dropped first.
     largest: list[tuple[int, int, _Part]] = []
     omitted: dict[tuple[str, str], Omitted] = {}
     for number, part in enumerate(parts):
@@ -225,21 +258,25 @@ def _largest_groups(
             changes, _, smallest = heapq.heappop(largest)
             table, _, kind, fields = smallest.likeness
             omitted.setdefault((table, kind), Omitted(table, kind, [])).add(fields, changes)
+
     listed = sorted((part for _, _, part in sorted(largest, reverse=True)), key=lambda part: part.sampled[0])
     return [_group_of(part, tally, extent) for part in listed], [omitted[key] for key in sorted(omitted)]
 
 
 def _groups_of_field(tally: FieldTally, extent: Extent, limit: int | None) -> list[Group]:
+    """Return the groups of each program that updated the field, the busiest program first."""
     programs = [(sum(one.sizes), _groups_of_program(one, tally, extent, limit)) for one in tally.series()]
     return [group for _, groups in sorted(programs, key=lambda program: -program[0]) for group in groups]
 
 
 def _groups_of_program(series: Series, tally: FieldTally, extent: Extent, limit: int | None) -> list[Group]:
+    """Return the groups of one series: its frequent values, its periods, and, if needed, its total."""
     part = _part_of(series, range(len(series.indexes)), extent.since)
     whole = _group_of(part, tally, extent)._replace(usual={})
     periods = [_part_of(series, one, extent.since) for one in _divide(series, extent, is_chosen=False)]
     repeated = tally.frequent_values(part.likeness)
     frequent = list(islice(repeated, limit)) if limit else _notable_values(repeated, periods)
+
     samples: dict[object, list[RowChange]] = {}
     for sample in tally.samples(part.likeness, part.sampled, extent.cluster_id):
         value = value_at(sample.after and sample.after.value, (tally.field,))
@@ -248,8 +285,10 @@ def _groups_of_program(series: Series, tally: FieldTally, extent: Extent, limit:
     for one in frequent:
         own = samples.pop(match_key(one.value), None) or [one.sample.public(extent.cluster_id)]
         groups.append(_group_of_value(whole, one, own))
+
     listed = _listed_periods(periods, [whole, *groups], limit or VALUES_LISTED)
     groups += (_group_of(period, tally, extent)._replace(usual={}, is_period=True) for period in listed)
+
     if listed or sum(one.changes for one in frequent) < whole.changes:
         # The changes that no value's group shows are the most useful samples.
         remaining = sorted(chain(*samples.values()), key=lambda change: change.index) or whole.samples
@@ -258,7 +297,7 @@ def _groups_of_program(series: Series, tally: FieldTally, extent: Extent, limit:
 
 
 def _listed_periods(periods: Sequence[_Part], groups: Sequence[Group], limit: int) -> list[_Part]:
-    """The largest periods, oldest first, without single changes and those that equal one of the groups."""
+    """Return the largest periods, oldest first, except single changes and duplicates of `groups`."""
     shown = {(group.since + 1, group.until, group.changes) for group in groups}
     new = (
         one
@@ -269,10 +308,11 @@ def _listed_periods(periods: Sequence[_Part], groups: Sequence[Group], limit: in
 
 
 def _notable_values(repeated: Iterator[FrequentValue], periods: Sequence[_Part]) -> list[FrequentValue]:
-    """The most frequent values, without those that a loop over many rows repeats by chance.
+    """Return the most frequent values, without those that a loop over many rows repeats by chance.
 
     A value that stands out stays however small its share is: it may be the one mistake of a migration."""
     frequent = list(islice(repeated, VALUES_LISTED))
+    # The most frequent value that is not listed shows how often values repeat by chance.
     by_chance = next((value.changes for value in repeated), 1)
     bursts = [
         one
@@ -293,7 +333,7 @@ def _notable_values(repeated: Iterator[FrequentValue], periods: Sequence[_Part])
 
 
 def _group_of_value(whole: Group, frequent: FrequentValue, samples: list[RowChange]) -> Group:
-    """The tally knows the other tables only for a whole series. The preview of a revert finds them all."""
+    """Return the group of the changes in `whole` that set the field to one frequent value."""
     since = frequent.first_index - 1
     return Group(
         whole.likeness,
@@ -311,19 +351,24 @@ def _group_of_value(whole: Group, frequent: FrequentValue, samples: list[RowChan
 
 
 def _divide(series: Series, extent: Extent, is_chosen: bool) -> list[range]:
-    """`is_chosen` tells that the user gave both bounds. If they are close together, or are those of a part,
-    then the user is looking into it."""
+    """Divide a series into ranges of positions, normally where its rate changes.
+
+    If the user gave both bounds, and they are close together or are exactly those of a steady series, then
+    the user is zooming in. The series is then cut into equal slices instead.
+    """
     parts = steady_parts(series.times_ns, series.sizes, series.marks)
     since, until = extent.since.index, extent.until.index
     fills_window = len(parts) == 1 and (series.indexes[0] - 1, series.indexes[-1]) == (since, until)
     if not is_chosen or not (fills_window or until - since <= _SLICES):
         return parts
+
     entries = len(series.indexes)
     edges = sorted({number * entries // _SLICES for number in range(_SLICES + 1)})
     return [range(start, stop) for start, stop in pairwise(edges)]
 
 
 def _part_of(series: Series, positions: range, start: Bound) -> _Part:
+    """Return the part of a series at these positions. `start` is the start of the window."""
     return _Part(
         series.likeness,
         sum(series.sizes[positions.start : positions.stop]),
@@ -336,15 +381,21 @@ def _part_of(series: Series, positions: range, start: Bound) -> _Part:
 
 
 def _begins_at(start: Bound, series: Series, positions: range) -> bool:
-    """Whether the time before a part is too short, beside its own pauses, to show that it began there."""
+    """Return whether a part may have begun before `start`, the start of the window.
+
+    It may if the quiet time before it is too short, compared with its own pauses, to show that it began
+    later.
+    """
     if positions.start or not start.index or series.likeness.writer is None:
         return False
+
     times_ns = series.times_ns[: positions.stop]
     longest_ns = max((later - earlier for earlier, later in pairwise(times_ns)), default=0)
     return series.indexes[0] == start.index + 1 or times_ns[0] - start.time_ns <= 2 * longest_ns
 
 
 def _group_of(part: _Part, tally: Tally, extent: Extent) -> Group:
+    """Complete a part to a group, with the samples and the other tables from the tally."""
     first, last = part.sampled[0], part.sampled[-1]
     samples = tally.samples(part.likeness, part.sampled, extent.cluster_id)
     return Group(
@@ -363,11 +414,13 @@ def _group_of(part: _Part, tally: Tally, extent: Extent) -> Group:
 
 
 def _index_before(kind: str, index: int, extent: Extent) -> int:
-    """A restore does not continue the entry before its own, but the state that it replaced."""
+    """Return the index of the state before a change of this kind at `index`."""
+    # A restore does not continue the entry before its own, but the state that it replaced.
     return extent.since.index if kind == "restored" else index - 1
 
 
 def _usual_values(fields: Sequence[str], samples: Sequence[RowChange]) -> dict[str, Any]:
+    """Return the new value of each field that has the same short value in most samples."""
     rows = [one.after.value for one in samples if one.after and isinstance(one.after.value, dict)]
     usual = {}
     for field in fields:
@@ -385,11 +438,14 @@ def _is_short(value: object) -> bool:
 
 
 def _buckets(tally: Tally, extent: Extent) -> list[Bucket]:
+    """Return the histogram: equal intervals of time from the first change to the last."""
     if (times_ns := tally.times_ns()) is None:
         return []
+
     first_ns, last_ns = times_ns
     width_ns = max(_BUCKET_MIN_NS, (last_ns - first_ns) // _BUCKETS + 1)
     buckets = [Bucket(start, start + width_ns, {}, 0, 0) for start in range(first_ns, last_ns + 1, width_ns)]
+
     for number, kind, changes, first, last in tally.by_time(first_ns, width_ns):
         bucket = buckets[number]
         since = _index_before(kind, first, extent)

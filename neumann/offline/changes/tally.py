@@ -1,7 +1,11 @@
-"""Counts the changes of each entry by their `Likeness`, on disk, and keeps a few as samples.
+"""Counts the changes of a history in a temporary SQLite database, and keeps a few as samples.
 
-A sample has the old value, so it can be far larger than its log entry, as for a delete. To keep the file
-within a small multiple of the log, each series earns its samples with a share of the bytes that it logged.
+Changes with the same table, writer, kind and changed fields (their `Likeness`) form a series. The tally
+records how many changes each log entry adds to each series. A summary (summary.py) is built from that.
+
+A sample includes the old value, so it can be far larger than its log entry, as for a delete. To keep the
+database within a small multiple of the log, each series earns credit for a share of the bytes that it logged,
+and spends that credit on samples.
 """
 
 from __future__ import annotations
@@ -25,7 +29,10 @@ _Item = TypeVar("_Item")
 _SAMPLES_PER_ENTRY = 5
 _ENTRIES_AT_ONCE = 32
 _FREE_SAMPLE_BYTES = 1024 * 1024
-"""SQLite keeps this much in memory, so a short window has samples of every entry."""
+"""The first samples cost no credit, so a short window has some of every entry.
+
+SQLite keeps this much in memory.
+"""
 _ENTRY_BYTES = 16
 """About what a write takes in the log beside its key and value."""
 _LABELS_CACHED = 10_000
@@ -49,14 +56,24 @@ class Series(NamedTuple):
     indexes: Sequence[int]
     times_ns: Sequence[int]
     sizes: Sequence[int]
+    """For each entry, its number of changes in this series."""
     marks: Sequence[int]
     """For each entry, a hash of the new values that its first change gave to the fields."""
 
 
 class Tally(Spool):
-    """Call `add` for each entry and then `finish`, before you read it.
+    """The counts and samples of all series. Call `add` for each entry, and `finish` before reading.
 
-    The runs of a program are counted together, unless the selected `writers` include only some of them."""
+    The runs of a program are counted together, unless the selected `writers` include only some of them.
+
+    The database has three tables:
+
+    - `labels` gives an id to each value that many entries repeat: a likeness, a kind, or a set of tables. The
+      id of a likeness identifies its series.
+    - `counts` has a row for each series and entry. `mark` is the hash that `Series` describes, and `others`
+      is the label of all tables that the entry wrote.
+    - `samples` has a few encoded changes for some of those rows.
+    """
 
     def __init__(self, writers: Sequence[str]) -> None:
         super().__init__(
@@ -72,31 +89,34 @@ class Tally(Spool):
         self._sample_bytes = 0
 
     def add(self, changes: list[Change], others: list[str]) -> None:
-        """A `history.Consumer`."""
+        """Count the selected changes of one entry. `others` has the table of each other row that it wrote."""
         tables = self._id_of(tuple(sorted({*others, *(change.table for change in changes)})))
         for likeness, mark, group in self._group(changes, self._folded(changes[0].writer)):
             series, kind = self._id_of(likeness), self._id_of(likeness.kind)
             self._sample(series, group)
             self._pending.append((series, group[0].index, kind, group[0].time_ns, len(group), mark, tables))
+
         if len(self._pending) >= _ENTRIES_AT_ONCE:
             self.finish()
 
     def _group(
         self, changes: list[Change], writer: str | None
     ) -> Iterator[tuple[Likeness, int, list[Change]]]:
-        """Yield the changes of an entry that are alike, with their mark (see `Series`)."""
+        """Yield each likeness in an entry, with its hash of new values (see `Series`) and its changes."""
         alike: dict[Likeness, tuple[object, list[Change]]] = {}
         for change in changes:
             old, new = (change.before.value, change.after.value) if change.kind == "updated" else (None, None)
             likeness = Likeness(change.table, writer, change.kind, changed_fields(old, new))
             _, group = alike.setdefault(likeness, (new, []))
             group.append(change)
+
         for likeness, (new, group) in alike.items():
             fields = likeness.fields
             mark = crc32(repr([new.get(field) for field in fields]).encode()) if isinstance(new, dict) else 0
             yield likeness, mark, group
 
     def _folded(self, run: str | None) -> str | None:
+        """Return the name under which a run is counted: its program's, unless only some runs are selected."""
         if run is None:
             return None
         program = program_of(run)
@@ -104,12 +124,14 @@ class Tally(Spool):
         return program if is_whole else run
 
     def _sample(self, series: int, changes: list[Change]) -> None:
+        """Credit a series for the changes of one entry, and store a few of them if it can afford that."""
         self._credit_bytes[series] += sum(
             _ENTRY_BYTES + (len(change.key) + len(change.after.packed or b"")) // 4 for change in changes
         )
         is_free = self._sample_bytes < _FREE_SAMPLE_BYTES
         if not is_free and self._credit_bytes[series] < 0:
             return
+
         encoded = encode(spread(changes, _SAMPLES_PER_ENTRY))
         self._sample_bytes += len(encoded)
         if not is_free:
@@ -120,7 +142,7 @@ class Tally(Spool):
             )
 
     def _id_of(self, label: object) -> int:
-        """Return the number that stands for a label, which many entries would otherwise repeat."""
+        """Return the id of a label, and assign one if the label is new."""
         if label not in self._ids:
             if len(self._ids) == _LABELS_CACHED:  # The keys of a map can be data, so labels have no limit.
                 self._ids.clear()
@@ -139,7 +161,7 @@ class Tally(Spool):
 
     @scratch_errors()
     def finish(self) -> None:
-        """Write what is pending."""
+        """Write the buffered counts to the database."""
         self._db.executemany(
             "INSERT INTO counts VALUES (?, ?, ?, ?, ?, ?, ?) "
             "ON CONFLICT (series, entry) DO UPDATE SET size = size + excluded.size",
@@ -148,7 +170,7 @@ class Tally(Spool):
         self._pending.clear()
 
     def series(self) -> Iterator[Series]:
-        """Only one series is in memory at a time, with 32 bytes for each entry."""
+        """Yield each series. Only one is in memory at a time, with 32 bytes for each entry."""
         with scratch_errors():
             rows = self._db.execute("SELECT series, entry, time_ns, size, mark FROM counts ORDER BY 1, 2")
             for series, entries in groupby(rows, itemgetter(0)):
@@ -163,8 +185,11 @@ class Tally(Spool):
 
     @scratch_errors()
     def samples(self, likeness: Likeness, indexes: Sequence[int], cluster_id: str) -> list[RowChange]:
-        """Return the samples at or next after these entries of a series, up to the last one. A few entries
-        of a long series may have none."""
+        """Return samples of a series for the entries with these ascending indexes.
+
+        An entry without samples is replaced by the next one that has some, up to the last of `indexes`. So
+        the result may be empty for a few entries of a long series.
+        """
         found: dict[int, bytes] = {}
         for index in indexes:
             found.update(
@@ -182,7 +207,7 @@ class Tally(Spool):
 
     @scratch_errors()
     def tables(self, likeness: Likeness, first: int, last: int) -> set[str]:
-        """Return all tables that these entries of a series wrote."""
+        """Return all tables that the entries of a series wrote, from the index `first` to `last`."""
         rows = self._db.execute(
             "SELECT DISTINCT others FROM counts WHERE series = ? AND entry BETWEEN ? AND ?",
             (self._id_of(likeness), first, last),
@@ -197,8 +222,10 @@ class Tally(Spool):
 
     @scratch_errors()
     def by_time(self, start_ns: int, width_ns: int) -> list[tuple[int, str, int, int, int]]:
-        """For each span of time and each kind, return the span's number, the kind, the number of changes, and
-        the first and last index."""
+        """Count the changes by kind in intervals of `width_ns`, which are numbered from `start_ns`.
+
+        Each item is `(interval number, kind, changes, first index, last index)`.
+        """
         rows = self._db.execute(
             "SELECT (time_ns - ?) / ?, kind, sum(size), min(entry), max(entry) FROM counts GROUP BY 1, 2",
             (start_ns, width_ns),
@@ -207,7 +234,7 @@ class Tally(Spool):
 
 
 def spread(items: Sequence[_Item], count: int) -> Sequence[_Item]:
-    """Return up to `count` items at equal distances."""
+    """Return up to `count` evenly spaced items, including the first and the last."""
     if len(items) <= count:
         return items
     return [items[number * (len(items) - 1) // (count - 1)] for number in range(count)]

@@ -1,4 +1,8 @@
-"""A replay that reports what each entry writes. Only a replay knows which entries had an effect."""
+"""Extends the replay of a restore, so that it reports what each log entry writes.
+
+The log alone does not show which entries had an effect: a condition may have failed, or a write may have been
+resent. Only a replay knows. A diff and a history each watch one through an `Observer`.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +31,7 @@ class AppliedEntry(NamedTuple):
     history: History
     written: Rows
     before: Lookup
+    """Looks up a row in the state before this entry."""
     before_many: Callable[[Wanted], Lookup]
     """Returns a lookup like `before`, which is faster for these rows if they are many and adjacent."""
     start: View
@@ -40,8 +45,13 @@ class AppliedEntry(NamedTuple):
 
 
 class Observer(NamedTuple):
-    """`is_concerned` gets the rows that a frame writes. If it declines them, the frame need not be taken
-    apart for `observe`, which is most of the cost of its replay."""
+    """The callbacks of a `TracedReplay`.
+
+    Attributes:
+        is_concerned: Receives the rows that a whole frame writes. If it returns False, the frame need not be
+            split into entries, which is most of the cost of its replay.
+        observe: Receives each entry that had an effect.
+    """
 
     is_concerned: Callable[[Rows], bool]
     observe: Callable[[AppliedEntry], None]
@@ -71,7 +81,7 @@ class TracedReplay(Replay):
         self._observer = observer
         self._needed = needed
         self._looks_ahead = needed is None
-        self._start: View | None = None
+        self._start: View | None = None  # the rows at `start_index`, once an entry was reported
 
     def views(self) -> tuple[View, View]:
         """After `run`, return the rows at `start_index` and at the end. Both outlive the directory."""
@@ -79,15 +89,19 @@ class TracedReplay(Replay):
         return self._start or end, end
 
     def _apply(self, header: FrameHeader, commands: Sequence[object] | None, frame: bytes) -> None:
+        """Apply one frame, and report its entries after `start_index` to the observer."""
         if self._needed is not None and commands and any(map(has_conditions, commands)):
-            self._make_rows()  # A helper would derive them from the original frame.
+            # Keep the rows in this process. A helper process would derive them from the unaltered frame.
+            self._make_rows()
             commands = [
                 command if index in self._needed else _without_conditions(command)
                 for index, command in enumerate(commands, header.first_index)
             ]
+
         if header.last_index <= self._start_index:
             super()._apply(header, commands, frame)
             return
+
         rows = self._make_rows()
         history = self._stretches[self._number].history
 
@@ -100,6 +114,7 @@ class TracedReplay(Replay):
             flushed = lookup_for(wanted, View({}, (), [*self._tables, *self._base]))
             return lambda row: rows.get(row) or flushed(row)
 
+        # Collect the frame's writes separately, so that the observer can see the state before each entry.
         written: Rows = {}
         skipped = apply_data(self._state, header, commands, written, lookup).skipped
         if self._start is not None and not self._observer.is_concerned(written):
@@ -117,10 +132,14 @@ class TracedReplay(Replay):
 
 
 def _without_conditions(command: Any) -> object:
-    """Return a command that uses the same serial, and looks up no row. It keeps the puts of a command with
-    conditions, and not its deletes, so that no table or key is taken for a typing error."""
+    """Return a stand-in for a command that uses the same serial number, but looks up no row.
+
+    The stand-in for a conditional command keeps its puts and drops its deletes. No existing row then goes
+    missing, so no table or key is wrongly reported as mistyped.
+    """
     if not has_conditions(command) or not steps_of(command):
         return command
+
     _, _, _, _, session, serial, _ = command
     relaxed = tuple(
         (PUT if op == PUT else CHECK, table, key, None, value)
@@ -132,12 +151,12 @@ def _without_conditions(command: Any) -> object:
 def _entries_of(
     header: FrameHeader, commands: Sequence[object] | None, skipped: set[int], of_frame: Rows
 ) -> Iterator[tuple[int, int, Rows]]:
-    """The index, the session and the rows of each entry that has an effect.
-
-    The machine decides on a whole frame, so the rows of several entries must be derived again."""
+    """Yield the index, the session and the written rows of each entry in a frame that had an effect."""
     if commands and header.first_index == header.last_index and not skipped:
         yield header.first_index, session_in(commands[0]), of_frame
         return
+
+    # The state machine applies a frame as a whole, so the rows of each entry must be derived again.
     for index, command in zip(range(header.first_index, header.last_index + 1), commands or (), strict=False):
         if index not in skipped:
             written: Rows = {}

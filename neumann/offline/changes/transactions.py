@@ -1,4 +1,9 @@
-"""Finds the transactions of which a revert would undo only a part. A batch is a transaction too."""
+"""Finds the transactions of which a revert would undo only a part, and counts their queue jobs.
+
+A transaction or a batch is one log entry. A revert splits it if it undoes some of its rows and leaves others,
+either because they were not selected or because it keeps them, as after a conflict. A diff or a history
+records the entries during its replay, and the revert later calls `splits` and `jobs`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,15 @@ _INDEXES_LISTED = 5
 
 
 class Transactions(Spool):
-    """The entries that wrote a selected row and any other row or job."""
+    """A temporary SQLite database of the entries that wrote a selected row and any other row or job.
+
+    In its tables, `entry` is a log index, and `name` is the table of a row:
+
+    - `entries` has the selected rows of each entry, and the number of its other rows by table.
+    - `jobs` has the selected rows of each entry, and the jobs that it added and finished.
+    - `ignored` has the rows that were passed to `ignore`.
+    - `kept` has the writes that the revert does not undo (see `Kept`). Each query replaces them.
+    """
 
     def __init__(self) -> None:
         super().__init__(
@@ -26,14 +39,14 @@ class Transactions(Spool):
         self._separate_jobs = Counter[str]()
 
     def add(self, index: int, selected: Collection[RowName], others: Collection[str]) -> None:
-        """`others` has the table of each other row that the entry wrote."""
+        """Record an entry if a revert could split it. `others` has the table of each unselected row."""
         if selected and len(selected) + len(others) > 1:
             rows = encode((selected, dict(Counter(others))))
             with scratch_errors():
                 self._db.execute("INSERT INTO entries VALUES (?, ?)", (index, rows))
 
     def add_jobs(self, index: int, selected: Collection[RowName], jobs: JobCounts) -> None:
-        """Keep the jobs of an entry. Without a selected row, they were queued separately."""
+        """Record the jobs of an entry. Without a selected row, they count as queued separately."""
         if not selected:
             self._separate_jobs.update(jobs.added)
             return
@@ -42,13 +55,14 @@ class Transactions(Spool):
 
     @scratch_errors()
     def ignore(self, table: str, key: str) -> None:
-        """The writes of this row have cancelled each other, so a revert neither undoes nor leaves them."""
+        """Mark a row whose writes have cancelled each other, so a revert neither undoes nor leaves them."""
         self._db.execute("INSERT INTO ignored VALUES (?, ?)", (table, key))
 
     @scratch_errors()
     def splits(self, kept: Iterable[Kept]) -> SplitTransactions:
-        """See `RowChanges.split_transactions`."""
+        """Return the transactions that a revert splits if it undoes all selected writes except `kept`."""
         has_exceptions = self._keep(kept)
+
         entries = 0
         tables = Counter[str]()
         indexes: list[int] = []
@@ -65,7 +79,10 @@ class Transactions(Spool):
 
     @scratch_errors()
     def jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
-        """See `Source.jobs`."""
+        """Count the jobs of the entries with a change that is not `left_out`.
+
+        `with_separate` adds the jobs that were queued separately.
+        """
         has_exceptions = self._keep(left_out)
         total = JobCounts(self._separate_jobs.copy() if with_separate else Counter(), Counter())
         for index, encoded in self._db.execute("SELECT * FROM jobs"):
@@ -83,11 +100,15 @@ class Transactions(Spool):
         return bool(self._db.execute("SELECT 1 FROM kept UNION ALL SELECT 1 FROM ignored").fetchone())
 
     def _divide(self, index: int, selected: Iterable[RowName]) -> tuple[int, list[str]]:
-        """Return the number of rows that are undone, and the table of each one that is kept. A row that is
-        partly merged counts as both."""
+        """Return how many of an entry's selected rows are undone, and the table of each one that is kept.
+
+        A row of which a merge undoes only some fields counts as both.
+        """
         undone = 0
         left = []
         for table, key in selected:
+            # A write is kept either on its own, or by a `Kept` of this or a later entry that includes older
+            # writes. Each subquery gives None if it finds no row.
             is_ignored, is_left_out, is_partial = self._db.execute(
                 "SELECT (SELECT 1 FROM ignored WHERE name = :table AND key = :key),"
                 " (SELECT 1 FROM kept"
@@ -97,6 +118,7 @@ class Transactions(Spool):
                 "  ORDER BY entry)",
                 {"table": table, "key": key, "index": index},
             ).fetchone()
+
             is_kept = is_left_out or is_partial is not None
             if is_kept:
                 left.append(table)

@@ -1,4 +1,9 @@
-"""Who wrote to which tables: the runs of a window, folded to fit one screen."""
+"""Lists which programs wrote to which tables, for a history without a table or a writer.
+
+`list_writers` counts the attempted writes of each run, that is, each execution of a program (runs.py). A full
+list would have a line for each run and table. `folded` fits it on one screen, by merging (folding) the runs
+of a program into one item, and the least written tables of an item into one line.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +47,7 @@ class TableCounts(NamedTuple):
 
 
 class Listed(NamedTuple):
-    """One run, or several that are folded."""
+    """An item of the list: one run, or several that are folded together."""
 
     writers: list[Writer]
     attempts: Attempts
@@ -50,7 +55,7 @@ class Listed(NamedTuple):
 
     @property
     def selector(self) -> str | None:
-        """The text that selects these runs. Several sessions without a name have none."""
+        """The value of --writer that selects these runs, or None for several sessions without a name."""
         first, *others = self.writers
         if not others:
             return str(first)
@@ -83,6 +88,7 @@ def list_writers(env: Env, files: RepositoryFiles, query: Query, steps: Steps = 
         names = Names(window.last.catalog)
         runs = count_runs(window, names, steps.counting)
         begun = warn_of_earlier_runs(runs, EarlierLog(planner, window, query))
+
     since, until = bound_of(window.start.path.cut), bound_of(window.last.path.cut)
     warnings = *planner.warnings, *warn_of_unreadable_names(names)
     notes = *window.notes, *begun, *warnings
@@ -120,13 +126,16 @@ def folded(runs: Runs, limit: int = LINES_LISTED) -> list[Listed]:
 
 
 def _behavior(attempts: Attempts) -> object:
-    """Sessions are alike if they did the same to the same tables, within about a factor of ten as often."""
+    """Return a key that is equal for sessions that behaved alike.
+
+    Such sessions did the same to the same tables, within about a factor of ten as often.
+    """
     writes = attempts.puts.total() + attempts.deletes.total()
     return frozenset(attempts.puts), frozenset(attempts.deletes), int(math.log10(writes))
 
 
 def _lines_of(attempts: Attempts, limit: int) -> list[TableCounts]:
-    """The tables with the fewest deletes and puts share the last line."""
+    """Return up to `limit` lines. If needed, the tables with the fewest deletes and puts share the last."""
     puts, deletes = attempts.puts, attempts.deletes
     tables = sorted(attempts.tables, key=lambda table: (-deletes[table], -puts[table], table))
     separate = len(tables) if len(tables) <= limit else limit - 1
