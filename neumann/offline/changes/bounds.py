@@ -39,7 +39,7 @@ _INDEX = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(,[0-9]{3}){1,6}")
 
 After a restore an index has ten digits, so a time in seconds since 1970 needs a leading @.
 """
-_EXACT = re.compile(r"([0-9]{1,20})@([0-9]+-[0-9a-f]*)")
+_EXACT_BOUND = re.compile(r"([0-9]{1,20})@([0-9]+-[0-9a-f]*)")
 """The text of a `Bound`: INDEX@TIMELINE."""
 
 
@@ -121,7 +121,7 @@ class Planner(ExitStack):
             first = self._plan_start(since, last)
         except BeyondArchive as refusal:
             if last.catalog.is_empty:
-                raise self._no_log(last) from refusal
+                raise self._no_log_error(last) from refusal
             target, _ = target_of(since, self._now_ns)
             if OLDEST not in refusal.detail or not target.is_relative:
                 raise
@@ -163,7 +163,7 @@ class Planner(ExitStack):
         if oldest := self.oldest_state(last):
             return self.at(last.path.cut.history, oldest.point.index)
         if last.catalog.is_empty:
-            raise self._no_log(last)
+            raise self._no_log_error(last)
         raise BeyondArchive(
             f"{self._files.location} has no log that leads to {last.path.target.text}",
             remedy="neumann-admin backup-list shows the restorable windows",
@@ -176,7 +176,7 @@ class Planner(ExitStack):
         oldest = oldest_with_log(last.catalog, snapshots, cut.history)
         return oldest.manifest if oldest and oldest.manifest.point.index < cut.index else None
 
-    def _no_log(self, last: Plan) -> BeyondArchive:
+    def _no_log_error(self, last: Plan) -> BeyondArchive:
         return BeyondArchive(
             f"no log is archived in {self._files.location}, and a history is read from the log",
             remedy=remedy_without_log(last),
@@ -229,7 +229,7 @@ def remedy_without_log(plan: Plan) -> str:
 
 def target_of(bound: object, now_ns: int) -> tuple[Target, str]:
     """Return the recovery target that a bound means, and its timeline if it carries one, or ""."""
-    if isinstance(bound, Bound | str) and (exact := _EXACT.fullmatch(str(bound))):
+    if isinstance(bound, Bound | str) and (exact := _EXACT_BOUND.fullmatch(str(bound))):
         return parse_target(until_index=int(exact[1])), exact[2]
 
     match bound:

@@ -67,7 +67,9 @@ def diff(
                 # The row ended as it began. It is transient if clients created and deleted it in between.
                 comparison.transactions.ignore(change.table, change.key)
                 if change.after.packed is None and deleted_at > start.index:
-                    transient[change.table] = _with_row(transient.get(change.table), change.key, deleted_at)
+                    transient[change.table] = _with_transient_row(
+                        transient.get(change.table), change.key, deleted_at
+                    )
 
         changes.extend(differing())
         warnings = tuple(planner.warnings)
@@ -125,20 +127,24 @@ class Comparison:
         rows_read = 0
         while group := list(islice(touched, GROUP_ROWS)):
             if rows_read == _ROWS_WORTH_A_SCAN:
-                records = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
-                may_expire = any(view.scan(*records, limit=1) for view in (self._old, self.new))
+                expiry_range = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
+                may_expire = any(view.scan(*expiry_range, limit=1) for view in (self._old, self.new))
             rows_read += len(group)
 
-            rows = Wanted(row_key(*group[0][:2]), row_key(*group[-1][:2]), len(group))
-            old = lookup_for(rows, self._old)
+            wanted = Wanted(row_key(*group[0][:2]), row_key(*group[-1][:2]), len(group))
+            lookup_old = lookup_for(wanted, self._old)
             # If the log leads from one state to the other, a row that it deleted last needs no lookup.
             # Across a restore, that delete may have been undone.
             needs_lookup = not self._is_one_lineage or any(is_live for *_, is_live in group)
-            new = lookup_for(rows, self.new) if needs_lookup else None
+            lookup_new = lookup_for(wanted, self.new) if needs_lookup else None
 
             for table, key, writes, index, time_ns, deleted_at, _ in group:
-                before = read_state(old, self._start.history, table, key, may_expire)
-                after = ABSENT if new is None else read_state(new, self._end.history, table, key, may_expire)
+                before = read_state(lookup_old, self._start.history, table, key, may_expire)
+                after = (
+                    ABSENT
+                    if lookup_new is None
+                    else read_state(lookup_new, self._end.history, table, key, may_expire)
+                )
                 kind = kind_between(before, after)
                 yield Change(table, key, before, after, kind, writes, index, time_ns), deleted_at
 
@@ -191,9 +197,9 @@ class _TouchedRows(Spool):
             )
 
 
-def _with_row(known: TransientRows | None, key: str, deleted_at: int) -> TransientRows:
+def _with_transient_row(so_far: TransientRows | None, key: str, deleted_at: int) -> TransientRows:
     """Return a table's transient rows, extended by one that was deleted at the index `deleted_at`."""
-    rows, keys, since, until = known or (0, (), deleted_at - 1, deleted_at)
+    rows, keys, since, until = so_far or (0, (), deleted_at - 1, deleted_at)
     return TransientRows(
         rows + 1, (*keys, key)[:_KEYS_LISTED], min(since, deleted_at - 1), max(until, deleted_at)
     )

@@ -32,9 +32,9 @@ def needed_entries(
 
     Returns None if there are too many dependencies. The replay must then evaluate all conditions.
     """
-    # The rows that the replay must get right, each by its `_identity`.
-    rows = set() if selection.key is None else {command.expiry_key(*selection.row)}
-    entries: set[int] = set()
+    # The rows that the replay must get right, each by its `_row_id`.
+    needed_rows = set() if selection.key is None else {command.expiry_key(*selection.row)}
+    needed_indexes: set[int] = set()
 
     for index, entry in _newest_first(catalog, parts):
         if _is_plain_write_elsewhere(entry, selection):
@@ -47,14 +47,18 @@ def needed_entries(
         steps = steps_of(entry)
         writes = [step for step in steps if step[0] != CHECK]
         if is_observed:
-            rows.update(_observed_rows(entry, writes, selection))
-        if is_conditional and rows and any(_identity(address) in rows for _, address, _, _ in writes):
-            entries.add(index)
-            rows.update(_identity(address) for _, address, condition, _ in steps if condition)
+            needed_rows.update(_observed_rows(entry, writes, selection))
+        if (
+            is_conditional
+            and needed_rows
+            and any(_row_id(address) in needed_rows for _, address, _, _ in writes)
+        ):
+            needed_indexes.add(index)
+            needed_rows.update(_row_id(address) for _, address, condition, _ in steps if condition)
 
-        if len(rows) + len(entries) >= DEPENDENCIES_MAX:
+        if len(needed_rows) + len(needed_indexes) >= DEPENDENCIES_MAX:
             return None
-    return entries
+    return needed_indexes
 
 
 def _is_plain_write_elsewhere(entry: object, selection: Selection) -> bool:
@@ -69,7 +73,7 @@ def _is_plain_write_elsewhere(entry: object, selection: Selection) -> bool:
 
 
 def _observed_rows(entry: Command, writes: list[Step], selection: Selection) -> list[str]:
-    """Return the `_identity` of each row that is read to describe this entry's changes.
+    """Return the `_row_id` of each row that is read to describe this entry's changes.
 
     There are none unless the entry may change a selected row.
     """
@@ -93,7 +97,7 @@ def _observed_rows(entry: Command, writes: list[Step], selection: Selection) -> 
     return []
 
 
-def _identity(address: str) -> str:
+def _row_id(address: str) -> str:
     """Return one name for both a row and its expiry record, which are read together: the record's key."""
     table, key = split_row_key(address)
     return key if table == EXPIRY_TABLE else command.expiry_key(table, key)

@@ -44,11 +44,19 @@ class EarlierLog:
             return ""
 
         query = self._query
-        options = [*query.filter.options(), "--from", str(since), *self._end(since), *query.command_options]
+        options = [
+            *query.filter.options(),
+            "--from",
+            str(since),
+            *self._end_option(since),
+            *query.command_options,
+        ]
         if query.timeline:
             options += ["--timeline", query.timeline]
         tables = query.selection.tables or [""]
-        return "to look further back, run " + " && ".join(_command(table, options) for table in tables)
+        return "to look further back, run " + " && ".join(
+            _history_command(table, options) for table in tables
+        )
 
     @cached_property
     def _oldest_index(self) -> int | None:
@@ -60,7 +68,7 @@ class EarlierLog:
             return min((backup.manifest.point.index for backup in self._planner.backups), default=0)
         return None if oldest is None else oldest.point.index
 
-    def _end(self, since: int) -> list[str]:
+    def _end_option(self, since: int) -> list[str]:
         """Return the --to option for a command that starts at `since`, unless its default is right."""
         window = self._window
         if window.index_before_gap is not None and since < window.index_before_gap:
@@ -69,7 +77,7 @@ class EarlierLog:
         return [] if self._query.until == "latest" else ["--to", str(bound_of(window.last.path.cut))]
 
 
-def _command(table: str, options: Sequence[str]) -> str:
+def _history_command(table: str, options: Sequence[str]) -> str:
     """Return a history command for the shell. An empty `table` means all tables."""
     if table.startswith("-"):
         options = [*options, "--", table]

@@ -33,7 +33,7 @@ def repaired(value: Any, notes: object) -> Any:
 
     Raises BadInput if the notes are invalid, or if a rounded number may have been moved by an edit.
     """
-    rounded = [(path, copy, exact) for path, copy, exact in _parsed(notes) if repr(copy) != repr(exact)]
+    rounded = [(path, copy, exact) for path, copy, exact in _parse_notes(notes) if repr(copy) != repr(exact)]
     if not rounded:
         return value
 
@@ -45,7 +45,7 @@ def repaired(value: Any, notes: object) -> Any:
     texts = set(numbers.values())
     for path, copy, exact in rounded:
         if numbers.get(path) == repr(copy):
-            value = _replaced(value, path, exact)
+            value = _replace_at(value, path, exact)
         elif repr(copy) in texts:  # An edit may have moved it.
             raise BadInput(
                 f"a JSON tool has changed {exact!r} to {copy!r}, and the value was edited too",
@@ -82,7 +82,7 @@ def _numbers(value: Any, path: _Path) -> Iterator[tuple[_Path, float]]:
         yield path, value
 
 
-def _parsed(notes: Any) -> Iterator[tuple[_Path, object, object]]:
+def _parse_notes(notes: Any) -> Iterator[tuple[_Path, object, object]]:
     """Validate the notes, and yield the path, the copy and the exact number of each."""
     for note in notes if isinstance(notes, list) else [notes]:
         match note:
@@ -93,8 +93,8 @@ def _parsed(notes: Any) -> Iterator[tuple[_Path, object, object]]:
         raise BadInput("the field exact_numbers is invalid")
 
 
-def _replaced(value: Any, path: _Path, number: object) -> Any:
+def _replace_at(value: Any, path: _Path, number: object) -> Any:
     if not path:
         return number
-    value[path[0]] = _replaced(value[path[0]], path[1:], number)
+    value[path[0]] = _replace_at(value[path[0]], path[1:], number)
     return value

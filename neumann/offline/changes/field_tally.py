@@ -18,10 +18,10 @@ from neumann.offline.changes.tally import Likeness, Tally
 
 _FREQUENT_CHANGES = 2
 """A value gets a sample only once it has this many changes, so that unique values take little space."""
-_CHANGES_AT_ONCE = 32
+_CHANGES_PER_FLUSH = 32
 
 # Counts one update. Parameters: ?1 series, ?2 match key, ?3 spelling, ?4 index, ?5 time, ?6 encoded change.
-_COUNT = f"""
+_COUNT_UPDATE_SQL = f"""
 INSERT INTO new_values VALUES (?1, ?2, ?3, 1, 1, ?4, ?4, ?5, ?5, NULL)
 ON CONFLICT (series, match_key) DO UPDATE SET
     spelling = CASE WHEN spelling = ?3 THEN spelling ELSE '' END,
@@ -87,17 +87,17 @@ class FieldTally(Tally):
                 continue
             spelling = value if isinstance(value, str) else ""
             self._pending_values.append((series, key, spelling, change.index, change.time_ns, encode(change)))
-            if len(self._pending_values) >= _CHANGES_AT_ONCE:
-                self._write_values()
+            if len(self._pending_values) >= _CHANGES_PER_FLUSH:
+                self._flush_values()
 
     @scratch_errors()
-    def _write_values(self) -> None:
-        self._db.executemany(_COUNT, self._pending_values)
+    def _flush_values(self) -> None:
+        self._db.executemany(_COUNT_UPDATE_SQL, self._pending_values)
         self._pending_values.clear()
 
     def frequent_values(self, likeness: Likeness) -> Iterator[FrequentValue]:
         """Yield the repeated values of a series that --where can name, the most frequent first."""
-        self._write_values()
+        self._flush_values()
         with scratch_errors():
             for spelling, encoded, *counts in self._db.execute(
                 "SELECT spelling, sample, changes, entries, first_entry, last_entry, first_ns, last_ns"

@@ -62,18 +62,18 @@ class Filter:
         self.has_fields = names_fields or bool(where)
         self._only = only
         self._kind = only or ("updated" if self.has_fields else None)
-        self._changed = None if changed is None else set(_names("changed", changed))
-        self._wanted = {text("a field", name): wanted_value(value) for name, value in (where or {}).items()}
+        self._changed = None if changed is None else set(_checked_names("changed", changed))
+        self._where = {text("a field", name): wanted_value(value) for name, value in (where or {}).items()}
         self.accepts_all = self._kind is None
-        self.where_fields = tuple(self._wanted)
-        self.writers = () if writer is None else _writers(writer)
+        self.where_fields = tuple(self._where)
+        self.writers = () if writer is None else _checked_writers(writer)
 
     def options(self) -> list[str]:
         """Return the options of `neumann-admin history` for this filter."""
         options = [("--writer", name) for name in self.writers]
         if self._only is not None:
             options.append(("--only", self._only))
-        for name, wanted in self._wanted.items():
+        for name, wanted in self._where.items():
             if isinstance(wanted, bytes):
                 options.append(("--where", condition_text(name, values.plain(unpack_value(wanted)))))
             else:
@@ -94,37 +94,37 @@ class Filter:
         old, new = change.before.value, change.after.value
         if self.field is not None and is_same(value_at(old, (self.field,)), value_at(new, (self.field,))):
             return False
-        if not self._wanted and self._changed is None:
+        if not self._where and self._changed is None:
             return True
 
-        if self._wanted and not self._has_wanted_values(old if change.kind == "deleted" else new):
+        if self._where and not self._has_wanted_values(old if change.kind == "deleted" else new):
             return False
         if change.kind != "updated":
             return True
 
         # An update must have changed every field of `where`, and exactly the fields of `changed`.
         fields = set(changed_fields(old, new))
-        return self._wanted.keys() <= fields and self._changed in (None, fields)
+        return self._where.keys() <= fields and self._changed in (None, fields)
 
     def _has_wanted_values(self, row: object) -> bool:
         """Return whether `row` is a map with all the values of `where`."""
         if not isinstance(row, dict):
             return False
-        for name in self._wanted:
+        for name in self._where:
             if name not in row:
                 _refuse_nested(name, row)
-        return all(name in row and matches(row[name], wanted) for name, wanted in self._wanted.items())
+        return all(name in row and matches(row[name], wanted) for name, wanted in self._where.items())
 
 
-def _names(argument: str, names: Iterable[str]) -> tuple[str, ...]:
+def _checked_names(argument: str, names: Iterable[str]) -> tuple[str, ...]:
     """Validate the list of names in an argument, and return it without duplicates."""
     if isinstance(names, str) or not isinstance(names, Iterable):
         raise BadInput(f"{argument} must be a list of names, not {names!r}")
     return tuple(dict.fromkeys(text(f"a name in {argument}", name) for name in names))
 
 
-def _writers(writer: str | Iterable[str]) -> tuple[str, ...]:
-    if names := _names("writer", [writer] if isinstance(writer, str) else writer):
+def _checked_writers(writer: str | Iterable[str]) -> tuple[str, ...]:
+    if names := _checked_names("writer", [writer] if isinstance(writer, str) else writer):
         return names
     raise BadInput("the list of writers is empty", remedy="name a program or a run")
 

@@ -61,11 +61,11 @@ from neumann.remedy import repository_options
 
 _Result = TypeVar("_Result", Summary, WriterList)
 
-_PROGRESS_S = 1.0
+_PROGRESS_INTERVAL_S = 1.0
 _VALUE_CHARS = 160
 _CONTEXT_CHARS = 20
 """How much of their common start two long values keep."""
-_FIELDS_MAX = 8
+_DIFFERENCES_MAX = 8
 """The most differences that one sample shows."""
 
 
@@ -78,7 +78,7 @@ def summarize_changes(disk: Disk, params: SummarizeChangesRequest) -> SummarizeC
 
     steps = NO_STEPS
     if "progress" in params:
-        steps = timed_steps(partial(save_progress, disk, params["progress"]), _PROGRESS_S)
+        steps = timed_steps(partial(save_progress, disk, params["progress"]), _PROGRESS_INTERVAL_S)
 
     with opened(params["location"], params["key_file"]) as (env, files):
         now_ns = env.clock.wall_ns()
@@ -92,13 +92,13 @@ def summarize_changes(disk: Disk, params: SummarizeChangesRequest) -> SummarizeC
         )
         document: SummaryJson | WriterListJson
         if table or writer:
-            document = _summary_json(_read(partial(summarize, env, files, steps=steps), query))
+            document = _summary_json(_read_or_empty(partial(summarize, env, files, steps=steps), query))
         else:
-            document = _list_json(_read(partial(list_writers, env, files, steps=steps), query))
+            document = _list_json(_read_or_empty(partial(list_writers, env, files, steps=steps), query))
     return {"summary": f"{json.dumps(document)}\n".encode()}
 
 
-def _read(read: Callable[[Query], _Result], query: Query) -> _Result:
+def _read_or_empty(read: Callable[[Query], _Result], query: Query) -> _Result:
     """Return `read(query)`, or an empty result with a note if the query starts after the end of the log."""
     try:
         return read(query)
@@ -127,13 +127,13 @@ def _window_json(result: Summary | WriterList) -> LogWindowJson:
 def _list_json(listing: WriterList) -> WriterListJson:
     writers: list[WriterJson] = [
         {
-            **run_json(one.selector, one.attempts),
-            "title": one.title,
+            **run_json(item.selector, item.attempts),
+            "title": item.title,
             "lines": [
-                {"tables": line.tables, "puts": line.puts, "deletes": line.deletes} for line in one.lines
+                {"tables": line.tables, "puts": line.puts, "deletes": line.deletes} for line in item.lines
             ],
         }
-        for one in folded(listing.runs)
+        for item in folded(listing.runs)
     ]
     return {**_window_json(listing), "writers": writers}
 
@@ -147,10 +147,10 @@ def _summary_json(summary: Summary) -> SummaryJson:
         "changes": summary.changes,
         "revert_options": writer_options(summary),
         "groups": [_group_json(summary, group) for group in summary.groups],
-        "omitted_groups": sum(one.groups for one in summary.omitted),
-        "omitted": [_omitted_json(one) for one in summary.omitted],
+        "omitted_groups": sum(omitted.groups for omitted in summary.omitted),
+        "omitted": [_omitted_json(omitted) for omitted in summary.omitted],
         "buckets": [_bucket_json(bucket) for bucket in summary.buckets],
-        "samples": [_sample_json(change, summary.filter.field) for change in summary.samples],
+        "samples": [sample_json(change, summary.filter.field) for change in summary.samples],
     }
 
 
@@ -166,7 +166,7 @@ def _group_json(summary: Summary, group: Group) -> GroupJson:
         "writer": UNNAMED if group.likeness.writer == WITHOUT_SESSION else group.likeness.writer,
         "kind": group.likeness.kind,
         "fields": group.likeness.fields,
-        "usual": {name: _shortened(_json_text(value)) for name, value in group.usual.items()},
+        "usual": {name: shortened(json_text(value)) for name, value in group.usual.items()},
         "changes": group.changes,
         "entries": group.entries,
         "since": group.since,
@@ -178,7 +178,7 @@ def _group_json(summary: Summary, group: Group) -> GroupJson:
         "includes_others": group.includes_others,
         "is_period": group.is_period,
         "revert_options": revert_options(summary, group),
-        "samples": [_sample_json(change, summary.filter.field) for change in group.samples],
+        "samples": [sample_json(change, summary.filter.field) for change in group.samples],
     }
 
 
@@ -203,7 +203,7 @@ def _bucket_json(bucket: Bucket) -> BucketJson:
     }
 
 
-def _sample_json(change: RowChange, field: str | None) -> SampleJson:
+def sample_json(change: RowChange, field: str | None) -> SampleJson:
     """Describe one change by its differences: those inside `field`, or all if that is None."""
     changed = _differences(change) if field is None else _differences_inside(change, field)
     return {
@@ -212,8 +212,8 @@ def _sample_json(change: RowChange, field: str | None) -> SampleJson:
         "kind": change.kind,
         "index": change.index,
         "time": time_text(change.time_ns),
-        "differences": [_difference_json(*each) for each in changed[:_FIELDS_MAX]],
-        "omitted_differences": max(0, len(changed) - _FIELDS_MAX),
+        "differences": [_difference_json(*each) for each in changed[:_DIFFERENCES_MAX]],
+        "omitted_differences": max(0, len(changed) - _DIFFERENCES_MAX),
         "is_expiry_changed": change.before_expires_ns != change.after_expires_ns,
     }
 
@@ -223,7 +223,7 @@ def _differences(change: RowChange) -> list[tuple[str | None, str | None, str | 
     rows = change.before, change.after
     maps = [row.value for row in rows if row is not None and _has_named_fields(row.value)]
     if len(maps) < len(rows):
-        before, after = (None if row is None else _json_text(row.value) for row in rows)
+        before, after = (None if row is None else json_text(row.value) for row in rows)
         return [] if before == after else [(None, before, after)]
 
     old, new = maps
@@ -248,31 +248,31 @@ def _has_named_fields(value: object) -> bool:
 
 
 def _text_if_present(value: object) -> str | None:
-    return None if value is MISSING else _json_text(value)
+    return None if value is MISSING else json_text(value)
 
 
 def _difference_json(field: str | None, before: str | None, after: str | None) -> DifferenceJson:
     """Shorten both sides of a difference. Long values are shown from where they start to differ."""
     start = 0
     if before is not None and after is not None and max(len(before), len(after)) > _VALUE_CHARS:
-        start = max(0, _shared_length(before, after) - _CONTEXT_CHARS)
+        start = max(0, _common_prefix_length(before, after) - _CONTEXT_CHARS)
     return {
         "field": field,
-        "before": None if before is None else _shortened(before, start),
-        "after": None if after is None else _shortened(after, start),
+        "before": None if before is None else shortened(before, start),
+        "after": None if after is None else shortened(after, start),
     }
 
 
-def _shared_length(one: str, other: str) -> int:
+def _common_prefix_length(one: str, other: str) -> int:
     differing = (number for number, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
     return next(differing, min(len(one), len(other)))
 
 
-def _json_text(value: object) -> str:
+def json_text(value: object) -> str:
     return json.dumps(values.plain(value), ensure_ascii=False)
 
 
-def _shortened(text: str, start: int = 0) -> str:
+def shortened(text: str, start: int = 0) -> str:
     """Return up to `_VALUE_CHARS` characters from `start`, with an ellipsis wherever text was cut."""
     end = start + _VALUE_CHARS
     return f"{'…' if start else ''}{text[start:end]}{'…' if end < len(text) else ''}"

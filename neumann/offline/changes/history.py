@@ -3,8 +3,8 @@
 `read_history` serves both `Repository.history` and the summary (summary.py):
 
 1. `find_window` resolves the query's bounds to a window, the range of the log to read.
-2. `_Reading` replays the parts of that window that the query needs.
-3. `_Tracer` turns each replayed entry into changes, and passes those that match to a consumer.
+2. `_HistoryReader` replays the parts of that window that the query needs.
+3. `ChangeBuilder` turns each replayed entry into changes, and passes those that match to a consumer.
 
 Besides the changes, the user gets notes, such as that a table has no rows. Warnings are the notes that a
 revert repeats.
@@ -61,7 +61,7 @@ JobConsumer = Callable[[int, list[RowName], JobCounts], None]
 FIELDS_NAMED = 100
 """The most field names in a list. The keys of a map can be data, so there may be any number of them."""
 
-_RECORDS = row_key(EXPIRY_TABLE, "")
+_EXPIRY_PREFIX = row_key(EXPIRY_TABLE, "")
 _ROWS_WORTH_A_SCAN = 1000
 
 
@@ -70,10 +70,12 @@ def history(env: Env, files: RepositoryFiles, query: Query, steps: Steps = NO_ST
     changes = SpooledList(list[Change])
     transactions = Transactions()
 
-    def consume(selected: list[Change], others: list[str]) -> None:
+    def consume(selected: list[Change], other_tables: list[str]) -> None:
         changes.extend(selected)
         if selected[0].kind != "expired":
-            transactions.add(selected[0].index, [(change.table, change.key) for change in selected], others)
+            transactions.add(
+                selected[0].index, [(change.table, change.key) for change in selected], other_tables
+            )
 
     return RowChanges(
         changes,
@@ -95,28 +97,28 @@ def read_history(
     """Pass the selected changes to `consume`, oldest first. Return the bounds that were read, with notes."""
     with Planner(env, files, text("timeline", query.timeline), query.running) as planner:
         window = find_window(planner, query, steps.checking)
-        reading = _Reading(
+        reader = _HistoryReader(
             planner, InPlaceReader(env, window.last), window, query, consume, consume_jobs, steps
         )
         if query.filter.writers:
-            reading.read_writers()
+            reader.read_writers()
         else:
-            reading.read_all()
+            reader.read_all()
 
     start, end = window.start.path.cut, window.last.path.cut
-    warnings = *planner.warnings, *reading.warnings
-    notes = *reading.notes, *warnings
+    warnings = *planner.warnings, *reader.warnings
+    notes = *reader.notes, *warnings
     return Extent(
         bound_of(start),
         bound_of(end),
         end.history.cluster_id.hex(),
         notes,
         warnings,
-        reading.field_warning,
+        reader.field_warning,
     )
 
 
-class _Reading:
+class _HistoryReader:
     """Replays the parts of a window that a query needs, and collects what the user should know.
 
     Call either `read_all` or `read_writers`, once. `notes`, `warnings` and `field_warning` then hold the
@@ -150,16 +152,16 @@ class _Reading:
         """Read the changes of all writers, beginning with those of a restore that undid the start."""
         start, restore, first, last, span, *_ = self._window
         selection = self._query.selection
-        tracer = _Tracer(selection, self._query.filter, self._consume, self._consume_jobs, self._names)
+        builder = ChangeBuilder(selection, self._query.filter, self._consume, self._consume_jobs, self._names)
         if restore is not None:
             for row, before, after in _undone_rows(self._planner, self._reader, start, first, selection):
-                if _differ(before, after):
+                if states_differ(before, after):
                     index, time_ns = restore.base_index, restore.time_ns
-                    tracer.offer([Change(*row, before, after, "restored", 1, index, time_ns)], [])
+                    builder.offer([Change(*row, before, after, "restored", 1, index, time_ns)], [])
         spans = (
             [span] if span else spans_of_row(self._reader, self._planner.backups, first, last, *selection.row)
         )
-        last_rows = self._replay(spans, selection, tracer)
+        last_rows = self._replay(spans, selection, builder)
         self.notes += selection.notes(last_rows)
 
         if warning := self._earlier.warning():
@@ -174,9 +176,9 @@ class _Reading:
         A fast pass over the log (runs.py) shows when they wrote, so only that part is replayed.
         """
         window, query = self._window, self._query
-        is_whole = query.selection.has_all_rows and query.filter.accepts_all
+        wants_all_writes = query.selection.has_all_rows and query.filter.accepts_all
         runs, self.warnings = select_runs(
-            count_runs(window, self._names, self._steps.counting, with_jobs=is_whole),
+            count_runs(window, self._names, self._steps.counting, with_jobs=wants_all_writes),
             query.filter.writers,
             query.selection.tables,
             self._names,
@@ -197,25 +199,25 @@ class _Reading:
         lineage = window.last.path.cut.history
         first = self._planner.at(lineage, min(attempts.since for attempts in runs.values()))
         last = self._planner.at(lineage, max(attempts.until for attempts in runs.values()))
-        selection = query.selection.written_by(self._names.sessions_of(runs), with_jobs=is_whole)
-        tracer = _Tracer(selection, query.filter, self._consume, self._consume_jobs, self._names)
-        self._replay([Span.between(first, last)], selection, tracer)
-        if not tracer.accepted and not tracer.rejected:
+        selection = query.selection.written_by(self._names.sessions_of(runs), with_jobs=wants_all_writes)
+        builder = ChangeBuilder(selection, query.filter, self._consume, self._consume_jobs, self._names)
+        self._replay([Span.between(first, last)], selection, builder)
+        if not builder.accepted and not builder.rejected:
             self.notes.append("the selected writers changed none of the selected rows in this window")
 
-    def _replay(self, spans: list[Span], selection: Selection, tracer: _Tracer) -> View:
-        """Replay the spans through the tracer, and return the rows at the end of the last span."""
-        observer = Observer(selection.is_concerned, tracer.observe)
+    def _replay(self, spans: list[Span], selection: Selection, builder: ChangeBuilder) -> View:
+        """Replay the spans through the builder, and return the rows at the end of the last span."""
+        observer = Observer(selection.is_concerned, builder.observe)
         replays = replay_spans(self._reader, spans, observer, self._steps.replaying, selection)
         # The replays are lazy. Run them all, and keep only the last result.
         [(_, last_rows)] = islice(replays, len(spans) - 1, None)
 
-        if tracer.rejected and not tracer.accepted:
-            self.notes.append(tracer.explain_rejections())
+        if builder.rejected and not builder.accepted:
+            self.notes.append(builder.explain_rejections())
         return last_rows
 
 
-class _Tracer:
+class ChangeBuilder:
     """Turns replayed entries into changes, and passes on those that the filter accepts.
 
     `accepted` and `rejected` count the changes that the filter has seen.
@@ -224,7 +226,7 @@ class _Tracer:
     def __init__(
         self,
         selection: Selection,
-        wanted: Filter,
+        change_filter: Filter,
         consume: Consumer,
         consume_jobs: JobConsumer | None,
         names: Names,
@@ -232,17 +234,17 @@ class _Tracer:
         self.accepted = 0
         self.rejected = 0
         self._selection = selection
-        self._filter = wanted
+        self._filter = change_filter
         self._names = names
         self._consume = consume
         self._consume_jobs = consume_jobs
-        self._records = _ExpiryRecords()
+        self._expiry_records = _ExpiryRecords()
         self._rejected_fields: set[str] = set()
 
     def observe(self, entry: AppliedEntry) -> None:
         """Pass the selected changes and the jobs of one entry to the consumers."""
         # The history of one row skips parts of the log, so it does not see every expiry record.
-        may_expire = self._selection.key is not None or self._records.may_exist(entry)
+        may_expire = self._selection.key is not None or self._expiry_records.may_exist(entry)
         if not self._selection.has_session(entry.session):
             return
 
@@ -264,31 +266,31 @@ class _Tracer:
         elif self._filter.writers:
             return []
 
-        earlier = entry.before_many(Wanted(row_key(*rows[0]), row_key(*rows[-1]), len(rows)))
+        lookup_before = entry.before_many(Wanted(row_key(*rows[0]), row_key(*rows[-1]), len(rows)))
         changes = []
         for row in rows:
             table, key = row
             write = written.pop(row)
-            before = read_state(earlier, entry.history, table, key, may_expire)
+            before = read_state(lookup_before, entry.history, table, key, may_expire)
             if write is Write.PUT_EXPIRY:
                 after = read_state(entry.after, entry.history, table, key)
             else:
                 after = RowState(*entry.written[row_key(table, key)]) if write is Write.PUT else RowState()
-            if _differ(before, after):
+            if states_differ(before, after):
                 kind = "expired" if write is Write.EXPIRE else kind_between(before, after)
                 changes.append(Change(table, key, before, after, kind, 1, entry.index, entry.time_ns, writer))
 
         # Only the unselected rows are left in `written`.
         return self.offer(changes, [table for table, _ in written]) if changes else []
 
-    def offer(self, changes: list[Change], others: list[str]) -> list[Change]:
+    def offer(self, changes: list[Change], other_tables: list[str]) -> list[Change]:
         """Pass on the changes that the filter accepts, and return them.
 
-        `others` has the table of each other row that the entry wrote. Those of rejected changes are appended.
+        `other_tables` has the table of each other row that the entry wrote. Those of rejected changes are appended.
         """
         if self._filter.accepts_all:
             self.accepted += len(changes)
-            self._consume(changes, others)
+            self._consume(changes, other_tables)
             return changes
 
         selected = []
@@ -296,11 +298,11 @@ class _Tracer:
             if self._filter.accepts(change):
                 selected.append(change)
             else:
-                others.append(change.table)
+                other_tables.append(change.table)
                 self._reject(change)
         if selected:
             self.accepted += len(selected)
-            self._consume(selected, others)
+            self._consume(selected, other_tables)
         return selected
 
     def _reject(self, change: Change) -> None:
@@ -313,11 +315,13 @@ class _Tracer:
 
     def explain_rejections(self) -> str:
         """Return the note for a filter that has accepted nothing."""
-        field, others = self._filter.field, sorted(self._rejected_fields)
-        if field is None or field in others:
+        field, changed = self._filter.field, sorted(self._rejected_fields)
+        if field is None or field in changed:
             return f"the filter matches none of the changes in this window ({self.rejected:,})"
 
-        names = ", ".join(map(repr, others[:FIELDS_NAMED])) + (", ..." if len(others) > FIELDS_NAMED else "")
+        names = ", ".join(map(repr, changed[:FIELDS_NAMED])) + (
+            ", ..." if len(changed) > FIELDS_NAMED else ""
+        )
         return (
             f"no update changed the top-level field {field!r} in this window; "
             f"the fields that changed are: {names or 'none'}"
@@ -331,7 +335,7 @@ class _ExpiryRecords:
     """
 
     def __init__(self) -> None:
-        self._rows = 0
+        self._rows_seen = 0
         self._exist: bool | None = None  # None while unknown
 
     def may_exist(self, entry: AppliedEntry) -> bool:
@@ -342,20 +346,20 @@ class _ExpiryRecords:
         if self._exist:
             return True
         for address in entry.written:
-            if address.startswith(_RECORDS):
+            if address.startswith(_EXPIRY_PREFIX):
                 self._exist = True
                 return True
 
         # The replay has written no record so far, but the state at its start may have some.
         if self._exist is None:
-            self._rows += len(entry.written)
-            if self._rows < _ROWS_WORTH_A_SCAN:
+            self._rows_seen += len(entry.written)
+            if self._rows_seen < _ROWS_WORTH_A_SCAN:
                 return True
-            self._exist = bool(entry.start.scan(_RECORDS, table_end(EXPIRY_TABLE), limit=1))
+            self._exist = bool(entry.start.scan(_EXPIRY_PREFIX, table_end(EXPIRY_TABLE), limit=1))
         return self._exist
 
 
-def _differ(before: RowState, after: RowState) -> bool:
+def states_differ(before: RowState, after: RowState) -> bool:
     return before.revision != after.revision or before.content != after.content
 
 
@@ -375,6 +379,6 @@ def _undone_rows(
     )
     before = read_state(old.get, first.path.cut.history, *selection.row)
     after = read_state(new.get, restored.path.cut.history, *selection.row)
-    if _differ(before, after):
+    if states_differ(before, after):
         selection.among([selection.row])  # The row existed, so its key is not mistyped.
     yield selection.row, before, after

@@ -14,7 +14,7 @@ from neumann.format.job_rows import DUE, FAILED, TAKEN, is_timer
 from neumann.format.tuple_keys import split_key
 from neumann.storage.machine.apply import Rows
 
-_TABLES = tuple(row_key(table, "") for table in (DUE, TAKEN, FAILED))
+_JOB_TABLE_PREFIXES = tuple(row_key(table, "") for table in (DUE, TAKEN, FAILED))
 
 
 def is_waiting_job(table: str, key: str) -> bool:
@@ -23,7 +23,7 @@ def is_waiting_job(table: str, key: str) -> bool:
 
 def jobs_in(written: Rows) -> JobCounts | None:
     """Count the jobs that an entry added and finished, or return None if it wrote no table of jobs."""
-    addresses = [address for address in written if address.startswith(_TABLES)]
+    addresses = [address for address in written if address.startswith(_JOB_TABLE_PREFIXES)]
     if not addresses:
         return None
 

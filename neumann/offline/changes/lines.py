@@ -73,7 +73,7 @@ def change_line(change: RowChange) -> str:
     }
     if isinstance(change, PendingChange):
         fields["pending"] = True
-    return _line(fields)
+    return _encode_line(fields)
 
 
 def committed_line(pending_line: str, index: int) -> str:
@@ -83,10 +83,10 @@ def committed_line(pending_line: str, index: int) -> str:
     fields["index"] = index
     if fields["after"] is not None:
         fields["after"]["revision"] = index
-    return _line(fields)
+    return _encode_line(fields)
 
 
-def _line(fields: _ChangeJson) -> str:
+def _encode_line(fields: _ChangeJson) -> str:
     # The spaces after colons and commas are for scripts that select lines with grep.
     return json.format(json.encode(fields), indent=0).decode()
 
@@ -106,7 +106,7 @@ def read_changes(lines: Iterable[bytes], name: str, *, may_be_torn: bool = False
             continue
 
         try:
-            yield _change(values.parse(line))
+            yield _parse_change(values.parse(line))
         except BadInput as error:
             if may_be_torn and not line.endswith((b"\n", b"\r")):
                 return
@@ -146,11 +146,11 @@ def _side_json(row: Row | None, expires_ns: int | None) -> _SideJson | None:
     return fields
 
 
-def _change(fields: Any) -> RowChange:
-    table = _field(fields, "table", str)
-    key = _field(fields, "key", str)
-    before, before_expires_ns = _side(table, key, _field(fields, "before", dict | None))
-    after, after_expires_ns = _side(table, key, _field(fields, "after", dict | None))
+def _parse_change(fields: Any) -> RowChange:
+    table = _required(fields, "table", str)
+    key = _required(fields, "key", str)
+    before, before_expires_ns = _parse_side(table, key, _required(fields, "before", dict | None))
+    after, after_expires_ns = _parse_side(table, key, _required(fields, "after", dict | None))
 
     change = _class_of(fields)(
         table,
@@ -159,14 +159,14 @@ def _change(fields: Any) -> RowChange:
         after,
         before_expires_ns,
         after_expires_ns,
-        cluster_id=_field(fields, "cluster_id", str),
-        writes=_field(fields, "writes", int),
-        index=_field(fields, "index", int),
-        time_ns=parse_time(_field(fields, "time", str)),
-        before_postponed_ns=_field(fields, "before_postponed_ns", int),
+        cluster_id=_required(fields, "cluster_id", str),
+        writes=_required(fields, "writes", int),
+        index=_required(fields, "index", int),
+        time_ns=parse_time(_required(fields, "time", str)),
+        before_postponed_ns=_required(fields, "before_postponed_ns", int),
     )
     if fields.get("writer") is not None:
-        change.writer = _field(fields, "writer", str)
+        change.writer = _required(fields, "writer", str)
     return change
 
 
@@ -186,26 +186,28 @@ def _class_of(fields: dict[str, Any]) -> type[RowChange]:
     return RowChange
 
 
-def _side(table: str, key: str, fields: Any) -> tuple[Row | None, int | None]:
+def _parse_side(table: str, key: str, fields: Any) -> tuple[Row | None, int | None]:
     """Parse `before` or `after` into the row and its expiry time. Both are None for an absent row."""
     if fields is None:
         return None, None
 
-    value = _field(fields, "value", object)
+    value = _required(fields, "value", object)
     packed = values.from_json(exact_numbers.repaired(value, fields.get("exact_numbers", [])))
-    revision = _field(fields, "revision", int)
-    time_ns = parse_time(_field(fields, "time", str))
-    expires = _field(fields, "expires", str | None)
+    revision = _required(fields, "revision", int)
+    time_ns = parse_time(_required(fields, "time", str))
+    expires = _required(fields, "expires", str | None)
     return row_of(table, key, (packed, revision, time_ns)), None if expires is None else parse_time(expires)
 
 
-def _field(fields: object, name: str, kind: Any) -> Any:
+def _required(fields: object, name: str, expected_type: Any) -> Any:
     """Return a field of a JSON object. Raises BadInput if it is missing or has the wrong type.
 
     No field has a default, because a revert would take a missing `before` as a reason to delete the row.
     """
     if not isinstance(fields, dict) or name not in fields:
         raise BadInput(f"the field {name} is missing")
-    if not isinstance(fields[name], kind) or (kind is int and isinstance(fields[name], bool)):
+    if not isinstance(fields[name], expected_type) or (
+        expected_type is int and isinstance(fields[name], bool)
+    ):
         raise BadInput(f"the field {name} has the wrong type")
     return fields[name]

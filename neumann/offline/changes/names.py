@@ -42,7 +42,7 @@ class Names:
         self.unreadable: set[int] = set()
         self._catalog = catalog
         self._writers = {0: Writer(UNNAMED, 0)}
-        self._used: dict[str, set[int]] = {}
+        self._sessions_by_segment: dict[str, set[int]] = {}
 
     def add(self, session: int, writer: Writer) -> None:
         """Record the writer of a session, unless it already has one."""
@@ -52,7 +52,7 @@ class Names:
         """Return the writer of a session that was used on this timeline."""
         if session not in self._writers:
             try:
-                is_certain = self._search(session, timeline)
+                is_certain = self._search_name(session, timeline)
             except (ColdObject, Corrupt, FileNotFoundError):  # Log before the window must not stop a repair.
                 is_certain = False
             if not is_certain:
@@ -64,7 +64,7 @@ class Names:
         """Return the sessions of these writers, among those that were looked up or added."""
         return {session for session, writer in self._writers.items() if writer in writers}
 
-    def _search(self, session: int, timeline: Timeline) -> bool:
+    def _search_name(self, session: int, timeline: Timeline) -> bool:
         """Read the log from the opening of a session to its name or its first use, which soon follow.
 
         Returns False if a part of that log is missing, so that the name may have been missed.
@@ -75,7 +75,7 @@ class Names:
             if segment is None:
                 continue
             last_index = self._catalog.scan(segment, bodies=True).last.index
-            used = self._read(segment, last_index)
+            used = self._read_segment(segment, last_index)
 
             if session in self._writers:
                 return True
@@ -86,9 +86,9 @@ class Names:
             reached = max(reached, last_index)
         return False
 
-    def _read(self, segment: SegmentFile, last_index: int) -> set[int]:
+    def _read_segment(self, segment: SegmentFile, last_index: int) -> set[int]:
         """Record the names in a segment, and return the sessions that it uses. Each segment is read once."""
-        if segment.path not in self._used:
+        if segment.path not in self._sessions_by_segment:
             used = set()
             for _, _, command in commands_in(
                 self._catalog, LogPart(segment, 0, segment.previous.index, last_index)
@@ -97,5 +97,5 @@ class Names:
                     used.add(session)
                 elif naming := read_naming(command):
                     self.add(*naming)
-            self._used[segment.path] = used
-        return self._used[segment.path]
+            self._sessions_by_segment[segment.path] = used
+        return self._sessions_by_segment[segment.path]

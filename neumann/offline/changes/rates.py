@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from neumann.format.times import NS_PER_S
 
-_SHARP = 5.0
+_SHARP_FACTOR = 5.0
 """The factor by which a mean must change."""
 _SEARCHES_MAX = 32
 """Limits the time for a series that consists of nothing but bursts. The clearest ones are cut first."""
@@ -37,7 +37,7 @@ _SLOW_ENTRIES_MIN = 8
 """This many entries show a slower rate, even if they take less time than a pause."""
 _STRAY_ENTRIES_MAX = 3
 """Other clients may write this many entries between two batches of a job."""
-_RUN_MIN = 16
+_STREAK_MIN = 16
 """This many consecutive entries with the same values attract a nearby cut to their edge."""
 _REFINEMENTS_MAX = 5
 _PENALTY_MIN = 4.0
@@ -64,22 +64,22 @@ class _Cut(NamedTuple):
     positions: list[int]
 
 
-def steady_parts(times_ns: Sequence[int], sizes: Sequence[int], marks: Sequence[int]) -> list[range]:
+def steady_parts(times_ns: Sequence[int], sizes: Sequence[int], value_hashes: Sequence[int]) -> list[range]:
     """Divide a series of entries into consecutive ranges of positions, each with a steady rate.
 
     Args:
         times_ns: The time of each entry.
         sizes: The number of rows of each entry.
-        marks: For each entry, a number that is equal for entries that wrote the same values.
+        value_hashes: For each entry, a number that is equal for entries that wrote the same values.
     """
-    series = _Series(times_ns, sizes)
+    finder = _CutFinder(times_ns, sizes)
     edges = {0, len(sizes)}
     # A heap of the cuts still to make, highest gain first. Each includes the ends of the range that it
     # divides.
     candidates: list[tuple[float, list[int]]] = []
 
     def search(start: int, stop: int) -> None:
-        if cut := series.best_cut(start, stop):
+        if cut := finder.best_cut(start, stop):
             heapq.heappush(candidates, (-cut.gain, [start, *cut.positions, stop]))
 
     search(0, len(sizes))
@@ -87,33 +87,33 @@ def steady_parts(times_ns: Sequence[int], sizes: Sequence[int], marks: Sequence[
         if not candidates:
             break
         _, positions = heapq.heappop(candidates)
-        edges.update(_outside_run(marks, position) for position in positions[1:-1])
+        edges.update(_snap_to_streak(value_hashes, position) for position in positions[1:-1])
         for start, stop in pairwise(positions):
             search(start, stop)
     return [range(start, stop) for start, stop in pairwise(sorted(edges))]
 
 
-def _outside_run(marks: Sequence[int], position: int) -> int:
-    """Return the position of a cut, moved to the edge of a long run of equal values if it is near one.
+def _snap_to_streak(value_hashes: Sequence[int], position: int) -> int:
+    """Return the position of a cut, moved to the edge of a nearby long streak of equal values, if any.
 
     Time cannot tell whether a late entry still belongs to an incident, but its values can.
     """
-    mark = marks[position]
-    before = _leading(mark, reversed(marks[max(0, position - _RUN_MIN) : position]))
-    after = _leading(mark, marks[position : position + _RUN_MIN])
+    value_hash = value_hashes[position]
+    before = _count_leading(value_hash, reversed(value_hashes[max(0, position - _STREAK_MIN) : position]))
+    after = _count_leading(value_hash, value_hashes[position : position + _STREAK_MIN])
 
-    if before < after == _RUN_MIN and before < position:
+    if before < after == _STREAK_MIN and before < position:
         return position - before
-    if after < before == _RUN_MIN and position + after < len(marks):
+    if after < before == _STREAK_MIN and position + after < len(value_hashes):
         return position + after
     return position
 
 
-def _leading(mark: int, marks: Iterable[int]) -> int:
-    return sum(1 for _ in takewhile(lambda other: other == mark, marks))
+def _count_leading(value_hash: int, value_hashes: Iterable[int]) -> int:
+    return sum(1 for _ in takewhile(lambda other: other == value_hash, value_hashes))
 
 
-class _Series:
+class _CutFinder:
     """Searches the sizes and gaps of a series for cuts. Gap `i` follows entry `i`."""
 
     def __init__(self, times_ns: Sequence[int], sizes: Sequence[int]) -> None:
@@ -139,12 +139,12 @@ class _Series:
     def _cuts_by_size(self, start: int, stop: int) -> list[_Cut]:
         """Return the cuts around entries that are much larger or smaller than the others."""
         sizes = self._sizes[start:stop]
-        if max(sizes) < _SHARP * min(sizes):
+        if max(sizes) < _SHARP_FACTOR * min(sizes):
             return []
 
         cuts = []
-        for span in _deviations(sizes):
-            if span.gain < _chance(len(sizes)) - 2:  # Sizes vary far less than the model allows.
+        for span in _deviating_spans(sizes):
+            if span.gain < _chance_gain(len(sizes)) - 2:  # Sizes vary far less than the model allows.
                 continue
 
             first, after = start + span.start, start + span.stop
@@ -179,7 +179,7 @@ class _Series:
             return [_Cut(0, [start + 1])] if gaps[0] >= _PAUSE_NS else []
 
         cuts = []
-        for span in _deviations(gaps):
+        for span in _deviating_spans(gaps):
             length = span.stop - span.start
             if span.inside < span.outside:  # A burst has the entries at the ends of its gaps.
                 positions = [start + span.start, start + span.stop + 1]
@@ -190,7 +190,7 @@ class _Series:
                 positions = [start + span.start + 1] if span.start else []
                 positions += [start + span.stop] if span.stop < len(gaps) else []
                 if length * span.inside >= _PAUSE_NS:
-                    is_clear = span.gain >= _chance(len(gaps))
+                    is_clear = span.gain >= _chance_gain(len(gaps))
                 else:
                     is_clear = len(positions) == 1 and length >= _SLOW_ENTRIES_MIN and _stands_out(gaps, span)
             if is_clear:
@@ -198,7 +198,7 @@ class _Series:
         return cuts
 
 
-def _chance(count: int) -> float:
+def _chance_gain(count: int) -> float:
     """Return a gain that a steady series of `count` values rarely reaches by chance."""
     return 4 + 1.5 * log(count)
 
@@ -211,24 +211,24 @@ def _stands_out(values: Sequence[int], span: _Span) -> bool:
     others = values[: span.start], values[span.stop :]
     squares = sum((value / span.outside - 1) ** 2 for part in others for value in part)
     dispersion = squares / sum(map(len, others))
-    return span.gain >= _chance(len(values)) * max(1, dispersion)
+    return span.gain >= _chance_gain(len(values)) * max(1, dispersion)
 
 
-def _deviations(values: Sequence[int]) -> list[_Span]:
+def _deviating_spans(values: Sequence[int]) -> list[_Span]:
     """Return the likeliest span of larger values and that of smaller ones, if they differ sharply."""
     mean = sum(values) / len(values)
     spans = []
-    for guess in (mean * _SHARP, mean / _SHARP):
+    for guess in (mean * _SHARP_FACTOR, mean / _SHARP_FACTOR):
         # Start with a guess of the span's mean, and repeat with the means found until the span settles.
         span = _likeliest_span(values, guess, mean)
         for _ in range(_REFINEMENTS_MAX):
             if span is None:
                 break
-            rough, span = span, _likeliest_span(values, span.inside, span.outside)
-            if span == rough:
+            previous, span = span, _likeliest_span(values, span.inside, span.outside)
+            if span == previous:
                 break
 
-        if span and max(span.inside, span.outside) >= _SHARP * min(span.inside, span.outside):
+        if span and max(span.inside, span.outside) >= _SHARP_FACTOR * min(span.inside, span.outside):
             spans.append(span)
     return spans
 

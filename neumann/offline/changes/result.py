@@ -124,7 +124,7 @@ class _SpooledSource:
 
     def read_next(self) -> Change:
         if self._changes is None:
-            raise _closed()
+            raise _closed_error()
         change = next(self._unread)
         self._yielded += 1
         return change
@@ -132,7 +132,7 @@ class _SpooledSource:
     def remaining(self, *, consume: bool) -> Iterator[Change]:
         """Return the unread changes. With `consume`, they count as read from now on."""
         if self._changes is None:
-            raise _closed()
+            raise _closed_error()
         if self.is_used_up:
             raise BadInput(
                 "these changes have already been read to their end; nothing was written",
@@ -147,12 +147,12 @@ class _SpooledSource:
 
     def splits(self, kept: Iterable[Kept]) -> SplitTransactions:
         if self._transactions is None:
-            raise _closed()
+            raise _closed_error()
         return self._transactions.splits(kept)
 
     def jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
         if self._transactions is None:
-            raise _closed()
+            raise _closed_error()
         return self._transactions.jobs(left_out, with_separate=with_separate)
 
     def close(self) -> None:
@@ -162,5 +162,5 @@ class _SpooledSource:
         self._transactions = None
 
 
-def _closed() -> BadInput:
+def _closed_error() -> BadInput:
     return BadInput("these changes are closed", remedy="read them inside the `with` block")

@@ -130,21 +130,21 @@ def _writes_of(command: Any, with_jobs: bool) -> tuple[int, list[tuple[int, str]
 
         # HOT PATH. This runs for every entry of the window, so it saves the call of `operations_of`.
         rows = value if op == BATCH else [(op, table, key, condition, value)]
-        has_records = False
+        has_expiry_records = False
         for op, table, key, _, _ in rows:
             is_job = with_jobs and op == PUT and is_waiting_job(table, key)
             if is_job or (op in (PUT, DELETE) and not is_internal_table(table)):
                 writes.append((op, table))
-            has_records |= table == EXPIRY_TABLE and op != CHECK
-        if has_records:
-            writes += _writes_of_records(rows)
+            has_expiry_records |= table == EXPIRY_TABLE and op != CHECK
+        if has_expiry_records:
+            writes += _expiry_only_writes(rows)
         return int(session), writes
     except (AttributeError, TypeError, ValueError):
         # A command that cannot be decoded changed nothing (rule R3 in docs/internals/architecture.md).
         return 0, []
 
 
-def _writes_of_records(rows: Sequence[Operation]) -> list[tuple[int, str]]:
+def _expiry_only_writes(rows: Sequence[Operation]) -> list[tuple[int, str]]:
     """Return the writes of a batch that change only the expiry of a row, and not its value.
 
     An expiry is stored as a separate record in EXPIRY_TABLE. The removal of a record does not name its row,
@@ -176,29 +176,33 @@ def select_runs(
     selected: Runs = {}
     warnings = []
     for name in wanted:
-        matches = [one for one in runs if name == str(one) or selects_program(name, program_of(str(one)))]
+        matches = [run for run in runs if name == str(run) or selects_program(name, program_of(str(run)))]
         if not matches:
-            raise _unknown(name, runs, names, earlier)
+            raise _unknown_writer_error(name, runs, names, earlier)
 
-        matches = [one for one in matches if tables is None or any(map(runs[one].may_change, tables))]
-        if name == UNNAMED and any(one.run for one in matches):
-            programs = sorted({program_of(str(one)) for one in matches})
+        matches = [run for run in matches if tables is None or any(map(runs[run].may_change, tables))]
+        if name == UNNAMED and any(run.run for run in matches):
+            programs = sorted({program_of(str(run)) for run in matches})
             warnings.append(
-                f"{UNNAMED} includes the HTTP clients that sent no name, and selects: {_listed(programs)}"
+                f"{UNNAMED} includes the HTTP clients that sent no name, and selects: {_join_names(programs)}"
             )
         elif len(matches) > 1:
-            warnings.append(f"{name} matches {len(matches):,} runs, and all are selected: {_listed(matches)}")
+            warnings.append(
+                f"{name} matches {len(matches):,} runs, and all are selected: {_join_names(matches)}"
+            )
         selected |= {writer: runs[writer] for writer in matches}
     return selected, warnings
 
 
 def warn_of_earlier_runs(writers: Iterable[Writer], earlier: EarlierLog) -> list[str]:
     """Return a warning if any run may have written before the window."""
-    begun = [one for one in writers if one.run and _first_possible_write(one) <= earlier.start_index]
+    begun = [
+        writer for writer in writers if writer.run and _first_possible_write(writer) <= earlier.start_index
+    ]
     if not begun or earlier.is_excluded:
         return []
     advice = earlier.advice(min(writer.run for writer in begun)) or "the repository has no older log"
-    return [f"{_listed(begun)} began before this window; {advice}"]
+    return [f"{_join_names(begun)} began before this window; {advice}"]
 
 
 def _first_possible_write(writer: Writer) -> int:
@@ -212,38 +216,38 @@ def warn_of_unreadable_names(names: Names) -> list[str]:
         return []
     unnamed = [Writer(UNNAMED, session) for session in sorted(names.unreadable)]
     return [
-        f"the names of {_listed(unnamed)} could not be read, because their log has expired, is corrupt or is "
+        f"the names of {_join_names(unnamed)} could not be read, because their log has expired, is corrupt or is "
         "in cold storage; the name of a program does not select them"
     ]
 
 
-def _unknown(name: str, runs: Runs, names: Names, earlier: EarlierLog) -> BadInput:
+def _unknown_writer_error(name: str, runs: Runs, names: Names, earlier: EarlierLog) -> BadInput:
     """Build the error for a name that matches no run. It lists the known writers, most similar first."""
     program, _, run = name.partition(":")
-    known = [str(writer) for writer in runs]
-    if len(known) > _NAMES_LISTED:
-        known = list({program_of(str(writer)): None for writer in runs})
-    known = difflib.get_close_matches(program, known, n=len(known) or 1, cutoff=0)
+    known_names = [str(writer) for writer in runs]
+    if len(known_names) > _NAMES_LISTED:
+        known_names = list({program_of(str(writer)): None for writer in runs})
+    known_names = difflib.get_close_matches(program, known_names, n=len(known_names) or 1, cutoff=0)
 
-    number = int(run) if run.isdecimal() and len(run) <= 20 else 0
-    choices = _listed([exact_selector(one) for one in known]) or "none"
+    run_id = int(run) if run.isdecimal() and len(run) <= 20 else 0
+    choices = _join_names([exact_selector(known_name) for known_name in known_names]) or "none"
     problem = f"{name!r:.140} wrote nothing in this window, whose writers are: {choices}"
     remedy = "choose one that neumann-admin history lists"
 
     # No session of a run is older than the run.
-    lost = [Writer(UNNAMED, session) for session in sorted(names.unreadable) if session >= number]
-    if lost:
+    unreadable = [Writer(UNNAMED, session) for session in sorted(names.unreadable) if session >= run_id]
+    if unreadable:
         problem = (
             f"{name!r:.140} is not among the known names in this window, but it may be one of the sessions "
-            f"whose names are in log that has expired, is corrupt or is in cold storage: {_listed(lost)}"
+            f"whose names are in log that has expired, is corrupt or is in cold storage: {_join_names(unreadable)}"
         )
-        remedy = f"see what they changed, as with history --writer {lost[0]}"
+        remedy = f"see what they changed, as with history --writer {unreadable[0]}"
 
-    if advice := earlier.advice(number):
+    if advice := earlier.advice(run_id):
         remedy += f"; {advice}"
-    return BadInput(problem, remedy=remedy, detail={"writers": known})
+    return BadInput(problem, remedy=remedy, detail={"writers": known_names})
 
 
-def _listed(names: Sequence[object]) -> str:
+def _join_names(names: Sequence[object]) -> str:
     more = len(names) - _NAMES_LISTED
     return ", ".join(map(str, names[:_NAMES_LISTED])) + (f" and {more:,} more" if more > 0 else "")

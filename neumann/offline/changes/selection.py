@@ -25,7 +25,7 @@ from neumann.storage.store.view import View, scan_range
 RowName = tuple[str, str]
 """A table and a key."""
 
-_RECORDS = row_key(EXPIRY_TABLE, "")
+_EXPIRY_PREFIX = row_key(EXPIRY_TABLE, "")
 
 
 class Write(Enum):
@@ -43,16 +43,16 @@ class Write(Enum):
 def written_rows(entry: AppliedEntry) -> dict[RowName, Write]:
     """Return each row of a user's table whose value or expiry the entry writes."""
     rows = {}
-    with_record = []
+    expiry_writes = []
     for address, (packed, _, _) in entry.written.items():
         row = split_row_key(address)
         if not is_internal_table(row[0]):
             rows[row] = Write.DELETE if packed is None else Write.PUT
         elif row[0] == EXPIRY_TABLE and (owner := _owner_of_record(entry, address, packed)):
-            with_record.append((owner, packed is None))
+            expiry_writes.append((owner, packed is None))
 
     # A write of an expiry record changes what the entry means for the record's row.
-    for row, is_removed in with_record:
+    for row, is_removed in expiry_writes:
         if rows.get(row) is Write.DELETE:
             rows[row] = Write.EXPIRE if is_removed else Write.DELETE
         elif not is_internal_table(row[0]):
@@ -87,7 +87,7 @@ class Selection:
             raise BadInput(
                 f"tables must be a list of names, not {tables!r}", remedy='write tables=["orders"]'
             )
-        self.tables = None if tables is None else sorted(set(map(_user_table, tables)))
+        self.tables = None if tables is None else sorted(set(map(_checked_user_table, tables)))
         self.key = None if key is None else text("key", key)
         if key is not None and len(self.tables or ()) != 1:
             raise BadInput("a key needs exactly one table", remedy="name the table of that row")
@@ -95,13 +95,13 @@ class Selection:
         self.sessions: set[int] | None = None
         self.has_jobs = False
         self._prefix = text("prefix", prefix)
-        self._seen: set[str] = set()
+        self._seen_tables: set[str] = set()
 
         # What `is_concerned` looks for: exact addresses if there is a key, and otherwise prefixes.
         if self.tables is None:
             self._addresses: tuple[str, ...] = ("",)
         elif key is None:
-            self._addresses = (*(row_key(table, prefix) for table in self.tables), _RECORDS)
+            self._addresses = (*(row_key(table, prefix) for table in self.tables), _EXPIRY_PREFIX)
         else:
             self._addresses = row_key(*self.row), record_address(*self.row)
 
@@ -118,10 +118,10 @@ class Selection:
 
     def written_by(self, sessions: set[int], *, with_jobs: bool) -> Selection:
         """Return this selection, limited to the writes of these sessions. `with_jobs` adds their new jobs."""
-        part = Selection(self.tables, self._prefix, self.key)
-        part.sessions = sessions
-        part.has_jobs = with_jobs
-        return part
+        narrowed = Selection(self.tables, self._prefix, self.key)
+        narrowed.sessions = sessions
+        narrowed.has_jobs = with_jobs
+        return narrowed
 
     def has_session(self, session: int) -> bool:
         """Return whether the writes of this session are selected. 0 stands for those without one."""
@@ -141,7 +141,7 @@ class Selection:
     def among(self, written: Iterable[RowName]) -> list[RowName]:
         """Return the selected ones of these written rows, and remember that their tables exist."""
         rows = [row for row in written if self.has(*row)]
-        self._seen.update([table for table, _ in rows])
+        self._seen_tables.update([table for table, _ in rows])
         return rows
 
     def notes(self, end: View) -> list[str]:
@@ -150,21 +150,21 @@ class Selection:
         A row counts if `among` has seen it in the log, or if it is in `end`, the last state of that log.
         """
         if self.tables is None:
-            if self._seen or not self._prefix:
+            if self._seen_tables or not self._prefix:
                 return []
-            return self._missing_key(end, _user_tables(end), "any table")
+            return self._missing_key_notes(end, _user_tables(end), "any table")
 
         notes = []
         for table in self.tables:
-            if table in self._seen:
+            if table in self._seen_tables:
                 continue
             if _first_key(end, table) is None:
-                notes.append(_missing_table(table, _user_tables(end)))
+                notes.append(_missing_table_note(table, _user_tables(end)))
             else:
-                notes += self._missing_key(end, [table], f"the table {table!r}")
+                notes += self._missing_key_notes(end, [table], f"the table {table!r}")
         return notes
 
-    def _missing_key(self, end: View, tables: list[str], where: str) -> list[str]:
+    def _missing_key_notes(self, end: View, tables: list[str], where: str) -> list[str]:
         """Return a note if none of `tables` has the key or prefix. `where` names them in the note."""
         given = self._prefix if self.key is None else self.key
         for table in tables:
@@ -179,7 +179,7 @@ class Selection:
         return [note]
 
 
-def _user_table(table: str) -> str:
+def _checked_user_table(table: str) -> str:
     if is_internal_table(text("table", table)):
         raise BadInput(f"{table} is an internal table", remedy="neumann-admin wal-search lists its writes")
     return table
@@ -202,6 +202,6 @@ def _is_tuple_key(key: str | None) -> bool:
         return False
 
 
-def _missing_table(table: str, known: list[str]) -> str:
+def _missing_table_note(table: str, known: list[str]) -> str:
     note = f"the table {table!r} has no rows in this window"
     return f"{note}; {hint(table, list(map(repr, known)))}" if known else note

@@ -46,14 +46,15 @@ def spans_of_row(
     base = first.path.snapshot
     start_index = first.path.cut.index
     end = position_of(last)
-    own = on_lineage(backups, timelines.stretches(last.path.cut.history))
+    lineage_backups = on_lineage(backups, timelines.stretches(last.path.cut.history))
     between = sorted(
-        (one for one in own if base.position <= one.position <= end), key=lambda one: one.position
+        (backup for backup in lineage_backups if base.position <= backup.position <= end),
+        key=lambda backup: backup.position,
     )
 
     # End a span where an unchanged interval begins, and start the next one at the backup that ends it.
     spans = []
-    for earlier, later in reversed(list(_unchanged(reader, between, table, key))):
+    for earlier, later in reversed(list(_unchanged_intervals(reader, between, table, key))):
         if start_index < earlier.manifest.point.index:
             spans.append(Span(last, base, start_index, earlier.position))
         base = later
@@ -61,7 +62,7 @@ def spans_of_row(
     return [*spans, Span(last, base, start_index, end)]
 
 
-def _unchanged(
+def _unchanged_intervals(
     reader: InPlaceReader, backups: list[Snapshot], table: str, key: str
 ) -> Iterator[tuple[Snapshot, Snapshot]]:
     """Yield the pairs of backups between which the row did not change, newest first.
@@ -71,15 +72,15 @@ def _unchanged(
     remaining = list(backups)
     while len(remaining) > 1:
         later = remaining.pop()
-        if (revisions := _revisions_in(reader, later, table, key)) is None:
+        if (new := _revisions_in(reader, later, table, key)) is None:
             continue
 
         # Try the oldest backup since the row's last write first. If it matches, those between are not opened.
         for number, earlier in enumerate(remaining):
-            if earlier.manifest.point.index < revisions.newest:
+            if earlier.manifest.point.index < new.newest:
                 continue
-            then = _revisions_in(reader, earlier, table, key)
-            if then is not None and (then.row, then.record) == (revisions.row, revisions.record):
+            old = _revisions_in(reader, earlier, table, key)
+            if old is not None and (old.row, old.record) == (new.row, new.record):
                 yield earlier, later
                 del remaining[number:]
                 break

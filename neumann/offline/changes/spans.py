@@ -38,12 +38,12 @@ class Span:
     """
 
     def __init__(self, last: Plan, base: Snapshot, start_index: int, end: Position) -> None:
-        number, end_index = end
+        stretch_number, end_index = end
         self._catalog = last.catalog
         self._base = base
         self._start_index = start_index
         self._stretches = timelines.stretches(last.path.cut.history)
-        self._history = self._stretches[number].history
+        self._history = self._stretches[stretch_number].history
 
         reach = follow_log(last.catalog, self._stretches, base, Stop(position=end), bodies=True)
         if not reach.complete:
@@ -111,7 +111,7 @@ def index_after_gaps(backups: Sequence[Snapshot], first: Plan, last: Plan) -> in
     stretches = timelines.stretches(last.path.cut.history)
     end = position_of(last)
     reached = first.path.cut.index
-    for backup in sorted(on_lineage(backups, stretches), key=lambda one: one.position):
+    for backup in sorted(on_lineage(backups, stretches), key=lambda snapshot: snapshot.position):
         index = backup.manifest.point.index
         if index > reached and backup.position <= end:
             reach = follow_log(last.catalog, stretches, backup, Stop(position=end), bodies=False)

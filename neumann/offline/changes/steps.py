@@ -29,16 +29,16 @@ Show = Callable[[str, int, int, float], None]
 def timed_steps(show: Show, interval_s: float) -> Steps:
     """Return callbacks that call `show` at most once in each interval."""
     began_s: dict[str, float] = {}
-    called_s = shown_s = monotonic_s()
+    last_report_s = last_shown_s = monotonic_s()
 
     def advance(title: str, done: int, total: int) -> None:
-        nonlocal called_s, shown_s
+        nonlocal last_report_s, last_shown_s
         # A pass is taken to begin at the last report before its own first one.
-        began_s.setdefault(title, called_s)
-        called_s = monotonic_s()
-        if called_s - shown_s >= interval_s:
-            shown_s = called_s
-            show(title, done, total, called_s - began_s[title])
+        began_s.setdefault(title, last_report_s)
+        last_report_s = monotonic_s()
+        if last_report_s - last_shown_s >= interval_s:
+            last_shown_s = last_report_s
+            show(title, done, total, last_report_s - began_s[title])
 
     return Steps(
         checking=partial(advance, "checking the log"),

@@ -50,7 +50,7 @@ _BURST_CHANGES_PER_S = 10
 """A period with at least this rate is a burst."""
 _TINY_SHARE = 0.05
 """A value with less than this share of a burst's changes may have repeated by chance."""
-_OUTSTANDING = 5
+_STANDOUT_FACTOR = 5
 """A value stands out if it is this many times as frequent as any value that is not listed."""
 
 
@@ -154,7 +154,7 @@ def summarize(
     writers, field = query.filter.writers, query.filter.field
     tally = Tally(writers) if field is None else FieldTally(writers, field)
     extent = read_history(env, files, query, tally.add, steps)
-    tally.finish()
+    tally.flush()
 
     omitted: list[Omitted] = []
     if isinstance(tally, FieldTally):
@@ -164,8 +164,8 @@ def summarize(
     buckets = _buckets(tally, extent)
 
     # Take samples from every group, and then thin them out evenly.
-    share = max(2, math.ceil(_SAMPLES / max(1, len(groups))))
-    samples = [one for group in groups for one in spread(group.samples, share)]
+    samples_per_group = max(2, math.ceil(_SAMPLES / max(1, len(groups))))
+    samples = [sample for group in groups for sample in spread(group.samples, samples_per_group)]
     samples.sort(key=lambda change: change.index)
 
     return Summary(
@@ -196,7 +196,7 @@ def revert_options(summary: Summary, group: Group) -> list[str]:
     if writer is None or kind == "expired" or any(not field or "\0" in field for field in fields):
         return []
 
-    words = _scope(group.since, group.until, [table], [writer])
+    words = _scope_options(group.since, group.until, [table], [writer])
     if (field := summary.filter.field) is not None:
         if group.usual and field not in summary.filter.where_fields:
             words += ["--where", condition_text(field, values.plain(group.usual[field]))]
@@ -211,11 +211,11 @@ def writer_options(summary: Summary) -> list[str]:
     writers, field = summary.filter.writers, summary.filter.field
     if not writers or not summary.changes:
         return []
-    words = _scope(summary.since.index, summary.until.index, summary.tables, writers)
+    words = _scope_options(summary.since.index, summary.until.index, summary.tables, writers)
     return words if field is None else [*words, "--field", field]
 
 
-def _scope(since: int, until: int, tables: Sequence[str], writers: Sequence[str]) -> list[str]:
+def _scope_options(since: int, until: int, tables: Sequence[str], writers: Sequence[str]) -> list[str]:
     bounds = ["--from", str(since), "--to", str(until)]
     return [*bounds, *_repeated("--table", tables), *_repeated("--writer", writers)]
 
@@ -240,13 +240,13 @@ class _Part(NamedTuple):
 
 
 def _largest_groups(
-    tally: Tally, extent: Extent, limit: int, is_chosen: bool
+    tally: Tally, extent: Extent, limit: int, has_both_bounds: bool
 ) -> tuple[list[Group], list[Omitted]]:
     """Return the `limit` groups with the most changes, oldest first, and the totals of all others."""
     parts = (
         _part_of(series, positions, extent.since)
         for series in tally.series()
-        for positions in _divide(series, extent, is_chosen)
+        for positions in _divide(series, extent, has_both_bounds)
     )
 
     # A min-heap keeps the largest parts so far. Among equals, the part that came last is dropped first.
@@ -265,7 +265,9 @@ def _largest_groups(
 
 def _groups_of_field(tally: FieldTally, extent: Extent, limit: int | None) -> list[Group]:
     """Return the groups of each program that updated the field, the busiest program first."""
-    programs = [(sum(one.sizes), _groups_of_program(one, tally, extent, limit)) for one in tally.series()]
+    programs = [
+        (sum(series.sizes), _groups_of_program(series, tally, extent, limit)) for series in tally.series()
+    ]
     return [group for _, groups in sorted(programs, key=lambda program: -program[0]) for group in groups]
 
 
@@ -273,7 +275,7 @@ def _groups_of_program(series: Series, tally: FieldTally, extent: Extent, limit:
     """Return the groups of one series: its frequent values, its periods, and, if needed, its total."""
     part = _part_of(series, range(len(series.indexes)), extent.since)
     whole = _group_of(part, tally, extent)._replace(usual={})
-    periods = [_part_of(series, one, extent.since) for one in _divide(series, extent, is_chosen=False)]
+    periods = [_part_of(series, one, extent.since) for one in _divide(series, extent, has_both_bounds=False)]
     repeated = tally.frequent_values(part.likeness)
     frequent = list(islice(repeated, limit)) if limit else _notable_values(repeated, periods)
 
@@ -299,12 +301,15 @@ def _groups_of_program(series: Series, tally: FieldTally, extent: Extent, limit:
 def _listed_periods(periods: Sequence[_Part], groups: Sequence[Group], limit: int) -> list[_Part]:
     """Return the largest periods, oldest first, except single changes and duplicates of `groups`."""
     shown = {(group.since + 1, group.until, group.changes) for group in groups}
-    new = (
-        one
-        for one in periods
-        if one.changes > 1 and (one.sampled[0], one.sampled[-1], one.changes) not in shown
+    candidates = (
+        period
+        for period in periods
+        if period.changes > 1 and (period.sampled[0], period.sampled[-1], period.changes) not in shown
     )
-    return sorted(heapq.nlargest(limit, new, key=lambda one: one.changes), key=lambda one: one.sampled[0])
+    return sorted(
+        heapq.nlargest(limit, candidates, key=lambda period: period.changes),
+        key=lambda period: period.sampled[0],
+    )
 
 
 def _notable_values(repeated: Iterator[FrequentValue], periods: Sequence[_Part]) -> list[FrequentValue]:
@@ -315,9 +320,9 @@ def _notable_values(repeated: Iterator[FrequentValue], periods: Sequence[_Part])
     # The most frequent value that is not listed shows how often values repeat by chance.
     by_chance = next((value.changes for value in repeated), 1)
     bursts = [
-        one
-        for one in periods
-        if one.changes * NS_PER_S >= _BURST_CHANGES_PER_S * (one.last_ns - one.first_ns)
+        period
+        for period in periods
+        if period.changes * NS_PER_S >= _BURST_CHANGES_PER_S * (period.last_ns - period.first_ns)
     ]
 
     def has_tiny_share(value: FrequentValue) -> bool:
@@ -328,7 +333,9 @@ def _notable_values(repeated: Iterator[FrequentValue], periods: Sequence[_Part])
         )
 
     return [
-        value for value in frequent if value.changes >= _OUTSTANDING * by_chance or not has_tiny_share(value)
+        value
+        for value in frequent
+        if value.changes >= _STANDOUT_FACTOR * by_chance or not has_tiny_share(value)
     ]
 
 
@@ -350,16 +357,16 @@ def _group_of_value(whole: Group, frequent: FrequentValue, samples: list[RowChan
     )
 
 
-def _divide(series: Series, extent: Extent, is_chosen: bool) -> list[range]:
+def _divide(series: Series, extent: Extent, has_both_bounds: bool) -> list[range]:
     """Divide a series into ranges of positions, normally where its rate changes.
 
     If the user gave both bounds, and they are close together or are exactly those of a steady series, then
     the user is zooming in. The series is then cut into equal slices instead.
     """
-    parts = steady_parts(series.times_ns, series.sizes, series.marks)
+    parts = steady_parts(series.times_ns, series.sizes, series.value_hashes)
     since, until = extent.since.index, extent.until.index
     fills_window = len(parts) == 1 and (series.indexes[0] - 1, series.indexes[-1]) == (since, until)
-    if not is_chosen or not (fills_window or until - since <= _SLICES):
+    if not has_both_bounds or not (fills_window or until - since <= _SLICES):
         return parts
 
     entries = len(series.indexes)
@@ -375,12 +382,12 @@ def _part_of(series: Series, positions: range, start: Bound) -> _Part:
         len(positions),
         series.times_ns[positions[0]],
         series.times_ns[positions[-1]],
-        _begins_at(start, series, positions),
+        _may_be_older(start, series, positions),
         [series.indexes[position] for position in spread(positions, _ENTRIES_SAMPLED)],
     )
 
 
-def _begins_at(start: Bound, series: Series, positions: range) -> bool:
+def _may_be_older(start: Bound, series: Series, positions: range) -> bool:
     """Return whether a part may have begun before `start`, the start of the window.
 
     It may if the quiet time before it is too short, compared with its own pauses, to show that it began
@@ -421,7 +428,7 @@ def _index_before(kind: str, index: int, extent: Extent) -> int:
 
 def _usual_values(fields: Sequence[str], samples: Sequence[RowChange]) -> dict[str, Any]:
     """Return the new value of each field that has the same short value in most samples."""
-    rows = [one.after.value for one in samples if one.after and isinstance(one.after.value, dict)]
+    rows = [sample.after.value for sample in samples if sample.after and isinstance(sample.after.value, dict)]
     usual = {}
     for field in fields:
         texts = Counter(json.dumps(row[field]) for row in rows if field in row and _is_short(row[field]))

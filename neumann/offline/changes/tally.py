@@ -27,7 +27,7 @@ from neumann.format.naming import program_of, selects_program
 _Item = TypeVar("_Item")
 
 _SAMPLES_PER_ENTRY = 5
-_ENTRIES_AT_ONCE = 32
+_COUNTS_PER_FLUSH = 32
 _FREE_SAMPLE_BYTES = 1024 * 1024
 """The first samples cost no credit, so a short window has some of every entry.
 
@@ -57,12 +57,12 @@ class Series(NamedTuple):
     times_ns: Sequence[int]
     sizes: Sequence[int]
     """For each entry, its number of changes in this series."""
-    marks: Sequence[int]
+    value_hashes: Sequence[int]
     """For each entry, a hash of the new values that its first change gave to the fields."""
 
 
 class Tally(Spool):
-    """The counts and samples of all series. Call `add` for each entry, and `finish` before reading.
+    """The counts and samples of all series. Call `add` for each entry, and `flush` before reading.
 
     The runs of a program are counted together, unless the selected `writers` include only some of them.
 
@@ -90,14 +90,16 @@ class Tally(Spool):
 
     def add(self, changes: list[Change], others: list[str]) -> None:
         """Count the selected changes of one entry. `others` has the table of each other row that it wrote."""
-        tables = self._id_of(tuple(sorted({*others, *(change.table for change in changes)})))
-        for likeness, mark, group in self._group(changes, self._folded(changes[0].writer)):
-            series, kind = self._id_of(likeness), self._id_of(likeness.kind)
-            self._sample(series, group)
-            self._pending.append((series, group[0].index, kind, group[0].time_ns, len(group), mark, tables))
+        tables_id = self._id_of(tuple(sorted({*others, *(change.table for change in changes)})))
+        for likeness, value_hash, group in self._group(changes, self._counted_name(changes[0].writer)):
+            series_id, kind_id = self._id_of(likeness), self._id_of(likeness.kind)
+            self._store_samples(series_id, group)
+            self._pending.append(
+                (series_id, group[0].index, kind_id, group[0].time_ns, len(group), value_hash, tables_id)
+            )
 
-        if len(self._pending) >= _ENTRIES_AT_ONCE:
-            self.finish()
+        if len(self._pending) >= _COUNTS_PER_FLUSH:
+            self.flush()
 
     def _group(
         self, changes: list[Change], writer: str | None
@@ -112,33 +114,35 @@ class Tally(Spool):
 
         for likeness, (new, group) in alike.items():
             fields = likeness.fields
-            mark = crc32(repr([new.get(field) for field in fields]).encode()) if isinstance(new, dict) else 0
-            yield likeness, mark, group
+            value_hash = (
+                crc32(repr([new.get(field) for field in fields]).encode()) if isinstance(new, dict) else 0
+            )
+            yield likeness, value_hash, group
 
-    def _folded(self, run: str | None) -> str | None:
+    def _counted_name(self, run: str | None) -> str | None:
         """Return the name under which a run is counted: its program's, unless only some runs are selected."""
         if run is None:
             return None
         program = program_of(run)
-        is_whole = not self._writers or any(selects_program(one, program) for one in self._writers)
-        return program if is_whole else run
+        has_all_runs = not self._writers or any(selects_program(name, program) for name in self._writers)
+        return program if has_all_runs else run
 
-    def _sample(self, series: int, changes: list[Change]) -> None:
+    def _store_samples(self, series_id: int, changes: list[Change]) -> None:
         """Credit a series for the changes of one entry, and store a few of them if it can afford that."""
-        self._credit_bytes[series] += sum(
+        self._credit_bytes[series_id] += sum(
             _ENTRY_BYTES + (len(change.key) + len(change.after.packed or b"")) // 4 for change in changes
         )
         is_free = self._sample_bytes < _FREE_SAMPLE_BYTES
-        if not is_free and self._credit_bytes[series] < 0:
+        if not is_free and self._credit_bytes[series_id] < 0:
             return
 
         encoded = encode(spread(changes, _SAMPLES_PER_ENTRY))
         self._sample_bytes += len(encoded)
         if not is_free:
-            self._credit_bytes[series] -= len(encoded)
+            self._credit_bytes[series_id] -= len(encoded)
         with scratch_errors():
             self._db.execute(
-                "INSERT OR IGNORE INTO samples VALUES (?, ?, ?)", (series, changes[0].index, encoded)
+                "INSERT OR IGNORE INTO samples VALUES (?, ?, ?)", (series_id, changes[0].index, encoded)
             )
 
     def _id_of(self, label: object) -> int:
@@ -160,7 +164,7 @@ class Tally(Spool):
         return decode(encoded)
 
     @scratch_errors()
-    def finish(self) -> None:
+    def flush(self) -> None:
         """Write the buffered counts to the database."""
         self._db.executemany(
             "INSERT INTO counts VALUES (?, ?, ?, ?, ?, ?, ?) "
@@ -173,15 +177,17 @@ class Tally(Spool):
         """Yield each series. Only one is in memory at a time, with 32 bytes for each entry."""
         with scratch_errors():
             rows = self._db.execute("SELECT series, entry, time_ns, size, mark FROM counts ORDER BY 1, 2")
-            for series, entries in groupby(rows, itemgetter(0)):
-                table, writer, kind, fields = self._label(series)
-                indexes, times_ns, sizes, marks = array("q"), array("q"), array("q"), array("q")
-                for _, index, time_ns, size, mark in entries:
+            for series_id, entries in groupby(rows, itemgetter(0)):
+                table, writer, kind, fields = self._label(series_id)
+                indexes, times_ns, sizes, value_hashes = array("q"), array("q"), array("q"), array("q")
+                for _, index, time_ns, size, value_hash in entries:
                     indexes.append(index)
                     times_ns.append(time_ns)
                     sizes.append(size)
-                    marks.append(mark)
-                yield Series(Likeness(table, writer, kind, tuple(fields)), indexes, times_ns, sizes, marks)
+                    value_hashes.append(value_hash)
+                yield Series(
+                    Likeness(table, writer, kind, tuple(fields)), indexes, times_ns, sizes, value_hashes
+                )
 
     @scratch_errors()
     def samples(self, likeness: Likeness, indexes: Sequence[int], cluster_id: str) -> list[RowChange]:
@@ -190,9 +196,9 @@ class Tally(Spool):
         An entry without samples is replaced by the next one that has some, up to the last of `indexes`. So
         the result may be empty for a few entries of a long series.
         """
-        found: dict[int, bytes] = {}
+        by_index: dict[int, bytes] = {}
         for index in indexes:
-            found.update(
+            by_index.update(
                 self._db.execute(
                     "SELECT entry, encoded FROM samples WHERE series = ? AND entry BETWEEN ? AND ?"
                     " ORDER BY entry LIMIT 1",
@@ -201,7 +207,7 @@ class Tally(Spool):
             )
         return [
             change.public(cluster_id)
-            for encoded in found.values()
+            for encoded in by_index.values()
             for change in decode(encoded, type=list[Change])
         ]
 

@@ -102,33 +102,33 @@ class TracedReplay(Replay):
             super()._apply(header, commands, frame)
             return
 
-        rows = self._make_rows()
+        unflushed = self._make_rows()
         history = self._stretches[self._number].history
 
         def lookup(row: str) -> Version | None:
-            return rows.get(row) or self._lookup(row)
+            return unflushed.get(row) or self._lookup(row)
 
         def lookup_many(wanted: Wanted) -> Lookup:
             if not wanted.is_worth_a_scan:
                 return lookup
             flushed = lookup_for(wanted, View({}, (), [*self._tables, *self._base]))
-            return lambda row: rows.get(row) or flushed(row)
+            return lambda row: unflushed.get(row) or flushed(row)
 
         # Collect the frame's writes separately, so that the observer can see the state before each entry.
-        written: Rows = {}
-        skipped = apply_data(self._state, header, commands, written, lookup).skipped
-        if self._start is not None and not self._observer.is_concerned(written):
-            rows.update(written)
+        frame_rows: Rows = {}
+        skipped = apply_data(self._state, header, commands, frame_rows, lookup).skipped
+        if self._start is not None and not self._observer.is_concerned(frame_rows):
+            unflushed.update(frame_rows)
         else:
-            for index, session, own in _entries_of(header, commands, set(skipped), written):
+            for index, session, entry_rows in _entries_of(header, commands, set(skipped), frame_rows):
                 if index > self._start_index:
                     self._start = self._start or self.view()
                     entry = AppliedEntry(
-                        index, header.time_ns, history, own, lookup, lookup_many, self._start, session
+                        index, header.time_ns, history, entry_rows, lookup, lookup_many, self._start, session
                     )
                     self._observer.observe(entry)
-                rows.update(own)
-        self._unflushed_rows = len(rows)
+                unflushed.update(entry_rows)
+        self._unflushed_rows = len(unflushed)
 
 
 def _without_conditions(command: Any) -> object:
@@ -149,11 +149,11 @@ def _without_conditions(command: Any) -> object:
 
 
 def _entries_of(
-    header: FrameHeader, commands: Sequence[object] | None, skipped: set[int], of_frame: Rows
+    header: FrameHeader, commands: Sequence[object] | None, skipped: set[int], frame_rows: Rows
 ) -> Iterator[tuple[int, int, Rows]]:
     """Yield the index, the session and the written rows of each entry in a frame that had an effect."""
     if commands and header.first_index == header.last_index and not skipped:
-        yield header.first_index, session_in(commands[0]), of_frame
+        yield header.first_index, session_in(commands[0]), frame_rows
         return
 
     # The state machine applies a frame as a whole, so the rows of each entry must be derived again.

@@ -61,14 +61,14 @@ class Transactions(Spool):
     @scratch_errors()
     def splits(self, kept: Iterable[Kept]) -> SplitTransactions:
         """Return the transactions that a revert splits if it undoes all selected writes except `kept`."""
-        has_exceptions = self._keep(kept)
+        has_exceptions = self._set_kept(kept)
 
         entries = 0
         tables = Counter[str]()
         indexes: list[int] = []
         for index, rows in self._db.execute("SELECT * FROM entries ORDER BY rowid"):
             selected, others = decode(rows)
-            undone, left = self._divide(index, selected) if has_exceptions else (len(selected), [])
+            undone, left = self._undone_and_kept(index, selected) if has_exceptions else (len(selected), [])
             if undone and (others or left):
                 entries += 1
                 tables.update(others)
@@ -83,23 +83,23 @@ class Transactions(Spool):
 
         `with_separate` adds the jobs that were queued separately.
         """
-        has_exceptions = self._keep(left_out)
+        has_exceptions = self._set_kept(left_out)
         total = JobCounts(self._separate_jobs.copy() if with_separate else Counter(), Counter())
         for index, encoded in self._db.execute("SELECT * FROM jobs"):
             selected, added, finished = decode(encoded)
-            undone, _ = self._divide(index, selected) if has_exceptions else (len(selected), [])
+            undone, _ = self._undone_and_kept(index, selected) if has_exceptions else (len(selected), [])
             if undone:
                 total.added.update(added)
                 total.finished.update(finished)
         return total
 
-    def _keep(self, kept: Iterable[Kept]) -> bool:
-        """Set the writes that `_divide` takes as kept. Return whether any row is kept or ignored."""
+    def _set_kept(self, kept: Iterable[Kept]) -> bool:
+        """Set the writes that `_undone_and_kept` takes as kept. Return whether any row is kept or ignored."""
         self._db.execute("DELETE FROM kept")
         self._db.executemany("INSERT OR IGNORE INTO kept VALUES (?, ?, ?, ?, ?)", kept)
         return bool(self._db.execute("SELECT 1 FROM kept UNION ALL SELECT 1 FROM ignored").fetchone())
 
-    def _divide(self, index: int, selected: Iterable[RowName]) -> tuple[int, list[str]]:
+    def _undone_and_kept(self, index: int, selected: Iterable[RowName]) -> tuple[int, list[str]]:
         """Return how many of an entry's selected rows are undone, and the table of each one that is kept.
 
         A row of which a merge undoes only some fields counts as both.

@@ -46,7 +46,7 @@ class TableCounts(NamedTuple):
     deletes: int
 
 
-class Listed(NamedTuple):
+class ListItem(NamedTuple):
     """An item of the list: one run, or several that are folded together."""
 
     writers: list[Writer]
@@ -87,15 +87,15 @@ def list_writers(env: Env, files: RepositoryFiles, query: Query, steps: Steps = 
         window = find_window(planner, query, steps.checking)
         names = Names(window.last.catalog)
         runs = count_runs(window, names, steps.counting)
-        begun = warn_of_earlier_runs(runs, EarlierLog(planner, window, query))
+        earlier_runs = warn_of_earlier_runs(runs, EarlierLog(planner, window, query))
 
     since, until = bound_of(window.start.path.cut), bound_of(window.last.path.cut)
     warnings = *planner.warnings, *warn_of_unreadable_names(names)
-    notes = *window.notes, *begun, *warnings
+    notes = *window.notes, *earlier_runs, *warnings
     return WriterList(since, until, notes, warnings, runs)
 
 
-def folded(runs: Runs, limit: int = LINES_LISTED) -> list[Listed]:
+def folded(runs: Runs, limit: int = LINES_LISTED) -> list[ListItem]:
     """Fold runs, and then tables, until the list has `limit` lines. The latest to begin comes first.
 
     Each program keeps a line, even beyond the limit: the one that wrote least may be the culprit. Sessions
@@ -121,7 +121,7 @@ def folded(runs: Runs, limit: int = LINES_LISTED) -> list[Listed]:
     lines_each = max(sizes, default=1)
     while lines_each > 1 and sum(min(size, lines_each) for size in sizes) > limit:
         lines_each -= 1
-    listed = [Listed(writers, attempts, _lines_of(attempts, lines_each)) for writers, attempts in groups]
+    listed = [ListItem(writers, attempts, _lines_of(attempts, lines_each)) for writers, attempts in groups]
     return sorted(listed, key=lambda one: one.attempts.since, reverse=True)
 
 
