@@ -109,13 +109,13 @@ class Planner(ExitStack):
 
         A relative time before the oldest restorable state means that state. None means a day ago, or the day
         before an end that is older than that."""
-        end = last.path
         is_default = since is None
         if since is None:
-            is_old = end.cut.time_ns < self._now_ns - _DAY_NS
-            if is_old and end.target.kind is TargetKind.LATEST:
+            end_ns = last.path.cut.time_ns
+            ended_over_a_day_ago = end_ns < self._now_ns - _DAY_NS
+            if ended_over_a_day_ago and last.path.target.kind is TargetKind.LATEST:
                 return last, ["the log has no entry of the last day; give an earlier start to see older ones"]
-            since = parse_target("1 day ago", now_ns=max(1, end.cut.time_ns) if is_old else self._now_ns)
+            since = parse_target("1 day ago", now_ns=max(1, end_ns) if ended_over_a_day_ago else self._now_ns)
 
         try:
             first = self._plan_start(since, last)
@@ -145,8 +145,8 @@ class Planner(ExitStack):
         except (BadInput, BeyondArchive) as refusal:
             # If the target was undone, the refusal names the timeline that has it, so try that one.
             # An ambiguous name stays refused, as does an index that only a conflicting timeline has reached.
-            is_undone = isinstance(refusal, BadInput if target.kind is TargetKind.INDEX else BeyondArchive)
-            if not is_undone or "timeline" not in refusal.detail:
+            error_if_undone = BadInput if target.kind is TargetKind.INDEX else BeyondArchive
+            if not isinstance(refusal, error_if_undone) or "timeline" not in refusal.detail:
                 raise
             return self._plan(target, str(refusal.detail["timeline"]))
 
@@ -210,7 +210,8 @@ class Planner(ExitStack):
         request = Request(target, timeline=timeline, running=self._running)
         plan = self.enter_context(planned(self._env, request, self._files, catalog=self._catalog))
         self._catalog = plan.catalog
-        self.warnings = self.warnings or [note.removeprefix(WARNING) for note in warnings_in(plan.notes)]
+        if not self.warnings:
+            self.warnings = [note.removeprefix(WARNING) for note in warnings_in(plan.notes)]
         return plan
 
 

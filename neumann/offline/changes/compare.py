@@ -115,7 +115,7 @@ class Comparison:
             fork = planner.at(end.history, min(end.index, start.history.shared_index(end.history)))
             spans = [Span.between(fork, first), Span.between(fork, last)]
             # A row that one side wrote is also read on the other, so both need all their rows.
-            (_, self._old), (_, self.new) = replay_spans(reader, spans, observer, progress, None)
+            (_, self._old), (_, self.new) = replay_spans(reader, spans, observer, progress, selection=None)
 
     def __iter__(self) -> Iterator[tuple[Change, int]]:
         """Yield `(change, deleted_at)` for each selected row that was written, even if it ended as it began.
@@ -131,7 +131,8 @@ class Comparison:
                 may_expire = any(view.scan(*expiry_range, limit=1) for view in (self._old, self.new))
             rows_read += len(group)
 
-            wanted = Wanted(row_key(*group[0][:2]), row_key(*group[-1][:2]), len(group))
+            first_row, last_row = group[0][:2], group[-1][:2]
+            wanted = Wanted(row_key(*first_row), row_key(*last_row), len(group))
             lookup_old = lookup_for(wanted, self._old)
             # If the log leads from one state to the other, a row that it deleted last needs no lookup.
             # Across a restore, that delete may have been undone.
@@ -151,14 +152,19 @@ class Comparison:
     def _observe(self, entry: AppliedEntry) -> None:
         """Record the selected rows of a replayed entry, and what else the entry wrote."""
         written = written_rows(entry)
-        if rows := self._selection.among(written):
-            is_expiry = written[rows[0]] is Write.EXPIRE
-            self._touched.add([(row, written.pop(row)) for row in rows], entry.index, entry.time_ns)
-            if not is_expiry:
-                self.transactions.add(entry.index, rows, [table for table, _ in written])
-            # An entry up to the start is one that a restore has undone, together with its jobs.
-            if entry.index > self._start.index and (jobs := jobs_in(entry.written)):
-                self.transactions.add_jobs(entry.index, rows, jobs)
+        rows = self._selection.among(written)
+        if not rows:
+            return
+
+        is_expiry = written[rows[0]] is Write.EXPIRE
+        selected_writes = [(row, written.pop(row)) for row in rows]  # leaves the unselected rows in `written`
+        self._touched.add(selected_writes, entry.index, entry.time_ns)
+        if not is_expiry:
+            self.transactions.add(entry.index, rows, [table for table, _ in written])
+
+        # An entry up to the start is one that a restore has undone, together with its jobs.
+        if entry.index > self._start.index and (jobs := jobs_in(entry.written)):
+            self.transactions.add_jobs(entry.index, rows, jobs)
 
 
 class _TouchedRows(Spool):
@@ -201,5 +207,8 @@ def _with_transient_row(so_far: TransientRows | None, key: str, deleted_at: int)
     """Return a table's transient rows, extended by one that was deleted at the index `deleted_at`."""
     rows, keys, since, until = so_far or (0, (), deleted_at - 1, deleted_at)
     return TransientRows(
-        rows + 1, (*keys, key)[:_KEYS_LISTED], min(since, deleted_at - 1), max(until, deleted_at)
+        rows=rows + 1,
+        keys=(*keys, key)[:_KEYS_LISTED],
+        since=min(since, deleted_at - 1),
+        until=max(until, deleted_at),
     )

@@ -41,26 +41,12 @@ class Filter:
         writer: str | Iterable[str] | None = None,
         field: str | None = None,
     ) -> None:
-        if only is not None and only not in KINDS:
-            raise BadInput(f"invalid kind of change {only!r}", remedy=f"use one of {', '.join(KINDS)}")
-        if where is not None and (not isinstance(where, Mapping) or not where):
-            raise BadInput(
-                f"where must map at least one field to its value, but is {where!r}",
-                remedy='write where={"total": 0}, or leave it out',
-            )
-        if where and only in ("expired", "restored"):
-            raise BadInput(f"where does not apply to {only} rows", remedy="leave out one of the two")
-        names_fields = changed is not None or field is not None
-        if names_fields and only not in (None, "updated"):
-            argument = "field" if changed is None else "changed"
-            raise BadInput(
-                f"{argument} selects updates, so no change can also be {only}",
-                remedy="leave out one of the two",
-            )
+        _check_arguments(where, only, changed, field)
 
         self.field = None if field is None else text("field", field)
-        self.has_fields = names_fields or bool(where)
+        self.has_fields = changed is not None or field is not None or bool(where)
         self._only = only
+        # A condition on fields implies updates, unless `only` names another kind.
         self._kind = only or ("updated" if self.has_fields else None)
         self._changed = None if changed is None else set(_checked_names("changed", changed))
         self._where = {text("a field", name): wanted_value(value) for name, value in (where or {}).items()}
@@ -114,6 +100,29 @@ class Filter:
             if name not in row:
                 _refuse_nested(name, row)
         return all(name in row and matches(row[name], wanted) for name, wanted in self._where.items())
+
+
+def _check_arguments(
+    where: Mapping[str, Any] | None, only: str | None, changed: Iterable[str] | None, field: str | None
+) -> None:
+    """Raise BadInput if `only` or `where` is malformed, or if the arguments contradict each other."""
+    if only is not None and only not in KINDS:
+        raise BadInput(f"invalid kind of change {only!r}", remedy=f"use one of {', '.join(KINDS)}")
+    if where is not None and (not isinstance(where, Mapping) or not where):
+        raise BadInput(
+            f"where must map at least one field to its value, but is {where!r}",
+            remedy='write where={"total": 0}, or leave it out',
+        )
+
+    if where and only in ("expired", "restored"):
+        raise BadInput(f"where does not apply to {only} rows", remedy="leave out one of the two")
+    names_fields = changed is not None or field is not None
+    if names_fields and only not in (None, "updated"):
+        argument = "field" if changed is None else "changed"
+        raise BadInput(
+            f"{argument} selects updates, so no change can also be {only}",
+            remedy="leave out one of the two",
+        )
 
 
 def _checked_names(argument: str, names: Iterable[str]) -> tuple[str, ...]:

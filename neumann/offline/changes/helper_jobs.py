@@ -62,6 +62,9 @@ from neumann.remedy import repository_options
 _Result = TypeVar("_Result", Summary, WriterList)
 
 _PROGRESS_INTERVAL_S = 1.0
+_Difference = tuple[str | None, str | None, str | None]
+"""A field, and its text before and after. The field None is the whole value, and the text None is absent."""
+
 _VALUE_CHARS = 160
 _CONTEXT_CHARS = 20
 """How much of their common start two long values keep."""
@@ -81,21 +84,25 @@ def summarize_changes(disk: Disk, params: SummarizeChangesRequest) -> SummarizeC
         steps = timed_steps(partial(save_progress, disk, params["progress"]), _PROGRESS_INTERVAL_S)
 
     with opened(params["location"], params["key_file"]) as (env, files):
-        now_ns = env.clock.wall_ns()
-        query = Query(
-            Selection([table] if table else None),
-            Filter(writer=writer or None, field=field or None),
-            since=parse_bound(params["since"], now_ns) if params["since"] else None,
-            until=parse_bound(params["until"] or "latest", now_ns),
-            running=Running(params["running"]) if params["running"] else NOT_RUNNING,
-            command_options=repository_options(params["location"], params["key_file"]),
-        )
+        query = _parse_query(params, env.clock.wall_ns())
         document: SummaryJson | WriterListJson
         if table or writer:
             document = _summary_json(_read_or_empty(partial(summarize, env, files, steps=steps), query))
         else:
             document = _list_json(_read_or_empty(partial(list_writers, env, files, steps=steps), query))
     return {"summary": f"{json.dumps(document)}\n".encode()}
+
+
+def _parse_query(params: SummarizeChangesRequest, now_ns: int) -> Query:
+    """Convert a request to a query. An empty parameter counts as not given."""
+    return Query(
+        Selection([params["table"]] if params["table"] else None),
+        Filter(writer=params.get("writer") or None, field=params.get("field") or None),
+        since=parse_bound(params["since"], now_ns) if params["since"] else None,
+        until=parse_bound(params["until"] or "latest", now_ns),
+        running=Running(params["running"]) if params["running"] else NOT_RUNNING,
+        command_options=repository_options(params["location"], params["key_file"]),
+    )
 
 
 def _read_or_empty(read: Callable[[Query], _Result], query: Query) -> _Result:
@@ -212,13 +219,13 @@ def sample_json(change: RowChange, field: str | None) -> SampleJson:
         "kind": change.kind,
         "index": change.index,
         "time": time_text(change.time_ns),
-        "differences": [_difference_json(*each) for each in changed[:_DIFFERENCES_MAX]],
+        "differences": [_difference_json(*difference) for difference in changed[:_DIFFERENCES_MAX]],
         "omitted_differences": max(0, len(changed) - _DIFFERENCES_MAX),
         "is_expiry_changed": change.before_expires_ns != change.after_expires_ns,
     }
 
 
-def _differences(change: RowChange) -> list[tuple[str | None, str | None, str | None]]:
+def _differences(change: RowChange) -> list[_Difference]:
     """Return a difference for each changed field, or for the whole value unless both sides have fields."""
     rows = change.before, change.after
     maps = [row.value for row in rows if row is not None and _has_named_fields(row.value)]
@@ -233,7 +240,7 @@ def _differences(change: RowChange) -> list[tuple[str | None, str | None, str | 
     ]
 
 
-def _differences_inside(change: RowChange, field: str) -> list[tuple[str | None, str | None, str | None]]:
+def _differences_inside(change: RowChange, field: str) -> list[_Difference]:
     """Return the differences in one field of an update. Those inside a map are named by their paths."""
     assert change.before is not None
     assert change.after is not None

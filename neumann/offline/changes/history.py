@@ -4,7 +4,8 @@
 
 1. `find_window` resolves the query's bounds to a window, the range of the log to read.
 2. `_HistoryReader` replays the parts of that window that the query needs.
-3. `ChangeBuilder` turns each replayed entry into changes, and passes those that match to a consumer.
+3. `ChangeBuilder` (change_builder.py) turns each replayed entry into changes, and passes those that match
+   the query to a consumer.
 
 Besides the changes, the user gets notes, such as that a table has no rows. Warnings are the notes that a
 revert repeats.
@@ -24,6 +25,7 @@ from neumann.client.undo.source import JobCounts
 from neumann.client.undo.spool import SpooledList
 from neumann.env.interfaces import Env
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
+from neumann.format.history import HistoryRecord
 from neumann.format.naming import WITHOUT_SESSION
 from neumann.offline.changes.adjacent import Wanted
 from neumann.offline.changes.bounds import Planner, bound_of
@@ -35,6 +37,7 @@ from neumann.offline.changes.log_window import LogWindow, Query, find_window
 from neumann.offline.changes.names import Names
 from neumann.offline.changes.result import Extent, RowChanges
 from neumann.offline.changes.runs import (
+    Runs,
     count_runs,
     select_runs,
     warn_of_earlier_runs,
@@ -77,13 +80,8 @@ def history(env: Env, files: RepositoryFiles, query: Query, steps: Steps = NO_ST
                 selected[0].index, [(change.table, change.key) for change in selected], other_tables
             )
 
-    return RowChanges(
-        changes,
-        read_history(env, files, query, consume, steps, transactions.add_jobs),
-        transactions,
-        {},
-        query.filter.where_fields,
-    )
+    extent = read_history(env, files, query, consume, steps, transactions.add_jobs)
+    return RowChanges(changes, extent, transactions, transient={}, where_fields=query.filter.where_fields)
 
 
 def read_history(
@@ -150,17 +148,18 @@ class _HistoryReader:
 
     def read_all(self) -> None:
         """Read the changes of all writers, beginning with those of a restore that undid the start."""
-        start, restore, first, last, span, *_ = self._window
+        window = self._window
         selection = self._query.selection
         builder = ChangeBuilder(selection, self._query.filter, self._consume, self._consume_jobs, self._names)
-        if restore is not None:
-            for row, before, after in _undone_rows(self._planner, self._reader, start, first, selection):
-                if states_differ(before, after):
-                    index, time_ns = restore.base_index, restore.time_ns
-                    builder.offer([Change(*row, before, after, "restored", 1, index, time_ns)], [])
-        spans = (
-            [span] if span else spans_of_row(self._reader, self._planner.backups, first, last, *selection.row)
-        )
+        if window.restore is not None:
+            self._read_restore(window.restore, builder)
+
+        if window.span:
+            spans = [window.span]
+        else:
+            spans = spans_of_row(
+                self._reader, self._planner.backups, window.first, window.last, *selection.row
+            )
         last_rows = self._replay(spans, selection, builder)
         self.notes += selection.notes(last_rows)
 
@@ -184,18 +183,13 @@ class _HistoryReader:
             self._names,
             self._earlier,
         )
-        # The number of a run tells when it began, but a program may have had any number of earlier runs.
-        has_program = any(":" not in name or name == WITHOUT_SESSION for name in query.filter.writers)
-        if has_program and (warning := self._earlier.warning()):
-            self.warnings.append(warning)
-        else:
-            self.warnings += warn_of_earlier_runs(runs, self._earlier)
-        self.warnings += warn_of_unreadable_names(self._names)
+        self._warn_of_missed_writes(runs)
         for table in query.selection.tables or ():
             if not any(attempts.may_change(table) for attempts in runs.values()):
                 self.notes.append(f"the selected writers did not write the table {table!r} in this window")
         if not runs:
             return
+
         lineage = window.last.path.cut.history
         first = self._planner.at(lineage, min(attempts.since for attempts in runs.values()))
         last = self._planner.at(lineage, max(attempts.until for attempts in runs.values()))
@@ -204,6 +198,34 @@ class _HistoryReader:
         self._replay([Span.between(first, last)], selection, builder)
         if not builder.accepted and not builder.rejected:
             self.notes.append("the selected writers changed none of the selected rows in this window")
+
+    def _read_restore(self, restore: HistoryRecord, builder: ChangeBuilder) -> None:
+        """Offer a change of the kind "restored" for each selected row that the restore altered."""
+        window = self._window
+        rows = _undone_rows(self._planner, self._reader, window.start, window.first, self._query.selection)
+        for row, before, after in rows:
+            if states_differ(before, after):
+                change = Change(
+                    *row,
+                    before,
+                    after,
+                    "restored",
+                    writes=1,
+                    index=restore.base_index,
+                    time_ns=restore.time_ns,
+                )
+                builder.offer([change], other_tables=[])
+
+    def _warn_of_missed_writes(self, runs: Runs) -> None:
+        """Warn if the selected writers may have written before the window, or under an unreadable name."""
+        # A run is named PROGRAM:NUMBER, and its number tells when it began. But a whole program may have had
+        # any number of earlier runs.
+        has_program = any(":" not in name or name == WITHOUT_SESSION for name in self._query.filter.writers)
+        if has_program and (warning := self._earlier.warning()):
+            self.warnings.append(warning)
+        else:
+            self.warnings += warn_of_earlier_runs(runs, self._earlier)
+        self.warnings += warn_of_unreadable_names(self._names)
 
     def _replay(self, spans: list[Span], selection: Selection, builder: ChangeBuilder) -> View:
         """Replay the spans through the builder, and return the rows at the end of the last span."""
@@ -274,8 +296,10 @@ class ChangeBuilder:
             before = read_state(lookup_before, entry.history, table, key, may_expire)
             if write is Write.PUT_EXPIRY:
                 after = read_state(entry.after, entry.history, table, key)
+            elif write is Write.PUT:
+                after = RowState(*entry.written[row_key(table, key)])
             else:
-                after = RowState(*entry.written[row_key(table, key)]) if write is Write.PUT else RowState()
+                after = RowState()
             if states_differ(before, after):
                 kind = "expired" if write is Write.EXPIRE else kind_between(before, after)
                 changes.append(Change(table, key, before, after, kind, 1, entry.index, entry.time_ns, writer))
@@ -368,17 +392,16 @@ def _undone_rows(
 ) -> Iterator[tuple[RowName, RowState, RowState]]:
     """Yield each row that a restore may have changed, with its states before and after the restore."""
     if selection.key is None:
-        for change, _ in Comparison(planner, reader, first, restored, selection, None):
+        for change, _ in Comparison(planner, reader, first, restored, selection, progress=None):
             yield (change.table, change.key), change.before, change.after
         return
 
     # One row is simply read in both states, so the log that the restore undid is not needed.
     states = [Span.between(first, first), Span.between(restored, restored)]
-    (old, _), (new, _) = replay_spans(
-        reader, states, Observer(lambda _: False, lambda _: None), None, selection
-    )
+    no_observer = Observer(is_concerned=lambda _: False, observe=lambda _: None)
+    (old, _), (new, _) = replay_spans(reader, states, no_observer, progress=None, selection=selection)
     before = read_state(old.get, first.path.cut.history, *selection.row)
     after = read_state(new.get, restored.path.cut.history, *selection.row)
     if states_differ(before, after):
-        selection.among([selection.row])  # The row existed, so its key is not mistyped.
+        selection.among([selection.row])  # Mark the row as seen, so that no note calls its key mistyped.
     yield selection.row, before, after

@@ -84,10 +84,14 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
     else:
         start, notes = planner.start_of_history(query.since, last)
 
-    restore = None if leads_to(start.path.cut, end) else _restore_between(start.path.cut, end)
-    first = start if restore is None else planner.at(end.history, restore.base_index)
+    if leads_to(start.path.cut, end):
+        restore = None
+        first = start
+    else:
+        restore = _restore_between(start.path.cut, end)
+        first = planner.at(end.history, restore.base_index)
     if is_one_row:
-        return LogWindow(start, restore, first, last, None, notes)
+        return LogWindow(start, restore, first, last, span=None, notes=notes)
 
     if progress is not None:
         _scan_segments(first, last, progress)
@@ -107,7 +111,15 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
         reached = index_before_gaps(first, last)
         first = planner.at(end.history, resumed)
         notes = [f"the history starts at index {resumed}, after a gap in the log: {gap.message}"]
-        return LogWindow(first, None, first, last, Span.between(first, last), notes, reached)
+        return LogWindow(
+            start=first,
+            restore=None,
+            first=first,
+            last=last,
+            span=Span.between(first, last),
+            notes=notes,
+            index_before_gap=reached,
+        )
 
 
 def _scan_segments(first: Plan, last: Plan, progress: Progress) -> None:
@@ -115,12 +127,17 @@ def _scan_segments(first: Plan, last: Plan, progress: Progress) -> None:
 
     This is the slow part of creating a `Span`. The catalog keeps the downloads and the results for it.
     """
-    catalog, start, end = last.catalog, first.path.cut, last.path.cut
-    stretches = timelines.stretches(end.history)[len(start.history.records) - 1 :]
-    ranges = [(one.timeline, start.index + 1, min(one.fork_index, end.index)) for one in stretches]
-    total = sum(len(catalog.keys(*one)) for one in ranges)
+    catalog = last.catalog
+    start, end = first.path.cut, last.path.cut
 
-    segments = (segment for one in ranges for segment in catalog.walk(*one, bodies=True))
+    # Each timeline from that of `start` to that of `end` contributes one range of indexes.
+    stretches = timelines.stretches(end.history)[len(start.history.records) - 1 :]
+    ranges = [
+        (stretch.timeline, start.index + 1, min(stretch.fork_index, end.index)) for stretch in stretches
+    ]
+    total = sum(len(catalog.keys(*log_range)) for log_range in ranges)
+
+    segments = (segment for log_range in ranges for segment in catalog.walk(*log_range, bodies=True))
     for done, segment in enumerate(segments, 1):
         catalog.scan(segment, bodies=True)
         progress(done, total)

@@ -90,9 +90,8 @@ class Names:
         """Record the names in a segment, and return the sessions that it uses. Each segment is read once."""
         if segment.path not in self._sessions_by_segment:
             used = set()
-            for _, _, command in commands_in(
-                self._catalog, LogPart(segment, 0, segment.previous.index, last_index)
-            ):
+            whole_segment = LogPart(segment, 0, segment.previous.index, last_index)
+            for _, _, command in commands_in(self._catalog, whole_segment):
                 if session := session_in(command):
                     used.add(session)
                 elif naming := read_naming(command):

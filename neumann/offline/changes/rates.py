@@ -167,8 +167,9 @@ class _CutFinder:
         """Move a cut that follows large batches past the job's last batch, which has the remaining rows."""
         sizes = self._sizes
         for last in range(position, min(position + _STRAY_ENTRIES_MAX + 1, len(sizes))):
-            ordinary = max([1, *sizes[position:last], *sizes[last + 1 : last + 1 + _SLOW_ENTRIES_MIN]])
-            if self._are_strays(position, last) and sizes[last] >= 2 * ordinary:
+            neighbours = [*sizes[position:last], *sizes[last + 1 : last + 1 + _SLOW_ENTRIES_MIN]]
+            ordinary_size = max([1, *neighbours])
+            if self._are_strays(position, last) and sizes[last] >= 2 * ordinary_size:
                 return last + 1
         return position
 
@@ -180,22 +181,38 @@ class _CutFinder:
 
         cuts = []
         for span in _deviating_spans(gaps):
-            length = span.stop - span.start
-            if span.inside < span.outside:  # A burst has the entries at the ends of its gaps.
-                positions = [start + span.start, start + span.stop + 1]
-                slow = len(gaps) - length
-                is_lasting = slow >= _SLOW_ENTRIES_MIN or slow * span.outside >= _PAUSE_NS
-                is_clear = is_lasting and _stands_out(gaps, span)
-            else:  # A lull leaves them to its faster neighbours.
-                positions = [start + span.start + 1] if span.start else []
-                positions += [start + span.stop] if span.stop < len(gaps) else []
-                if length * span.inside >= _PAUSE_NS:
-                    is_clear = span.gain >= _chance_gain(len(gaps))
-                else:
-                    is_clear = len(positions) == 1 and length >= _SLOW_ENTRIES_MIN and _stands_out(gaps, span)
-            if is_clear:
-                cuts.append(_Cut(span.gain, sorted(set(positions))))
+            is_burst = span.inside < span.outside
+            positions = _burst_edges(gaps, span) if is_burst else _lull_edges(gaps, span)
+            if positions:
+                cuts.append(_Cut(span.gain, sorted({start + position for position in positions})))
         return cuts
+
+
+def _burst_edges(gaps: Sequence[int], burst: _Span) -> list[int]:
+    """Return where to cut around a span of short gaps, or nothing if it is not clearly a burst."""
+    slow_gaps = len(gaps) - (burst.stop - burst.start)
+    slow_rate_lasts = slow_gaps >= _SLOW_ENTRIES_MIN or slow_gaps * burst.outside >= _PAUSE_NS
+    if slow_rate_lasts and _stands_out(gaps, burst):
+        return [burst.start, burst.stop + 1]  # A burst includes the entries at both ends of its gaps.
+    return []
+
+
+def _lull_edges(gaps: Sequence[int], lull: _Span) -> list[int]:
+    """Return where to cut around a span of long gaps, or nothing if it is not clearly a lull."""
+    # The entries at both ends of a lull belong to its faster neighbours.
+    positions = []
+    if lull.start > 0:
+        positions.append(lull.start + 1)
+    if lull.stop < len(gaps):
+        positions.append(lull.stop)
+
+    length = lull.stop - lull.start
+    if length * lull.inside >= _PAUSE_NS:
+        is_clear = lull.gain >= _chance_gain(len(gaps))
+    else:
+        # A lull that is shorter than a pause counts only at the start or the end of the range.
+        is_clear = len(positions) == 1 and length >= _SLOW_ENTRIES_MIN and _stands_out(gaps, lull)
+    return positions if is_clear else []
 
 
 def _chance_gain(count: int) -> float:

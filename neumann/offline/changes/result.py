@@ -53,7 +53,11 @@ class RowChanges:
         transient: Mapping[str, TransientRows],
         where_fields: Collection[str] = (),
     ) -> None:
-        self.since, self.until, self.cluster_id, self.notes, self.warnings, _ = extent
+        self.since = extent.since
+        self.until = extent.until
+        self.cluster_id = extent.cluster_id
+        self.notes = extent.notes
+        self.warnings = extent.warnings
         self.transient = dict(transient)
         self._revert_source = _SpooledSource(changes, extent, transactions, self.transient, where_fields)
 

@@ -110,9 +110,11 @@ def _count_sessions(
             if session not in sessions:
                 sessions[session] = part.segment.timeline, Attempts(index - 1, index, time_ns, time_ns)
             _, attempts = sessions[session]
-            attempts.until, attempts.last_ns = index, time_ns
+            attempts.until = index
+            attempts.last_ns = time_ns
             for op, table in writes:
-                (attempts.puts if op == PUT else attempts.deletes)[table] += 1
+                counts = attempts.puts if op == PUT else attempts.deletes
+                counts[table] += 1
 
         done += part.through_index - part.after_index
         if progress is not None:

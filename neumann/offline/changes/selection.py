@@ -66,12 +66,15 @@ def _owner_of_record(entry: AppliedEntry, address: str, packed: bytes | None) ->
         return record.table, record.key
 
     # A removal has no value, so only the old record names the row.
-    if (removed := entry.before(address)) and (record := command.read_expiry_record(removed[0])):
-        # The leader also removes the records of rows that were overwritten, which changes no row.
-        row = record.table, record.key
-        if read_state(entry.before, entry.history, *row).expires_ns is not None:
-            return row
-    return None
+    old_version = entry.before(address)
+    record = command.read_expiry_record(old_version[0]) if old_version else None
+    if not record:
+        return None
+
+    # The leader also removes the records of rows that were overwritten, which changes no row.
+    row = record.table, record.key
+    had_expiry = read_state(entry.before, entry.history, *row).expires_ns is not None
+    return row if had_expiry else None
 
 
 class Selection:

@@ -103,4 +103,6 @@ def _revisions_in(reader: InPlaceReader, backup: Snapshot, table: str, key: str)
 
     if contradiction(reader.plan.catalog, backup.manifest) is not None:
         return None
-    return _Revisions(revision, 0 if record is None else record_revision, max(revision, record_revision))
+    return _Revisions(
+        row=revision, record=0 if record is None else record_revision, newest=max(revision, record_revision)
+    )

@@ -119,23 +119,30 @@ class Bucket(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """The result of `summarize`."""
+    """The result of `summarize`. The bounds, notes and warnings are as in `RowChanges`.
+
+    Attributes:
+        tables: The tables of the query. Empty if it names none.
+        filter: The filter of the query.
+        changes: The number of all selected changes, including the omitted ones.
+        groups: The largest groups, oldest first. For a field, the groups of each program, the busiest one
+            first.
+        omitted: The totals of the groups that are not listed.
+        buckets: The histogram: equal intervals of time, from the first change to the last.
+        samples: A few changes of the listed groups, oldest first.
+    """
 
     tables: Sequence[str]
     filter: Filter
-    """The tables and the filter of the query."""
     since: Bound
     until: Bound
     notes: tuple[str, ...]
     warnings: tuple[str, ...]
     changes: int
     groups: list[Group]
-    """The largest groups, oldest first. For a field, the groups of each program, the busiest one first."""
     omitted: list[Omitted]
     buckets: list[Bucket]
-    """Equal spans of time, from the first change to the last."""
     samples: list[RowChange]
-    """A few changes of the listed groups, oldest first."""
 
 
 def summarize(
@@ -169,17 +176,17 @@ def summarize(
     samples.sort(key=lambda change: change.index)
 
     return Summary(
-        query.selection.tables or (),
-        query.filter,
-        extent.since,
-        extent.until,
-        extent.notes,
-        extent.warnings,
-        sum(sum(bucket.counts.values()) for bucket in buckets),
-        groups,
-        omitted,
-        buckets,
-        list(spread(samples, _SAMPLES)),
+        tables=query.selection.tables or (),
+        filter=query.filter,
+        since=extent.since,
+        until=extent.until,
+        notes=extent.notes,
+        warnings=extent.warnings,
+        changes=sum(sum(bucket.counts.values()) for bucket in buckets),
+        groups=groups,
+        omitted=omitted,
+        buckets=buckets,
+        samples=list(spread(samples, _SAMPLES)),
     )
 
 
@@ -220,8 +227,8 @@ def _scope_options(since: int, until: int, tables: Sequence[str], writers: Seque
     return [*bounds, *_repeated("--table", tables), *_repeated("--writer", writers)]
 
 
-def _repeated(option: str, values: Sequence[str]) -> list[str]:
-    return [word for value in values for word in (option, value)]
+def _repeated(option: str, arguments: Sequence[str]) -> list[str]:
+    return [word for argument in arguments for word in (option, argument)]
 
 
 class _Part(NamedTuple):
@@ -237,6 +244,14 @@ class _Part(NamedTuple):
     last_ns: int
     may_be_older: bool
     sampled: Sequence[int]
+
+    @property
+    def first_index(self) -> int:
+        return self.sampled[0]
+
+    @property
+    def last_index(self) -> int:
+        return self.sampled[-1]
 
 
 def _largest_groups(
@@ -259,7 +274,8 @@ def _largest_groups(
             table, _, kind, fields = smallest.likeness
             omitted.setdefault((table, kind), Omitted(table, kind, [])).add(fields, changes)
 
-    listed = sorted((part for _, _, part in sorted(largest, reverse=True)), key=lambda part: part.sampled[0])
+    listed = [part for _, _, part in sorted(largest, reverse=True)]
+    listed.sort(key=lambda part: part.first_index)
     return [_group_of(part, tally, extent) for part in listed], [omitted[key] for key in sorted(omitted)]
 
 
@@ -275,27 +291,43 @@ def _groups_of_program(series: Series, tally: FieldTally, extent: Extent, limit:
     """Return the groups of one series: its frequent values, its periods, and, if needed, its total."""
     part = _part_of(series, range(len(series.indexes)), extent.since)
     whole = _group_of(part, tally, extent)._replace(usual={})
-    periods = [_part_of(series, one, extent.since) for one in _divide(series, extent, has_both_bounds=False)]
-    repeated = tally.frequent_values(part.likeness)
-    frequent = list(islice(repeated, limit)) if limit else _notable_values(repeated, periods)
+    periods = [
+        _part_of(series, positions, extent.since)
+        for positions in _divide(series, extent, has_both_bounds=False)
+    ]
 
+    # One group for each frequent value, which takes the samples with that value.
+    repeated = tally.frequent_values(part.likeness)
+    frequent_values = list(islice(repeated, limit)) if limit else _notable_values(repeated, periods)
+    unused_samples = _samples_by_value(part, tally, extent)
+    groups: list[Group] = []
+    for frequent in frequent_values:
+        samples = unused_samples.pop(match_key(frequent.value), None)
+        if not samples:
+            samples = [frequent.sample.public(extent.cluster_id)]
+        groups.append(_group_of_value(whole, frequent, samples))
+
+    # One group for each of the largest periods.
+    listed_periods = _listed_periods(periods, [whole, *groups], limit or VALUES_LISTED)
+    for period in listed_periods:
+        groups.append(_group_of(period, tally, extent)._replace(usual={}, is_period=True))
+
+    # The total. The changes that no value's group shows are its most useful samples.
+    values_cover_all = sum(frequent.changes for frequent in frequent_values) >= whole.changes
+    if listed_periods or not values_cover_all:
+        samples = sorted(chain(*unused_samples.values()), key=lambda change: change.index) or whole.samples
+        groups.append(whole._replace(samples=list(spread(samples, _SAMPLES)), includes_others=bool(groups)))
+    return groups
+
+
+def _samples_by_value(part: _Part, tally: FieldTally, extent: Extent) -> dict[object, list[RowChange]]:
+    """Return the samples of a part by the `match_key` of the field's new value, under None without one."""
     samples: dict[object, list[RowChange]] = {}
     for sample in tally.samples(part.likeness, part.sampled, extent.cluster_id):
         value = value_at(sample.after and sample.after.value, (tally.field,))
-        samples.setdefault(None if value is MISSING else match_key(value), []).append(sample)
-    groups: list[Group] = []
-    for one in frequent:
-        own = samples.pop(match_key(one.value), None) or [one.sample.public(extent.cluster_id)]
-        groups.append(_group_of_value(whole, one, own))
-
-    listed = _listed_periods(periods, [whole, *groups], limit or VALUES_LISTED)
-    groups += (_group_of(period, tally, extent)._replace(usual={}, is_period=True) for period in listed)
-
-    if listed or sum(one.changes for one in frequent) < whole.changes:
-        # The changes that no value's group shows are the most useful samples.
-        remaining = sorted(chain(*samples.values()), key=lambda change: change.index) or whole.samples
-        groups.append(whole._replace(samples=list(spread(remaining, _SAMPLES)), includes_others=bool(groups)))
-    return groups
+        key = None if value is MISSING else match_key(value)
+        samples.setdefault(key, []).append(sample)
+    return samples
 
 
 def _listed_periods(periods: Sequence[_Part], groups: Sequence[Group], limit: int) -> list[_Part]:
@@ -304,11 +336,11 @@ def _listed_periods(periods: Sequence[_Part], groups: Sequence[Group], limit: in
     candidates = (
         period
         for period in periods
-        if period.changes > 1 and (period.sampled[0], period.sampled[-1], period.changes) not in shown
+        if period.changes > 1 and (period.first_index, period.last_index, period.changes) not in shown
     )
     return sorted(
         heapq.nlargest(limit, candidates, key=lambda period: period.changes),
-        key=lambda period: period.sampled[0],
+        key=lambda period: period.first_index,
     )
 
 
@@ -327,7 +359,7 @@ def _notable_values(repeated: Iterator[FrequentValue], periods: Sequence[_Part])
 
     def has_tiny_share(value: FrequentValue) -> bool:
         return any(
-            burst.sampled[0] <= index <= burst.sampled[-1] and value.changes < _TINY_SHARE * burst.changes
+            burst.first_index <= index <= burst.last_index and value.changes < _TINY_SHARE * burst.changes
             for burst in bursts
             for index in (value.first_index, value.last_index)
         )
@@ -343,17 +375,18 @@ def _group_of_value(whole: Group, frequent: FrequentValue, samples: list[RowChan
     """Return the group of the changes in `whole` that set the field to one frequent value."""
     since = frequent.first_index - 1
     return Group(
-        whole.likeness,
-        frequent.changes,
-        frequent.entries,
-        since,
-        frequent.last_index,
-        frequent.first_ns,
-        frequent.last_ns,
-        whole.may_be_older and since == whole.since,
-        dict.fromkeys(whole.likeness.fields, frequent.value),
-        whole.other_tables if frequent.entries == whole.entries else (),
-        list(spread(samples, _SAMPLES)),
+        likeness=whole.likeness,
+        changes=frequent.changes,
+        entries=frequent.entries,
+        since=since,
+        until=frequent.last_index,
+        first_ns=frequent.first_ns,
+        last_ns=frequent.last_ns,
+        may_be_older=whole.may_be_older and since == whole.since,
+        usual=dict.fromkeys(whole.likeness.fields, frequent.value),
+        # The tally knows the other tables only for a whole series. The preview of a revert finds them all.
+        other_tables=whole.other_tables if frequent.entries == whole.entries else (),
+        samples=list(spread(samples, _SAMPLES)),
     )
 
 
@@ -366,7 +399,8 @@ def _divide(series: Series, extent: Extent, has_both_bounds: bool) -> list[range
     parts = steady_parts(series.times_ns, series.sizes, series.value_hashes)
     since, until = extent.since.index, extent.until.index
     fills_window = len(parts) == 1 and (series.indexes[0] - 1, series.indexes[-1]) == (since, until)
-    if not has_both_bounds or not (fills_window or until - since <= _SLICES):
+    is_zooming_in = has_both_bounds and (fills_window or until - since <= _SLICES)
+    if not is_zooming_in:
         return parts
 
     entries = len(series.indexes)
@@ -377,13 +411,13 @@ def _divide(series: Series, extent: Extent, has_both_bounds: bool) -> list[range
 def _part_of(series: Series, positions: range, start: Bound) -> _Part:
     """Return the part of a series at these positions. `start` is the start of the window."""
     return _Part(
-        series.likeness,
-        sum(series.sizes[positions.start : positions.stop]),
-        len(positions),
-        series.times_ns[positions[0]],
-        series.times_ns[positions[-1]],
-        _may_be_older(start, series, positions),
-        [series.indexes[position] for position in spread(positions, _ENTRIES_SAMPLED)],
+        likeness=series.likeness,
+        changes=sum(series.sizes[positions.start : positions.stop]),
+        entries=len(positions),
+        first_ns=series.times_ns[positions[0]],
+        last_ns=series.times_ns[positions[-1]],
+        may_be_older=_may_be_older(start, series, positions),
+        sampled=[series.indexes[position] for position in spread(positions, _ENTRIES_SAMPLED)],
     )
 
 
@@ -403,20 +437,20 @@ def _may_be_older(start: Bound, series: Series, positions: range) -> bool:
 
 def _group_of(part: _Part, tally: Tally, extent: Extent) -> Group:
     """Complete a part to a group, with the samples and the other tables from the tally."""
-    first, last = part.sampled[0], part.sampled[-1]
     samples = tally.samples(part.likeness, part.sampled, extent.cluster_id)
+    tables = tally.tables(part.likeness, part.first_index, part.last_index)
     return Group(
-        part.likeness,
-        part.changes,
-        part.entries,
-        _index_before(part.likeness.kind, first, extent),
-        last,
-        part.first_ns,
-        part.last_ns,
-        part.may_be_older,
-        _usual_values(part.likeness.fields, samples),
-        tuple(sorted(tally.tables(part.likeness, first, last) - {part.likeness.table})),
-        list(spread(samples, _SAMPLES)),
+        likeness=part.likeness,
+        changes=part.changes,
+        entries=part.entries,
+        since=_index_before(part.likeness.kind, part.first_index, extent),
+        until=part.last_index,
+        first_ns=part.first_ns,
+        last_ns=part.last_ns,
+        may_be_older=part.may_be_older,
+        usual=_usual_values(part.likeness.fields, samples),
+        other_tables=tuple(sorted(tables - {part.likeness.table})),
+        samples=list(spread(samples, _SAMPLES)),
     )
 
 
@@ -451,7 +485,10 @@ def _buckets(tally: Tally, extent: Extent) -> list[Bucket]:
 
     first_ns, last_ns = times_ns
     width_ns = max(_BUCKET_MIN_NS, (last_ns - first_ns) // _BUCKETS + 1)
-    buckets = [Bucket(start, start + width_ns, {}, 0, 0) for start in range(first_ns, last_ns + 1, width_ns)]
+    buckets = [
+        Bucket(start, start + width_ns, counts={}, since=0, until=0)
+        for start in range(first_ns, last_ns + 1, width_ns)
+    ]
 
     for number, kind, changes, first, last in tally.by_time(first_ns, width_ns):
         bucket = buckets[number]

@@ -83,16 +83,17 @@ class Tally(Spool):
             "CREATE TABLE samples (series, entry, encoded, UNIQUE (series, entry))"
         )
         self._writers = writers
-        self._pending: list[tuple[object, ...]] = []
-        self._ids: dict[object, int] = {}
-        self._credit_bytes: Counter[int] = Counter()
+        self._pending: list[tuple[object, ...]] = []  # rows for `counts`, until the next flush
+        self._ids: dict[object, int] = {}  # a cache of `labels`
+        self._credit_bytes: Counter[int] = Counter()  # by series id
         self._sample_bytes = 0
 
     def add(self, changes: list[Change], others: list[str]) -> None:
         """Count the selected changes of one entry. `others` has the table of each other row that it wrote."""
         tables_id = self._id_of(tuple(sorted({*others, *(change.table for change in changes)})))
         for likeness, value_hash, group in self._group(changes, self._counted_name(changes[0].writer)):
-            series_id, kind_id = self._id_of(likeness), self._id_of(likeness.kind)
+            series_id = self._id_of(likeness)
+            kind_id = self._id_of(likeness.kind)
             self._store_samples(series_id, group)
             self._pending.append(
                 (series_id, group[0].index, kind_id, group[0].time_ns, len(group), value_hash, tables_id)
@@ -105,18 +106,21 @@ class Tally(Spool):
         self, changes: list[Change], writer: str | None
     ) -> Iterator[tuple[Likeness, int, list[Change]]]:
         """Yield each likeness in an entry, with its hash of new values (see `Series`) and its changes."""
+        # For each likeness: the new value of its first change, and all its changes.
         alike: dict[Likeness, tuple[object, list[Change]]] = {}
         for change in changes:
-            old, new = (change.before.value, change.after.value) if change.kind == "updated" else (None, None)
+            old = new = None
+            if change.kind == "updated":
+                old, new = change.before.value, change.after.value
             likeness = Likeness(change.table, writer, change.kind, changed_fields(old, new))
             _, group = alike.setdefault(likeness, (new, []))
             group.append(change)
 
         for likeness, (new, group) in alike.items():
-            fields = likeness.fields
-            value_hash = (
-                crc32(repr([new.get(field) for field in fields]).encode()) if isinstance(new, dict) else 0
-            )
+            value_hash = 0
+            if isinstance(new, dict):
+                new_values = [new.get(field) for field in likeness.fields]
+                value_hash = crc32(repr(new_values).encode())
             yield likeness, value_hash, group
 
     def _counted_name(self, run: str | None) -> str | None:
@@ -147,16 +151,19 @@ class Tally(Spool):
 
     def _id_of(self, label: object) -> int:
         """Return the id of a label, and assign one if the label is new."""
-        if label not in self._ids:
-            if len(self._ids) == _LABELS_CACHED:  # The keys of a map can be data, so labels have no limit.
-                self._ids.clear()
-                self._credit_bytes.clear()
-            encoded = encode(label)
-            with scratch_errors():
-                self._db.execute("INSERT OR IGNORE INTO labels (encoded) VALUES (?)", (encoded,))
-                [(self._ids[label],)] = self._db.execute(
-                    "SELECT id FROM labels WHERE encoded = ?", (encoded,)
-                )
+        if label in self._ids:
+            return self._ids[label]
+
+        # The keys of a map can be data, so there may be any number of labels. Bound their memory.
+        if len(self._ids) == _LABELS_CACHED:
+            self._ids.clear()
+            self._credit_bytes.clear()
+
+        encoded = encode(label)
+        with scratch_errors():
+            self._db.execute("INSERT OR IGNORE INTO labels (encoded) VALUES (?)", (encoded,))
+            [(label_id,)] = self._db.execute("SELECT id FROM labels WHERE encoded = ?", (encoded,))
+        self._ids[label] = label_id
         return self._ids[label]
 
     def _label(self, label_id: int) -> Any:

@@ -18,9 +18,7 @@ from neumann.env.interfaces import Env
 from neumann.format.naming import UNNAMED, Writer, exact_selector
 from neumann.format.times import time_text
 from neumann.offline.changes.bounds import Bound, Planner, bound_of
-from neumann.offline.changes.documents import (
-    RunJson,
-)
+from neumann.offline.changes.documents import RunJson
 from neumann.offline.changes.earlier import EarlierLog
 from neumann.offline.changes.log_window import Query, find_window
 from neumann.offline.changes.names import Names
@@ -100,16 +98,33 @@ def folded(runs: Runs, limit: int = LINES_LISTED) -> list[ListItem]:
 
     Each program keeps a line, even beyond the limit: the one that wrote least may be the culprit. Sessions
     without a name may be different programs, so they are folded last, and only for lack of space."""
+    groups = _fold_runs(runs, limit)
+
+    # Find the most lines that each item can have within the limit.
+    table_counts = [len(attempts.tables) for _, attempts in groups]
+    lines_each = max(table_counts, default=1)
+    while lines_each > 1 and sum(min(count, lines_each) for count in table_counts) > limit:
+        lines_each -= 1
+
+    items = [ListItem(writers, attempts, _lines_of(attempts, lines_each)) for writers, attempts in groups]
+    return sorted(items, key=lambda item: item.attempts.since, reverse=True)
+
+
+def _fold_runs(runs: Runs, limit: int) -> list[tuple[list[Writer], Attempts]]:
+    """Return the runs of each item in the list, with the sum of their attempts."""
+    # A family is a set of runs that may be folded: those of a program, or unnamed ones that behaved alike.
     programs: defaultdict[str, list[Writer]] = defaultdict(list)
-    alike: defaultdict[object, list[Writer]] = defaultdict(list)
+    unnamed: defaultdict[object, list[Writer]] = defaultdict(list)
     for writer, attempts in runs.items():
         if writer.name == UNNAMED and writer.run:
-            alike[_behavior(attempts)].append(writer)
+            unnamed[_behavior(attempts)].append(writer)
         else:
             programs[writer.name].append(writer)
+
+    # Fold the largest families first while the list is too long, and any family with too many runs.
     lines = sum(len(attempts.tables) for attempts in runs.values())
     groups: list[tuple[list[Writer], Attempts]] = []
-    for families, runs_max in ((programs.values(), limit // _LINES_PER_RUN), (alike.values(), limit)):
+    for families, runs_max in ((programs.values(), limit // _LINES_PER_RUN), (unnamed.values(), limit)):
         for family in sorted(families, key=len, reverse=True):
             if lines > limit or len(family) > runs_max:
                 total = reduce(add, (runs[writer] for writer in family))
@@ -117,12 +132,7 @@ def folded(runs: Runs, limit: int = LINES_LISTED) -> list[ListItem]:
                 groups.append((family, total))
             else:
                 groups += [([writer], runs[writer]) for writer in family]
-    sizes = [len(attempts.tables) for _, attempts in groups]
-    lines_each = max(sizes, default=1)
-    while lines_each > 1 and sum(min(size, lines_each) for size in sizes) > limit:
-        lines_each -= 1
-    listed = [ListItem(writers, attempts, _lines_of(attempts, lines_each)) for writers, attempts in groups]
-    return sorted(listed, key=lambda one: one.attempts.since, reverse=True)
+    return groups
 
 
 def _behavior(attempts: Attempts) -> object:
