@@ -19,9 +19,10 @@ from neumann.cli.row_keys import key_json_option, key_of
 from neumann.errors import BadInput
 from neumann.format.naming import exact_selector
 from neumann.format.times import time_text
+from neumann.offline.changes.field_groups import VALUES_LISTED
 from neumann.offline.changes.history import history as read_changes
 from neumann.offline.changes.selection import Selection
-from neumann.offline.changes.summary import GROUPS_LISTED, VALUES_LISTED, summarize
+from neumann.offline.changes.summary import GROUPS_LISTED, summarize
 from neumann.offline.changes.writer_list import LINES_LISTED, list_writers, run_json
 
 

@@ -13,7 +13,8 @@ from neumann.client.undo.fields import shortened, value_text
 from neumann.client.undo.row_change import RowChange
 from neumann.format.naming import UNNAMED
 from neumann.format.times import time_text
-from neumann.offline.changes.summary import Group, Summary, revert_options, writer_options
+from neumann.offline.changes.groups import Group
+from neumann.offline.changes.summary import Summary, revert_options, writer_options
 from neumann.offline.changes.writer_list import WriterList, folded
 from neumann.remedy import shell_word
 

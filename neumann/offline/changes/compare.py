@@ -22,11 +22,12 @@ from neumann.offline.changes.adjacent import GROUP_ROWS, Wanted, lookup_for
 from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
 from neumann.offline.changes.jobs import jobs_in
 from neumann.offline.changes.result import Extent, RowChanges
-from neumann.offline.changes.selection import RowName, Selection, Write, written_rows
+from neumann.offline.changes.selection import Selection
 from neumann.offline.changes.spans import Span, replay_spans
 from neumann.offline.changes.states import read_state
 from neumann.offline.changes.trace import AppliedEntry, Observer
 from neumann.offline.changes.transactions import Transactions
+from neumann.offline.changes.writes import RowName, Write, written_rows
 from neumann.offline.in_place import InPlaceReader
 from neumann.progress import Progress
 

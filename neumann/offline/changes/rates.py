@@ -94,7 +94,7 @@ def steady_parts(times_ns: Sequence[int], sizes: Sequence[int], value_hashes: Se
 
 
 def _snap_to_streak(value_hashes: Sequence[int], position: int) -> int:
-    """Return the position of a cut, moved to the edge of a nearby long streak of equal values, if any.
+    """Return the position of a cut, moved to the edge of a long streak of equal values if that is near.
 
     Time cannot tell whether a late entry still belongs to an incident, but its values can.
     """

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable
 
 from neumann.client.undo.source import JobCounts, Kept, SplitTransactions
 from neumann.client.undo.spool import Spool, decode, encode, scratch_errors
-from neumann.offline.changes.selection import RowName
+from neumann.offline.changes.writes import RowName
 
 _INDEXES_LISTED = 5
 

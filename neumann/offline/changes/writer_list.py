@@ -22,13 +22,8 @@ from neumann.offline.changes.documents import RunJson
 from neumann.offline.changes.earlier import EarlierLog
 from neumann.offline.changes.log_window import Query, find_window
 from neumann.offline.changes.names import Names
-from neumann.offline.changes.runs import (
-    Attempts,
-    Runs,
-    count_runs,
-    warn_of_earlier_runs,
-    warn_of_unreadable_names,
-)
+from neumann.offline.changes.run_selection import warn_of_earlier_runs, warn_of_unreadable_names
+from neumann.offline.changes.runs import Attempts, Runs, count_runs
 from neumann.offline.changes.steps import NO_STEPS, Steps
 
 LINES_LISTED = 18
