@@ -1,9 +1,9 @@
 """Resolves the bounds of a diff or a history to states of the store, by the rules of a restore.
 
-A bound is what the user passes as `since` or `until`: a time, an index, the name of a restore point, or
-"latest". `target_of` turns it into a recovery target, and `Planner` into the `Plan` of a restore that is
-never carried out. The plan's cut (`plan.path.cut`) is the last log entry that the state includes. `bound_of`
-converts a cut to the exact `Bound` that results report.
+A bound is what the user passes as `since` or `until`, such as a time, an index, the name of a restore point
+or a backup, or "latest". `target_of` turns it into a recovery target, and `Planner` into the `Plan` of a
+restore that is never carried out. The plan's cut (`plan.path.cut`) is the last log entry that the state
+includes. `bound_of` converts a cut to the exact `Bound` that results report.
 """
 
 from __future__ import annotations

@@ -135,8 +135,8 @@ class Comparison:
             first_row, last_row = group[0][:2], group[-1][:2]
             wanted = Wanted(row_key(*first_row), row_key(*last_row), len(group))
             lookup_old = lookup_for(wanted, self._old)
-            # If the log leads from one state to the other, a row that it deleted last needs no lookup.
-            # Across a restore, that delete may have been undone.
+            # If the log leads from one state to the other, a row whose last write deleted it needs no
+            # lookup. Across a restore, that delete may have been undone.
             needs_lookup = not self._is_one_lineage or any(is_live for *_, is_live in group)
             lookup_new = lookup_for(wanted, self.new) if needs_lookup else None
 

@@ -74,8 +74,7 @@ def steady_parts(times_ns: Sequence[int], sizes: Sequence[int], value_hashes: Se
     """
     finder = _CutFinder(times_ns, sizes)
     edges = {0, len(sizes)}
-    # A heap of the cuts still to make, highest gain first. Each includes the ends of the range that it
-    # divides.
+    # A heap of the cuts still to make, highest gain first, each with the ends of the range that it divides.
     candidates: list[tuple[float, list[int]]] = []
 
     def search(start: int, stop: int) -> None:

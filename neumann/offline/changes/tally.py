@@ -29,7 +29,7 @@ _Item = TypeVar("_Item")
 _SAMPLES_PER_ENTRY = 5
 _COUNTS_PER_FLUSH = 32
 _FREE_SAMPLE_BYTES = 1024 * 1024
-"""The first samples cost no credit, so a short window has some of every entry.
+"""The first samples cost no credit, so a short history has samples of every entry.
 
 SQLite keeps this much in memory.
 """
@@ -132,7 +132,7 @@ class Tally(Spool):
         return program if has_all_runs else run
 
     def _store_samples(self, series_id: int, changes: list[Change]) -> None:
-        """Credit a series for the changes of one entry, and store a few of them if it can afford that."""
+        """Credit a series for the changes of one entry, and store a few of them unless it is in debt."""
         self._credit_bytes[series_id] += sum(
             _ENTRY_BYTES + (len(change.key) + len(change.after.packed or b"")) // 4 for change in changes
         )
