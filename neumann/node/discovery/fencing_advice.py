@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from neumann.format.status import Problem
 from neumann.node.discovery.decision import PeerReport
+from neumann.node.discovery.diagnosis import SILENT
 from neumann.node.discovery.fencing import (
     LIMIT_ROUNDS,
     Meeting,
@@ -76,6 +78,26 @@ def why_higher_ends(meeting: Meeting) -> str:
     if meeting.verdict is Verdict.UNREPORTED:
         return f"{other}, keeps running, and cannot report whether it ran when this timeline was created"
     return f"{other}, and was active when this timeline was created"
+
+
+def to_reach_successor(unreachable: Mapping[str, Problem], addresses: Mapping[str, str]) -> list[str]:
+    """Return the steps that precede `rejoin` on a fenced node whose probes find no other timeline.
+
+    A call from the successor suffices to fence a node, but `rejoin` needs the opposite direction. Any of the
+    unreachable nodes may run the successor. `addresses` are those at which they were probed.
+    """
+    failures = sorted(unreachable.items())
+    steps = [failure.remedy for _, failure in failures if failure.step != SILENT]
+
+    silent = [
+        f"{n} at {addresses[n]}" for n, failure in failures if failure.step == SILENT and n in addresses
+    ]
+    if silent:
+        steps.append(
+            f"start {', '.join(silent)} (if already running, open the link from this node, or correct "
+            "`peers` here and reload), so that this node reaches the other timeline"
+        )
+    return steps
 
 
 def if_both_fenced(own: PeerReport, reports: Mapping[str, PeerReport]) -> str:

@@ -150,7 +150,7 @@ class TimelineGuard:
         return f"{both}, which has no leader", rejoin
 
     def observe(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
-        """Remember the timelines that others lead, and whether one has ended for this fenced one."""
+        """Remember the timelines that others lead, and update the remedy if this one is fenced."""
         self._beside = fencing.other_timelines(replica.manifest.history, reports)
         meeting = fencing.meet(replica.manifest.history, reports, before=None)
         self._unproven_lower = None
@@ -169,6 +169,11 @@ class TimelineGuard:
             successor=replica.state.ended.successor,
         )
         replica.record_remedy_if_both_fenced(fencing_advice.if_both_fenced(own, reports))
+
+        steps = []
+        if not fencing.members_beside(replica.manifest.history, reports):  # A mere caller is not among them.
+            steps = fencing_advice.to_reach_successor(self._formation.unreachable, self._unheard(replica))
+        replica.record_steps_to_reach_successor(steps)
 
     async def probe(self, replica: Replica) -> dict[str, PeerReport]:
         """Probe the peers once as the leader, act on their reports and return them."""

@@ -64,6 +64,7 @@ from neumann.format import node_files
 from neumann.format.ids import Incarnation
 from neumann.format.names import Paths
 from neumann.format.peer_replies import LeaveReply
+from neumann.node.discovery import fencing, fencing_advice
 from neumann.node.discovery.decision import (
     DiskState,
     PeerReport,
@@ -77,6 +78,7 @@ from neumann.node.lifecycle.host import Host, failure_of
 from neumann.node.lifecycle.starter import Starter
 from neumann.node.replica.replica import Replica
 from neumann.raft.quorum import majority
+from neumann.remedy import admin_command
 
 log = logging.getLogger(__name__)
 
@@ -119,6 +121,8 @@ class Rejoin:
                 del reports[stray]
             refused = refusal(on_disk, host.config.node.id, reports, is_stopped=False)
             if refused is not None:
+                if host.replica is not None and host.replica.state.ended is not None:
+                    refused = _refusal_when_fenced(refused, on_disk, reports, host.formation)
                 refused.remedy = two_clusters or refused.remedy
                 raise refused
             if host.is_installing:
@@ -239,6 +243,24 @@ def refusal(
     return RefusedByState(f"{text}; nothing was changed", remedy=_KEEP_REMEDY, detail={"reason": reason})
 
 
+def _refusal_when_fenced(
+    refused: RefusedByState, on_disk: DiskState, reports: Mapping[str, PeerReport], formation: Formation
+) -> RefusedByState:
+    """Return the refusal for a fenced node, which names the missing step if its successor is unreachable."""
+    steps = fencing_advice.to_reach_successor(formation.unreachable, formation.peers)
+    if not steps or on_disk.history is None or fencing.members_beside(on_disk.history, reports):
+        return refused
+
+    causes = "; ".join(failure.cause for _, failure in sorted(formation.unreachable.items()))
+    rejoin = formation.config.node_flags.add_to(admin_command("rejoin"))
+    return RefusedByState(
+        f"{formation.config.node.id} is fenced, but cannot reach the timeline that it would join: {causes}; "
+        "nothing was changed",
+        remedy="; ".join([*steps, rejoin, "if that timeline is lost, /health says how to overturn it"]),
+        detail=refused.detail,
+    )
+
+
 def consenting_leader(
     on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport]
 ) -> PeerReport | None:
@@ -330,6 +352,8 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
                 reports[node_id] = report
         refused = refusal(on_disk, own.id, reports, is_stopped=True)
         if refused is not None:
+            if any(report.ended and report.history == on_disk.history for report in reports.values()):
+                refused = _refusal_when_fenced(refused, on_disk, reports, formation)
             raise refused
         if not reports:
             await _refuse_unless_all_down(env.net, peers)

@@ -63,6 +63,8 @@ class Context(ABC):
     has_ended = False
     remedy_if_both_fenced = ""
     """Set while the probes show that the successor of this fenced timeline has in turn ended for it."""
+    steps_to_reach_successor: tuple[str, ...] = ()
+    """Set while this timeline is fenced, and the probes reach no node of another one."""
     page: ChangePage | None = None
     """In a node process: what validates the rows that applications have cached."""
     fail_on_error: AbstractContextManager[None]
@@ -116,10 +118,11 @@ class Context(ABC):
             overturn += f", {others}; follow the remedy in the status of {others}"
         elif others:
             overturn += f", {others}; neumann-admin rejoin on {others}"
-        accept = (
+        rejoin = flags.add_to(
             f"neumann-admin rejoin on {own}, which joins the other timeline and sets its own writes aside"
         )
-        return Unavailable(text, remedy=flags.add_to(f"to accept it: {accept}; to overturn it: {overturn}"))
+        accept = "; ".join([*self.steps_to_reach_successor, rejoin])
+        return Unavailable(text, remedy=f"to accept it: {accept}; to overturn it: {flags.add_to(overturn)}")
 
     @abstractmethod
     def write_gate(self) -> NeumannError | None:

@@ -567,6 +567,10 @@ class Replica(Context):
         """Replace the remedy of `timeline_error`. An empty one brings the usual remedy back."""
         self.remedy_if_both_fenced = remedy
 
+    def record_steps_to_reach_successor(self, steps: list[str]) -> None:
+        """Record the steps that precede `rejoin` in the remedy of `timeline_error`."""
+        self.steps_to_reach_successor = tuple(steps)
+
     def use_page(self, page: ChangePage | None) -> None:
         """Report later changes to this page, which validates the row caches of a shared store."""
         self.page = page

@@ -19,6 +19,12 @@ def test_what_the_nodes_say_leads_out(seed: int) -> None:
     assert outcome.is_good, outcome.story
 
 
+def test_the_advice_leads_fenced_nodes_to_a_successor_at_a_new_address() -> None:
+    """Bug: they advised only `rejoin`, which was refused because they could not reach it."""
+    outcome = DeadEnd(366).run()
+    assert outcome.is_good, outcome.story
+
+
 @pytest.mark.parametrize("seed", [80, 488, *in_release("campaigns", range(8, 80, 8))])
 def test_a_rejoin_beside_a_stray_node_keeps_the_quorum_and_the_rows(seed: int) -> None:
     """Bug, seed 488: the remedy ignored a state in aside/ that had the last writes, but no snapshot yet."""

@@ -6,10 +6,11 @@ import asyncio
 
 import pytest
 
-from neumann.errors import WrongHistory
+from neumann.errors import RefusedByState, WrongHistory
 from neumann.format.history import encode
 from neumann.format.ids import Timeline
 from neumann.node.discovery import fencing
+from neumann.node.lifecycle.rejoin import request_consent_offline
 from neumann.node.replica.replica import Replica
 from tests.campaigns.advice.steps import Step, steps
 from tests.node.discovery.restores import (
@@ -89,6 +90,44 @@ def test_one_working_direction_decides(link: str, others_run: bool) -> None:
 
         winner, loser = (leader, n1) if others_run else (n1, leader)
         await expect(world, winner=winner, loser=loser)
+
+    simulate(script)
+
+
+def test_nodes_fenced_over_a_one_way_link_name_the_address_that_rejoin_needs() -> None:
+    """Bug: they advised only `rejoin`, and its refusal advised a restore."""
+
+    def first_step(remedy: str) -> Step:
+        return next(steps(remedy, "here", lambda condition: condition == "to accept it"))
+
+    async def script(world: World) -> None:
+        n1, n2, n3 = world.machines
+        reach_n1 = Step("start", ("n1",), n1.address)
+        await restore_n1(world, others_run=False)
+        leader = await old_leader(world)
+        world.network.firewalls.remove((n1.name, leader.name))
+        await expect(world, winner=n1, loser=leader)
+        await asyncio.sleep(4)
+
+        for process, node in (n2.running, n3.running):
+            assert first_step(node.serving()[2]) == reach_n1
+            with pytest.raises(RefusedByState) as refused:
+                await process.call(node.rejoin())
+            assert first_step(refused.value.remedy) == reach_n1
+            assert refused.value.detail["reason"] == "no_other_leader"
+
+        await n3.stop()
+        command = n3.power_on()
+        with pytest.raises(RefusedByState) as refused:
+            await command.call(request_consent_offline(n3.env(command), n3.config))
+        assert first_step(refused.value.remedy) == reach_n1
+
+        world.network.heal()
+        await asyncio.sleep(6)
+        process, node = n2.running
+        assert first_step(node.serving()[2]) == Step("type", ("n2",), "rejoin")
+        await process.call(node.rejoin())
+        await world.until(lambda: node.serving()[0], LIMIT_S, "n2 serves the restored timeline")
 
     simulate(script)
 
