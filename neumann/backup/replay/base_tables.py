@@ -2,6 +2,8 @@
 
 A snapshot's table files are linked within one data directory, and copied from anywhere else, so that a backup
 never shares a byte with the new state. A copy is verified while it is made (download.py).
+
+A *cold* file is in cold storage, and must be retrieved before it can be read.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from neumann.storage.store.table_reader import Table
 
 
 def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
-    """Read every table file of a snapshot. Corrupt if one is missing or does not match the manifest."""
+    """Read every table file of a snapshot. Raises Corrupt if one is missing or differs from the manifest."""
     originals = find_tables(files, directory, manifest.tables)
     with _naming_cold(files, originals):
         for ref, original in originals.items():
@@ -30,20 +32,23 @@ def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
 
 
 def find_tables(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[TableRef, Original]:
-    """Locate table files without reading them. Corrupt if one is missing, ColdObject if some are cold."""
+    """Locate table files without reading them. Raises Corrupt for a missing one, ColdObject for cold ones."""
     originals = locate(files, directory, refs)
     require_warm(files, [one.path for one in originals.values() if is_cold(files, one.path)])
     return originals
 
 
 def require_listed_tables(files: Files, directory: str, refs: Sequence[TableRef]) -> None:
-    """Raise as `find_tables` would have at the last listing. That suits a plan: the copy looks again."""
+    """Raise the errors of `find_tables`, but according to the last directory listing.
+
+    That is enough for planning a restore, because `copy_tables` looks again.
+    """
     require_warm(files, [path for path in listed_sizes(files, directory, refs) if is_cold(files, path)])
 
 
 @contextlib.contextmanager
 def _naming_cold(files: Files, originals: Mapping[TableRef, Original]) -> Iterator[None]:
-    """If a read finds a cold file that the listing did not show, the error names all of them."""
+    """Make the error name all cold files, if a read finds one that the listing did not show as cold."""
     try:
         yield
     except ColdObject:
@@ -63,21 +68,28 @@ def copy_tables(
     jobs: int = 0,
     progress: Progress = no_progress,
 ) -> list[Original]:
-    """Copy or link table files from `source` to `target`, durably. Returns those that were copied.
+    """Copy or link table files from `source` to `target`, durably. Return those that were copied.
 
-    `root` is the data directory. `files` reads `source` if that may be on another machine. `reuse` are
-    directories below `root` whose good tables are linked instead of copied. Corrupt names a file that is
-    missing, or whose copy is corrupt. Links to `source` are not verified. `progress` counts bytes.
+    Raises Corrupt for a file that is missing, or whose copy is corrupt. Links to `source` are not verified.
+
+    Args:
+        root: The data directory.
+        files: Reads `source`, if that may be on another machine.
+        reuse: Directories below `root` whose intact table files are linked, which saves copying them.
+        jobs: Limits the parallel reads; 0 leaves that to the backend.
+        progress: Counts bytes.
     """
     files = files or disk
     disk.make_dirs(target)
     absent = [ref for ref in refs if not disk.exists(f"{target}/{names.table_name(ref.digest)}")]
+
     copied = {}
     for ref, original in find_tables(files, source, absent).items():
         if linked := original.path if is_linked(source, root) else _intact_copy(disk, reuse, ref):
             sync_and_link(disk, linked, f"{target}/{names.table_name(ref.digest)}")
         else:
             copied[ref] = original
+
     with _naming_cold(files, copied):
         download(files, copied, disk, target, jobs, progress)
     disk.sync_dir(target)
@@ -87,7 +99,7 @@ def copy_tables(
 def copied_bytes(
     disk: Disk, source: str, refs: Sequence[TableRef], root: str, files: Files, reuse: Sequence[str] = ()
 ) -> int:
-    """How many bytes `copy_tables` would copy."""
+    """Return how many bytes `copy_tables` would copy."""
     if is_linked(source, root):
         return 0
     missing = [ref for ref in refs if not _intact_copy(disk, reuse, ref)]
@@ -95,12 +107,12 @@ def copied_bytes(
 
 
 def is_linked(source: str, root: str) -> bool:
-    """Whether tables in `source` are linked, because they are in the same data directory."""
+    """Return whether the table files in `source` get linked, because they are in the data directory."""
     return source.startswith(f"{root}/")
 
 
 def _intact_copy(disk: Disk, directories: Sequence[str], ref: TableRef) -> str:
-    """The path of an intact copy of this table in one of the directories, "" for none."""
+    """Return the path of an intact copy of this table file in one of the directories, or ""."""
     for directory in directories:
         path = f"{directory}/{names.table_name(ref.digest)}"
         if disk.exists(path):
@@ -111,6 +123,6 @@ def _intact_copy(disk: Disk, directories: Sequence[str], ref: TableRef) -> str:
 
 
 def table_directories(disk: Disk, paths: Paths) -> list[str]:
-    """The directories of a node that have tables."""
+    """Return the directories in which a node has table files."""
     published = [f"{paths.snapshots}/{name}" for name in disk.list(paths.snapshots)]
     return [paths.store, *published]

@@ -1,4 +1,8 @@
-"""Counts the rows of a state, and computes the digest by which two states are compared."""
+"""Counts the rows of a state, and computes the digest by which two states are compared.
+
+The table files are merged in key order, without deleted rows. So the digest depends on the rows, and not on
+how they are spread over files. The merge reads *runs*: batches of consecutive rows of one file.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +36,10 @@ from neumann.storage.store.table_reader import Table
 
 _SMALL_BLOCK_BYTES = 128 * 1024
 _AHEAD_BYTES_TOTAL = 32 * 1024 * 1024
-"""All table files are read at once, and a backup during an import can have a hundred of them."""
+"""The memory for reading ahead in all table files together. They are read at once, and a backup during an
+import can have a hundred of them."""
 HELPED_ROWS = 200_000
-"""A helper verifies so many rows while this process reads them. For fewer, its start takes too long."""
+"""From this many rows on, it pays to start a helper process for the verification."""
 COUNT = HelperJob[CountContentRequest, CountContentResult]("count_content")
 
 
@@ -61,16 +66,21 @@ class _SharedReadAhead(NamedTuple):
 def read_content(
     disk: Files, directory: str, manifest: Manifest, copies: Mapping[TableRef, str] | None = None
 ) -> ContentSummary:
-    """Read every row of a stopped state, and verify every byte of its tables. `copies` has other paths at
-    which to read some of them."""
+    """Summarize the rows of a state that is not being written, and verify every byte of its table files.
+
+    `copies` gives other paths at which to read some of those files.
+    """
     elsewhere = copies or {}
     opener = _SharedReadAhead(disk, len(manifest.tables))
     tables = [
         Table(opener, elsewhere.get(ref) or table_path(disk, directory, ref.digest), ref)
         for ref in manifest.tables
     ]
+
     if sum(ref.rows for ref in manifest.tables) < HELPED_ROWS or not helpers.useful_count(disk):
         return _summarize([_verified(table) for table in tables])
+
+    # A helper process verifies the files while this process reads their rows.
     with contextlib.closing(helpers.Helpers[EmptyResult](1)) as helper:
         helper.submit(VERIFY, VerifyTablesRequest(tables=[(table.path, table.ref) for table in tables]))
         summary = _summarize([_in_order(table) for table in tables])
@@ -79,7 +89,10 @@ def read_content(
 
 
 def _in_order(table: Table) -> Iterator[Columns]:
-    """The rows of a table that is not verified yet. A merge of rows that are out of order might never end."""
+    """Yield the runs of a table file that is not verified yet, checking the order of the rows in each.
+
+    A merge of rows that are out of order might never end.
+    """
     for run in table.chunks(blocks_per_read=blocks_per_read(table)):
         if any(map(ge, run.keys, run.keys[1:])):
             raise Corrupt(f"{table.path}: the rows are out of order")
@@ -96,7 +109,7 @@ def _summarize(sources: Sequence[Iterator[Columns]]) -> ContentSummary:
 
 
 def count_content(disk: Disk, params: CountContentRequest) -> CountContentResult:
-    """A job for env/worker.py: `read_content` of the published snapshot in `directory`, and its time."""
+    """Return the summary and time of a published snapshot. env/worker.py runs this as the job `COUNT`."""
     directory = params["directory"]
     manifest = open_published(disk, directory)
     content = read_content(disk, directory, manifest)
@@ -104,12 +117,16 @@ def count_content(disk: Disk, params: CountContentRequest) -> CountContentResult
 
 
 def _verified(table: Table) -> Iterator[Columns]:
-    """Verified rows, in runs as large as a merge needs them."""
+    """Yield the verified rows of a table file, in runs as large as a merge needs them."""
     blocks = table.verified_runs()
     while some := list(islice(blocks, blocks_per_read(table))):
         yield table_format.concatenate(some)
 
 
 def blocks_per_read(table: Table) -> int:
-    """A merge holds a run of every table file, and a block is at least as large as its largest row."""
+    """Return how many blocks of this table file a merge should read at once.
+
+    A merge holds a run of every file in memory, and a block is at least as large as its largest row. So large
+    blocks are read one at a time.
+    """
     return BLOCKS_PER_READ if table.mean_block_bytes <= _SMALL_BLOCK_BYTES else 1

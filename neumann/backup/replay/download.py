@@ -1,7 +1,8 @@
 """Copies table files to this machine, and verifies each one while it arrives.
 
-Threads fetch ranges and write them into the copies. The calling thread follows them, and checks the digest of
-what was written. So the source is read once, and neither the link nor the check waits for the other.
+Each file is divided into numbered ranges of `RANGE_BYTES`. Worker threads fetch the ranges and write them
+into a temporary file. The calling thread reads that file as it fills, and checks its digest. So the source is
+read only once, and the transfer overlaps with the check.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ from neumann.storage.store.table_reader import BorrowedFile, Table
 RANGE_BYTES = 4 * 1024 * 1024
 _RANGES_IN_FLIGHT = 8
 _RANGES_PER_SYNC = 16
-"""The disk writes during the download, which leaves little for the last fsync."""
+"""Syncing during the download leaves little for the last fsync."""
 _INDEX_SHARE = 100
-"""The index at the end of a table file is normally smaller than this fraction of it."""
+"""The index at the end of a table file is normally smaller than the file's size divided by this."""
 
 
 class Original(NamedTuple):
@@ -41,7 +42,7 @@ class Original(NamedTuple):
 
 
 def locate(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[TableRef, Original]:
-    """Find these table files of the snapshot in `directory`. Corrupt names a missing one."""
+    """Find these table files of the snapshot in `directory`. Raises Corrupt if one is missing."""
 
     def find(ref: TableRef) -> Original:
         path = table_path(files, directory, ref.digest)
@@ -52,7 +53,11 @@ def locate(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[Table
 
 
 def listed_sizes(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[str, int]:
-    """Like `locate`, for a plan, which trusts the listings that it has just made. Returns sizes by path."""
+    """Return the sizes of these table files, by path.
+
+    Unlike `locate`, this trusts earlier directory listings. It is for a restore's plan, which has just made
+    them.
+    """
 
     def find(ref: TableRef) -> tuple[str, int]:
         listed = (path for path in possible_table_paths(directory, ref.digest) if is_listed(files, path))
@@ -73,7 +78,7 @@ def download(
 ) -> None:
     """Copy table files into `directory`, which the caller syncs. `progress` counts bytes.
 
-    Corrupt names an original that is missing or is not the expected table file. Only a verified copy gets its
+    Raises Corrupt if an original is missing or is not the expected table file. Only a verified copy gets its
     final name. `jobs` limits the ranges in flight; 0 leaves that to the backend.
     """
     total = sum(original.size for original in originals.values())
@@ -82,6 +87,7 @@ def download(
             cleanup.enter_context(contextlib.closing(_Copy(files, original, ref, disk, directory)))
             for ref, original in originals.items()
         ]
+
         jobs = min(jobs or _useful_jobs(files, originals, disk), _RANGES_IN_FLIGHT)
         fetcher = cleanup.enter_context(contextlib.closing(Prefetcher(files, jobs)))
         ranges = [(copy, number) for copy in copies for number in copy.ranges()]
@@ -100,7 +106,8 @@ def download(
 
 
 def _useful_jobs(files: Files, originals: Mapping[TableRef, Original], disk: Disk) -> int:
-    """A local disk has no latency to hide, but another core can copy a large file while this one checks."""
+    """Return how many ranges are worth fetching in parallel."""
+    # A local disk has no latency to hide, but another core can copy a large file while this one checks.
     is_large = any(original.size > RANGE_BYTES for original in originals.values())
     local = 2 if is_large and helpers.useful_count(disk) else 1
     return max([local, *(parallel_reads(files, original.path) for original in originals.values())])
@@ -108,6 +115,7 @@ def _useful_jobs(files: Files, originals: Mapping[TableRef, Original], disk: Dis
 
 @contextlib.contextmanager
 def _required(path: str) -> Iterator[None]:
+    """Report a missing table file as Corrupt."""
     try:
         yield
     except FileNotFoundError as error:
@@ -115,22 +123,26 @@ def _required(path: str) -> Iterator[None]:
 
 
 class _Copy:
-    """One file in progress. Any thread may call `fetch`. `missing` has the numbers of the ranges to come."""
+    """One file that is being copied. Any thread may call `fetch`.
+
+    `missing` has the numbers of the ranges that the verifying thread has not yet seen arrive.
+    """
 
     def __init__(self, files: Files, original: Original, ref: TableRef, disk: Disk, directory: str) -> None:
-        self.missing = set(range(-(-original.size // RANGE_BYTES)))
+        self.missing = set(range(-(-original.size // RANGE_BYTES)))  # rounded up
         self._source = ReaderPool(partial(open_exact, files, original.path))
         self._original = original
         self._ref = ref
         self._disk = disk
         self._path = f"{directory}/{names.table_name(ref.digest)}"
+
         self._temporary = self._path + names.TEMPORARY
         if disk.exists(self._temporary):
             disk.unlink(self._temporary)
         self._target = disk.open(self._temporary, write=True, create=True)
 
     def ranges(self) -> list[int]:
-        """The ranges in the order in which the check needs them: the index at the end comes first."""
+        """Return the range numbers in the order in which the check reads: the index at the end is first."""
         size, numbers = self._original.size, sorted(self.missing)
         first_of_index = (size - size // _INDEX_SHARE - 1) // RANGE_BYTES
         return numbers[first_of_index:] + numbers[:first_of_index]
@@ -146,7 +158,10 @@ class _Copy:
         return len(data)
 
     def finish(self, wait_for_range: Callable[[], None]) -> None:
-        """Verify the copy as it grows, make it durable, and give it its name."""
+        """Verify the copy as it grows, make it durable, and give it its final name.
+
+        `wait_for_range` must block until one more range has arrived, and remove it from `missing`.
+        """
 
         def read(length: int, offset: int) -> bytes:
             needed = range(offset // RANGE_BYTES, (offset + length - 1) // RANGE_BYTES + 1)
@@ -157,6 +172,7 @@ class _Copy:
         table = Table(BorrowedFile(read, self._original.size), self._original.path, self._ref)
         table.check(on_two_cores=helpers.useful_count(self._disk) > 0)
         assert not self.missing, "the check reads every byte"
+
         self._source.close()
         self._target.sync()
         self._disk.rename(self._temporary, self._path)

@@ -1,7 +1,8 @@
-"""`scratch/downloaded`: the table files that a restore has read from a repository, and found intact.
+"""Remembers which table files a restore has downloaded and verified, to save a second download.
 
-The first backup after a restore consists mostly of these files. Its check reads the node's copies instead of
-downloading them again. The note is only a cache: without it, the check reads everything from the repository.
+The first backup after a restore consists mostly of these files, so its check can read the node's copies. The
+restore lists them in a *note*, the file `scratch/downloaded`. The note is only a cache: without it, the check
+reads everything from the repository.
 """
 
 from __future__ import annotations
@@ -26,22 +27,25 @@ _log = logging.getLogger("neumann.restore")
 
 
 class _Note(NamedTuple):
+    """The restored backup and its files. Stored as a flat list of strings, with three for each file."""
+
     repository: str
     backup: str
     originals: Sequence[Original]
 
 
 def note_path(paths: Paths) -> str:
-    """Where a data directory has the note."""
+    """Return the path of the note in a data directory."""
     return f"{paths.scratch}/downloaded"
 
 
 def remember(disk: Disk, paths: Paths, repository: str, backup: str, copied: Sequence[Original]) -> None:
-    """Note the files that a finished restore has copied from a backup. Without a version, nothing would show
-    that a file has changed, so it is left out."""
+    """Write the note for the files that a finished restore has copied from a backup."""
+    # Omit a file without a version, because nothing would show that it has changed.
     words = [str(field) for original in copied if original.version for field in original]
     if not repository or not words:
         return
+
     try:
         _forget(disk, paths)
         write_new(disk, note_path(paths), encode_note([repository, backup, *words]))
@@ -52,11 +56,15 @@ def remember(disk: Disk, paths: Paths, repository: str, backup: str, copied: Seq
 def local_copies(
     files: Backends, paths: Paths, repository: str, directory: str, backup: Manifest
 ) -> dict[TableRef, str]:
-    """The node's copies of those table files of the backup in `directory` that the restore has read, and that
-    have not changed in the repository since."""
+    """Return the local paths at which a check may read table files of the backup in `directory`.
+
+    A file qualifies if the restore has read it, it has not changed in the repository since, and the node
+    still has it.
+    """
     note = _read(files.disk, paths)
     if note is None or note.repository != repository:
         return {}
+
     noted = {posixpath.basename(original.path): original for original in note.originals}
     refs = [ref for ref in backup.tables if names.table_name(ref.digest) in noted]
     copies = {}
@@ -69,14 +77,18 @@ def local_copies(
 
 
 def _is_unchanged(files: Backends, read: Original, stored: Original) -> bool:
-    """In a directory, a later backup has the same file as a hard link. Its version includes the inode."""
+    """Return whether `stored` is still the file that the restore has read, and is not in cold storage."""
+    # In a directory, a later backup has the same file as a hard link. Its version includes the inode.
     is_same_file = read.path == stored.path or files.backend(stored.path).capabilities.hard_links
     is_same_content = (read.size, read.version) == (stored.size, stored.version)
     return is_same_file and is_same_content and not entry_of(files, stored.path).is_cold
 
 
 def forget_after_check(disk: Disk, paths: Paths, backup: str) -> None:
-    """Delete the note once a later backup than the restored one is checked: it serves only the first."""
+    """Delete the note after a check of `backup`, unless that is the restored backup itself.
+
+    The note serves only the first backup after the restore.
+    """
     note = _read(disk, paths)
     if note is None or note.backup != backup:
         _forget(disk, paths)
@@ -88,6 +100,7 @@ def _read(disk: Disk, paths: Paths) -> _Note | None:
         repository, backup, *words = decode_note(read_file(disk, path), path)
     except (FileNotFoundError, Corrupt):
         return None
+
     files = zip(words[::3], map(int, words[1::3]), words[2::3], strict=True)
     return _Note(repository, backup, [Original(*fields) for fields in files])
 

@@ -1,4 +1,7 @@
-"""The frames that a replay applies, in order and with verified checksums. It can look ahead."""
+"""Reads the frames that a replay applies, in order, and verifies their checksums.
+
+The log to read is given as `LogPart`s, each of which is a range of entries in one segment file.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ LogFrame = tuple[LogPart, int, FrameHeader, bytes]
 
 
 class LogFrames:
-    """Iterates over the frames of these parts, once. `ahead` has those that only `peek` has seen so far."""
+    """A single pass over the frames of `parts`, with the option to look ahead.
+
+    `ahead` buffers the frames that `peek` has read, until the iteration reaches them.
+    """
 
     def __init__(self, catalog: Catalog, parts: Sequence[LogPart]) -> None:
         catalog.reader.prefetch(part.segment for part in parts)
@@ -30,26 +36,30 @@ class LogFrames:
                 yield self.ahead.popleft()
 
     def peek(self) -> Iterator[LogFrame]:
-        """During an iteration, yield the frames after `ahead`. They stay in memory until it reaches them."""
+        """Yield the frames after those in `ahead`, and buffer them. Call this only during an iteration."""
         for frame in self._unread:
             self.ahead.append(frame)
             yield frame
 
 
 def frames_in(catalog: Catalog, part: LogPart) -> Iterator[LogFrame]:
-    """Yield the frames of one part."""
+    """Yield the frames that have the entries of `part`. Raises Corrupt at an invalid frame."""
     pieces = catalog.reader.read_pieces(part.segment)
     data, index = next(pieces, b""), part.after_index
     offset = position = SEGMENT_HEADER_BYTES  # of the next frame: in the file, and in `data`
+
     while index < part.through_index:
         try:
             header = decode_header(data, position)
         except CorruptFrame as error:
             raise Corrupt(f"{part.segment.path}, offset {offset}: invalid frame header") from error
         index, size = header.last_index, HEADER_BYTES + header.body_bytes
-        # The next header is needed too.
+
+        # The file arrives in pieces. Read on until this frame and the next header are in memory.
         while position + size + HEADER_BYTES > len(data) and (piece := next(pieces, b"")):
             data, position = data[position:] + piece, 0
+
+        # Skip the frames before the range.
         if index > part.after_index:
             frame = data[position : position + size]
             if len(frame) < size or crc32c(frame[HEADER_BYTES:]) != header.body_crc:

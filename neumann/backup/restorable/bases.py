@@ -1,6 +1,8 @@
-"""Chooses by their names the backups that a restore probably needs, so that it reads few manifests.
+"""Guesses which backups a restore can ignore, so that it reads few manifests.
 
-The choice is only a guess. If a skipped backup could have changed the result, `plan.py` reads them all.
+A restore starts from one backup, its *base*, and replays the log from there. The name of a backup contains
+its log index, which is usually enough to find the base. If a skipped backup could have changed the result,
+restore/plan.py reads them all.
 """
 
 from __future__ import annotations
@@ -17,17 +19,19 @@ from neumann.format import names
 from neumann.format.history import History
 
 CANDIDATES = 3
-"""The nearest backup may be incomplete or corrupt."""
+"""How many backups to consider as the base. The nearest backup may be incomplete or corrupt."""
 
 
 def unlikely_backups(catalog: Catalog, listed: Sequence[str], target: Target, count: int) -> dict[str, int]:
-    """The index of each listed backup that can probably be skipped, by name. The `count` newest backups
-    are never skipped, nor are as many before the target.
+    """Return the `listed` backups that can probably be skipped, as a map from name to index.
 
-    Only backups of the newest lineage are skipped. Any other may be the only trace of its timeline.
+    The `count` newest backups are never skipped, nor are the `count` newest up to the target.
     """
     if target.kind is TargetKind.NAME or not catalog.histories or len(catalog.cluster_ids()) > 1:
         return {}
+
+    # Skip only backups of the newest timeline and its ancestors. Any other backup may be the only trace of
+    # its timeline.
     history = catalog.histories[max(catalog.histories)]
     bases = [record.base_index for record in history.records]
     forks = [*(record.fork_index for record in history.records[1:]), NO_END]
@@ -39,6 +43,7 @@ def unlikely_backups(catalog: Catalog, listed: Sequence[str], target: Target, co
                 indexes[name] = point[0]
     if len(indexes) <= count:
         return {}
+
     newest_first = sorted(indexes, key=indexes.__getitem__, reverse=True)
     last_index = _last_index(catalog, history, target)
     before_target = [name for name in newest_first if indexes[name] <= last_index]
@@ -47,17 +52,19 @@ def unlikely_backups(catalog: Catalog, listed: Sequence[str], target: Target, co
 
 
 def has_nearer_base(skipped: Mapping[str, int], path: RecoveryPath) -> bool:
-    """Whether a skipped backup may be closer to the target than the one that the path starts from."""
+    """Return whether a skipped backup may be closer to the target than the base of `path`."""
     last_index = NO_END if path.target.kind is TargetKind.LATEST else path.cut.index
     return any(path.snapshot.manifest.point.index <= index <= last_index for index in skipped.values())
 
 
 def _last_index(catalog: Catalog, history: History, target: Target) -> int:
-    """An upper bound for the index of the target on this lineage."""
+    """Return an upper bound for the index of the target, on this timeline or its ancestors."""
     if target.kind is TargetKind.LATEST:
         return NO_END
     if target.kind is TargetKind.INDEX:
         return target.index
+
+    # The target is a time, so search the timeline that was current then.
     for parent, child in pairwise(history.records):
         if child.time_ns > target.time_ns:
             return min(child.fork_index, catalog.index_after(parent.timeline, target.time_ns))

@@ -1,4 +1,8 @@
-"""When log time was wrong, according to the markers at the ends of segments, and which targets that affects.
+"""Finds the ranges of the log whose timestamps are unreliable, and refuses a restore to such a time.
+
+*Log time* is the timestamp that the leader gives a frame. The marker at the end of a segment also records
+what the voters' clocks showed, and so how wrong log time may have been. Consecutive markers whose error
+exceeds the tolerance form a `ClockError`.
 
 A marker can also show that earlier entries have a wrong time. Suppose that it finds log time at 12:00 while
 the clocks show 11:00. No earlier entry can have been written after 11:00, so the times from 11:00 to 12:00
@@ -28,9 +32,13 @@ nearer one may be right, because the timeline may have begun under a clock that 
 
 
 class TimeMark(NamedTuple):
-    """A marker's index, the log time there, the median of the clocks, and the bound on the time's error.
+    """What one marker records about the accuracy of log time.
 
-    `clock_ns` is 0 in a marker of feature level 1, which has no clock reading."""
+    Attributes:
+        time_ns: The log time of the marker.
+        clock_ns: The median of the voters' clocks. It is 0 at feature level 1, which has no clock reading.
+        error_ns: The bound on the error of `time_ns`.
+    """
 
     index: int  # type: ignore[assignment]  # shadows tuple.index
     time_ns: int
@@ -53,18 +61,21 @@ class TimeMark(NamedTuple):
 
 
 class ClockError(NamedTuple):
-    """A stretch of the log. Its first mark is the last one before it, its last the first one after it, unless
-    time is wrong to the end."""
+    """A range of the log whose timestamps are unreliable. This is a finding, not an exception.
+
+    `marks` begins with the last mark before the range. It ends with the first mark after the range, unless
+    log time is wrong up to the end of the log.
+    """
 
     marks: tuple[TimeMark, ...]
 
     def has(self, time_ns: int) -> bool:
-        """Whether this log time is in it."""
+        """Return whether this log time is in the range."""
         last = self.marks[-1]
         return self.marks[0].time_ns < time_ns and (last.is_skewed or time_ns < last.time_ns)
 
     def around(self, time_ns: int) -> tuple[TimeMark, ...]:
-        """The marks next to the point at which the clocks showed this time."""
+        """Return the marks next to the point at which the clocks showed this time."""
         shown = [mark.clock_ns or mark.time_ns for mark in self.marks]
         before = max((number for number, clock_ns in enumerate(shown) if clock_ns <= time_ns), default=0)
         return self.marks[before : before + 2]
@@ -76,7 +87,7 @@ class ClockError(NamedTuple):
 
 
 def clock_errors(catalog: Catalog, history: History, index: int = 0) -> list[ClockError]:
-    """The stretches of wrong time that the newest timeline of this history has from `index` on."""
+    """Return the clock errors of the last timeline of `history`, from `index` on."""
     made = history.records[-1]
     marks = [TimeMark(made.base_index, made.fork_time_ns, 0, 0)]
     marks += [TimeMark(*seal) for seal in catalog.seals(history.timeline, index)]
@@ -84,11 +95,14 @@ def clock_errors(catalog: Catalog, history: History, index: int = 0) -> list[Clo
 
 
 def find_stretches(marks: Iterable[TimeMark], begun_ns: int) -> list[ClockError]:
-    """The stretches of wrong time in a timeline that began at `begun_ns`. PURE. `marks` are in order, and the
-    first one is reliable."""
+    """Group the marks of a timeline that began at `begun_ns` into clock errors. No I/O.
+
+    `marks` must be in log order, and the first one must be reliable.
+    """
     errors: list[ClockError] = []
     reliable: list[TimeMark] = []
     skewed: list[TimeMark] = []
+
     for mark in marks:
         if mark.is_skewed:
             skewed.append(mark)
@@ -103,22 +117,29 @@ def find_stretches(marks: Iterable[TimeMark], begun_ns: int) -> list[ClockError]
 
 
 def _add(errors: list[ClockError], reliable: list[TimeMark], marks: list[TimeMark], begun_ns: int) -> None:
-    """Add the stretch of these marks. It begins at the last reliable mark that they don't contradict."""
+    """Append the error for `marks`, extended backwards to the last reliable mark that they don't contradict.
+
+    The contradicted marks are moved from `reliable` to the front of `marks`.
+    """
     since_ns = _contradicted_since_ns(marks, begun_ns)
     while len(reliable) > 1 and since_ns < reliable[-1].time_ns:
         marks.insert(0, reliable.pop())
         if errors and errors[-1].marks[-1] == marks[0]:
-            # The earlier stretch did not end with right clocks after all, so judge both as one.
+            # The earlier error did not end with correct clocks after all, so treat both as one.
             marks[:0] = errors.pop().marks[1:-1]
             since_ns = min(since_ns, _contradicted_since_ns(marks, begun_ns))
     errors.append(ClockError((reliable[-1], *marks)))
 
 
 def _contradicted_since_ns(marks: list[TimeMark], begun_ns: int) -> int:
-    """The earliest time that the clocks showed while log time was ahead of them, corrected by how far they
-    were set forward afterwards. An entry before these marks can't have a later time."""
+    """Return the latest time at which an entry before these marks can have been written.
+
+    That is the earliest time that the clocks showed while log time was ahead of them, corrected by how far
+    they were set forward afterwards. It is at most the log time of the first mark.
+    """
     steps = [0, *(_step_ns(mark, following) for mark, following in pairwise(marks))]
     later_steps_ns, since_ns = sum(steps), marks[0].time_ns
+
     for mark, step_ns in zip(marks, steps, strict=True):
         later_steps_ns -= step_ns
         corrected_ns = mark.clock_ns + max(later_steps_ns, 0)
@@ -128,14 +149,17 @@ def _contradicted_since_ns(marks: list[TimeMark], begun_ns: int) -> int:
 
 
 def _step_ns(mark: TimeMark, following: TimeMark) -> int:
-    """How far the clocks were set between two marks. A step forward counts only if a leader recorded it,
-    because otherwise it looks like time that has passed."""
+    """Estimate how far the clocks were set between two marks. A step back is negative."""
     if not (mark.clock_ns and following.clock_ns):
         return 0
     moved_ns = following.clock_ns - mark.clock_ns
+
+    # A step forward looks like time that has passed, so it counts only if a leader recorded it. The mark then
+    # has a larger error than the distance between its log time and its clocks.
     has_spread = following.is_skewed and following.error_ns > abs(following.time_ns - following.clock_ns)
     if has_spread and moved_ns >= following.error_ns - TIME_ERROR_MAX_NS:
         return following.error_ns
+
     if moved_ns < -TIME_ERROR_MAX_NS:
         # The time that has passed hides a part of a step back, so assume the largest that the mark allows.
         return min(moved_ns, -following.error_ns)
@@ -143,11 +167,13 @@ def _step_ns(mark: TimeMark, following: TimeMark) -> int:
 
 
 def refuse_unreliable_time(catalog: Catalog, path: RecoveryPath) -> None:
-    """BeyondArchive if the target, a time, is one at which log time was wrong. The exact time of a frame is
-    taken: it was read from the log, and names that frame."""
+    """Raise BeyondArchive if the path's target, which must be a time, falls into a clock error."""
     target, cut = path.target, path.cut
+
+    # The exact time of a frame is accepted: it was read from the log, and identifies that frame.
     if target.time_ns == cut.time_ns or (cut.next_frame and target.time_ns == cut.next_frame[1].time_ns):
         return
+
     for stretch in clock_errors(catalog, cut.history, path.snapshot.manifest.point.index):
         if stretch.has(target.time_ns):
             first, last = stretch.marks[0].index, stretch.marks[-1].index

@@ -1,7 +1,9 @@
 """Compares an archive with the cluster that wrote it: could a new machine restore from the archive alone?
 
-The check uses the same functions as a restore. An archive cannot show on its own that its newest files
-are missing, or that a copy of the cluster wrote them.
+An archive cannot show on its own that its newest files are missing, or that a copy of the cluster wrote them.
+So a caller first gets the cluster's own account, an `Archived`, from the status of a running node or from the
+disk of a stopped one. `recoverable` checks the archive against it, with the same functions as a restore.
+`compare_restored` checks the rows of a finished restore.
 """
 
 from __future__ import annotations
@@ -27,9 +29,14 @@ if TYPE_CHECKING:
 
 
 class Archived(NamedTuple):
-    """A cluster's own account: its log is archived up to index `through` on this timeline, 0 if it archives
-    nothing. `known` is the index of a frame's end in its log, and the chain value there. Two logs with the
-    same value at the same index have the same entries up to there, and so the same rows."""
+    """What a cluster itself reports about its archived log.
+
+    Attributes:
+        through: The index up to which the log of `timeline` is archived, or 0 if nothing is.
+        known: The last index of a frame in the cluster's log, and the value of the checksum chain there. Two
+            logs with the same value at the same index have the same entries up to there, and so the same
+            rows.
+    """
 
     cluster_id: bytes
     timeline: str
@@ -38,18 +45,23 @@ class Archived(NamedTuple):
 
 
 class ClusterView(NamedTuple):
-    """What could be learned about the cluster. `failure` is why its node did not report a status."""
+    """What a restore or a check could learn about the cluster.
+
+    Attributes:
+        failure: Why its node did not report a status.
+        is_caught_up: Whether the cluster is known to have archived every write.
+        repositories: The locations that it is configured with. Any other repository may be a copy that lags
+            behind.
+    """
 
     archived: Archived | None
     running: Running = NOT_RUNNING
     failure: NeumannError | None = None
     is_caught_up: bool = False
-    """Whether it is known to have archived every write."""
     repositories: frozenset[str] = frozenset()
-    """The locations that it is configured with. Any other repository may be a copy that lags behind."""
 
     def has_all(self, index: int) -> bool:
-        """Whether a restore up to this index lacks no write of the cluster."""
+        """Return whether a restore up to this index is known to include every write of the cluster."""
         return self.is_caught_up and self.archived is not None and self.archived.through <= index
 
     @property
@@ -67,9 +79,10 @@ NO_CLUSTER = ClusterView(None)
 
 
 def archived_in(status: StatusView) -> Archived:
-    """From a node's status. Unavailable if the node is not a member."""
+    """Return what a running node reports as archived. Raises Unavailable if it is not a member."""
     if (cluster := status.cluster) is None:
         raise Unavailable("the node is not a member of a cluster")
+
     through = cluster.archived_index if cluster.is_archiving else 0
     chain = status.leader.archived_chain if status.leader is not None else None
     known = (through, chain) if through and chain is not None else None
@@ -77,10 +90,11 @@ def archived_in(status: StatusView) -> Archived:
 
 
 def cluster_in(status: StatusView) -> ClusterView:
-    """The view of a running node. Unavailable if the node is not a member."""
+    """Return the cluster as a running node sees it. Raises Unavailable if the node is not a member."""
     archived, leader = archived_in(status), status.leader
     is_archiving = status.cluster is not None and status.cluster.is_archiving
     is_caught_up = is_archiving and leader is not None and leader.lag_entries == 0
+
     repo = status.backup_settings.get("repo") if status.backup_settings else None
     reported = leader.protect if leader is not None else None, repo
     return ClusterView(
@@ -92,13 +106,14 @@ def cluster_in(status: StatusView) -> ClusterView:
 
 
 def archived_on_disk(disk: Disk, paths: Paths) -> Archived | None:
-    """From the newest snapshot of a stopped node. None if it has none that can be read."""
+    """Return what a stopped node's newest snapshot records as archived, or None if none can be read."""
     try:
         manifest = load_newest(disk, paths.store)
     except (NeumannError, OSError):
         return None
     if manifest is None:
         return None
+
     history, archiving = manifest.history, manifest.archiving
     has_archived = archiving.on and archiving.through > history.base.index  # not so just after a restore
     known = manifest.point.index, manifest.point.chain
@@ -108,21 +123,24 @@ def archived_on_disk(disk: Disk, paths: Paths) -> Archived | None:
 
 
 def recoverable(files: Files, source: Source, own: Archived, catalog: Catalog | None = None) -> list[Window]:
-    """What a new machine can restore of this cluster's timeline, oldest first. Reads headers only.
+    """Return the windows of the cluster's timeline that a new machine can restore, oldest first.
 
-    WrongHistory for the archive of another cluster, or of a copy of it. ArchiveGap if a restore would end
-    before `own.through`.
+    Reads only the headers of the log. Raises WrongHistory for the archive of another cluster, or of a copy of
+    this one, and ArchiveGap if a restore would end before `own.through`.
     """
     catalog = catalog or Catalog(files, source.wal_directory)
     snapshots, _ = snapshots_in(files, source.snapshot_directory)
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
+
     location = source.wal_directory or source.snapshot_directory
     check_cluster(location, catalog, own)
+
     history = next((h for t, h in catalog.histories.items() if str(t) == own.timeline), None)
     restorable: list[Window] = []
     if history is not None:
         restorable = listed_windows(catalog, snapshots + empty_snapshots(catalog, snapshots, 1), history)
+
     end = (restorable[-1].timeline, restorable[-1].last_index) if restorable else ("", 0)
     check_end(location, own, *end)
     check_rows(location, catalog, own)
@@ -130,17 +148,21 @@ def recoverable(files: Files, source: Source, own: Archived, catalog: Catalog | 
 
 
 def check_cluster(location: str, catalog: Catalog, own: Archived) -> None:
-    """WrongHistory if the archive has files, and none of this cluster."""
+    """Raise WrongHistory if the archive has files, but none of this cluster."""
     if own.cluster_id not in (owners := catalog.cluster_ids()):
         remedy = "name the archive of this cluster, or with --admin a node of that one"
         require_own(location, owners, own.cluster_id, remedy, is_archiving=False)
 
 
 def check_rows(location: str, catalog: Catalog, own: Archived) -> None:
-    """WrongHistory if the archived log leads to other rows than the cluster's own."""
+    """Raise WrongHistory if the archived log leads to other rows than the cluster's log.
+
+    This compares the checksum chains, and only if a log file ends at the index in `own.known`.
+    """
     timeline = next((one for one in catalog.histories if str(one) == own.timeline), None)
     if own.known is None or timeline is None:
         return
+
     index, chain = own.known
     if (segment := catalog.last_to_begin(timeline, index)) is not None:
         end = catalog.scan(segment, bodies=False).last
@@ -151,13 +173,17 @@ def check_rows(location: str, catalog: Catalog, own: Archived) -> None:
 def compare_restored(
     restored: Restored, cluster_id: str, timeline: str, status: StatusView, stats: StatsReply
 ) -> bool:
-    """WrongHistory if a running node has other rows than a restore of this cluster and timeline. False if
-    they cannot be compared, because the node has no leader, is on another timeline or has written since."""
+    """Compare a restore of this cluster and timeline with a running node. Return True if the rows match.
+
+    Raises WrongHistory if they differ. Returns False if they cannot be compared, because the node has no
+    leader, is on another timeline or has written since.
+    """
     cluster, leader, index = status.cluster, status.leader, restored.reached_index
     if cluster is None or leader is None or (cluster.cluster_id, cluster.timeline) != (cluster_id, timeline):
         return False
     if leader.lag_entries or not cluster.archived_index == index <= stats["index"]:
         return False
+
     if stats["content_digest"] != restored.digest.hex():
         what = f"the restore gave {row_count(restored.rows)}, but not the {stats['total_entries']:,}"
         raise _other_rows(f"{what} of the cluster", index)
@@ -165,7 +191,7 @@ def compare_restored(
 
 
 def _other_rows(what: str, index: int) -> WrongHistory:
-    """The error for a state that differs from the cluster's at the same index of the same timeline."""
+    """Return the error for a state that differs from the cluster's at the same index and timeline."""
     return WrongHistory(
         f"{what} at index {index}",
         remedy="a copied data directory ran as a separate cluster and archived there: give each of the two "
@@ -174,9 +200,13 @@ def _other_rows(what: str, index: int) -> WrongHistory:
 
 
 def check_end(location: str, own: Archived, timeline: str, last_index: int) -> None:
-    """ArchiveGap if a restore that ends there lacks something that the cluster has archived."""
+    """Raise ArchiveGap if a restore that ends at `last_index` of `timeline` lacks archived entries.
+
+    `timeline` is "" if nothing can be restored.
+    """
     if not own.through or (timeline == own.timeline and last_index >= own.through):
         return
+
     reached = f"ends at index {last_index} of timeline {timeline}" if timeline else "can't begin"
     raise ArchiveGap(
         f"a restore from {location} alone {reached}, and the cluster has archived its log up to index "

@@ -1,4 +1,8 @@
-"""How far a timeline went, according to the records of a repository. See lost_end.py.
+"""Searches the records of a repository for evidence that the end of its log is missing.
+
+*Records* are the JSON files under records/. Five kinds of them mention an index that a timeline has reached,
+and each has a `_from_*` function here. If such an index is after the *cut*, the last entry that a restore
+includes, lost_end.py refuses `latest`.
 
 No restore needs a record, so one that cannot be read is skipped with a warning. A transient error is raised.
 """
@@ -29,7 +33,8 @@ from neumann.format.history import History
 from neumann.format.ids import Timeline
 
 _CHECKS_MAX = 8
-"""Frequent checks of one backup must not slow its restore down, and the newest ones reach furthest."""
+"""How many check records are read. Frequent checks of one backup must not slow its restore down, and the
+newest ones reach furthest."""
 
 
 def require_end(
@@ -39,8 +44,10 @@ def require_end(
     latest: History,
     lost: Container[str],
 ) -> None:
-    """For a check: raise the refusal that a restore of `latest` would get because its end is lost. `lost` has
-    the ids of the corrupt backups."""
+    """Raise the ArchiveGap that a restore of `latest` would get if the end of the log is lost.
+
+    This is for checks, which plan no restore. `lost` has the ids of the corrupt backups.
+    """
 
     def outline(catalog: Catalog, snapshots: Sequence[Snapshot]) -> RecoveryPath:
         catalog.add_history(latest)
@@ -51,7 +58,8 @@ def require_end(
     evidence = evidence_beyond(catalog, outline(catalog, snapshots), repository.snapshots, recorded)
     if evidence is None:
         return
-    # A running cluster may have written the evidence after the log was listed.
+
+    # A running cluster may have written the evidence after the log was listed, so list it again.
     snapshots, _ = snapshots_in(repository.files, repository.snapshots)
     catalog = open_log(repository)
     path = outline(catalog, snapshots)
@@ -66,7 +74,11 @@ def recorded_evidence(
     path: RecoveryPath,
     foreign: Container[str],
 ) -> Iterator[Evidence]:
-    """See `RecordedEvidence`. `probed` reads the leader's record of a timeline."""
+    """Yield what the records show about the timeline on which `path` ends.
+
+    `probed` reads what the leader's periodic check of the repository has recorded about a timeline. The
+    backups in `foreign` come from a different log, so their records are ignored.
+    """
     timeline = path.cut.history.timeline
     for source in (
         _from_headers(repository, catalog, path),
@@ -80,17 +92,21 @@ def recorded_evidence(
 
 
 def _from_headers(repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath) -> Iterator[Evidence]:
+    """Yield the evidence of a loss from the cached headers of log files, except those that have expired."""
     timeline, source = path.cut.history.timeline, "the cache of log headers"
     scans = {
         file: scan for file, scan in catalog.reader.known_scans().items() if scan.header.timeline == timeline
     }
     evidence = [(file, Evidence(scan.last.index, source, scan.last_time_ns)) for file, scan in scans.items()]
+
     # The last part of a segment has its seal too, but does not begin where that segment does.
     if last := max((file for file in scans if file.endswith(names.SEGMENT)), default=""):
         scan = scans[last]
         evidence.append((last, Evidence(scan.header.first_index, source, scan.last_time_ns, is_segment=True)))
+
     if losses := [(posixpath.basename(file), one) for file, one in evidence if one.shows_loss(catalog, path)]:
-        # Unlike the other records, this cache names expired files until the next expiry. So do the marks.
+        # Unlike the other records, this cache names expired files until the next expiry. Until then they
+        # also stay marked for deletion, which tells them from lost files.
         marked = repository.marked().paths
         for name, one in losses:
             if f"{names.WAL}/{name}" not in marked or name in catalog.names:
@@ -98,12 +114,16 @@ def _from_headers(repository: RepositoryFiles, catalog: Catalog, path: RecoveryP
 
 
 def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeline) -> Iterator[Evidence]:
-    """The record has only the segment's first index. If parts of it are left, its seal came after them.
+    """Yield evidence from the extent record, which names the last segment of each timeline.
 
-    A segment that is still listed counts too, because a restore skips it if it has lost its seal."""
+    A segment that is still listed counts too, because a restore skips it if it has lost its seal.
+    """
     name = last_segment(repository, timeline)
     if (key := names.parse_segment(name)) is None:
         return
+
+    # The name gives only the segment's first index. If unsealed parts of it are left, its seal came after
+    # them.
     _, index = key
     parts = () if name in catalog.names else catalog.walk(timeline, index)
     for segment in parts:
@@ -112,11 +132,13 @@ def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeli
             if scan.seal is not None:
                 return
             index = scan.last.index + 1
+
     yield Evidence(index, f"the record of {catalog.directory}/{name}")
     yield Evidence(key[1], "the record of the log's extent", is_segment=True)
 
 
 def _from_probe(probed: Callable[[Timeline], ProbeCache], timeline: Timeline) -> Iterator[Evidence]:
+    """Yield evidence from the log files that the leader saw when it checked the repository."""
     for name, end in probed(timeline).ends.items():
         key = names.parse_segment(name) or names.parse_part(name)
         if end.point is not None and key is not None and key[0] == timeline:
@@ -128,7 +150,10 @@ def _from_probe(probed: Callable[[Timeline], ProbeCache], timeline: Timeline) ->
 def _from_backups(
     repository: RepositoryFiles, path: RecoveryPath, foreign: Container[str]
 ) -> Iterator[Evidence]:
-    """The records of releases before 0.7 name no timeline."""
+    """Yield evidence from the records of this timeline's backups after the cut.
+
+    The records of releases before 0.7 name no timeline, so they don't count.
+    """
     timeline = str(path.cut.history.timeline)
     for backup in repository.record_names(BACKUP):
         is_later = _index_of(backup) > path.cut.index and backup not in foreign
@@ -140,11 +165,14 @@ def _from_backups(
 def _from_checks(
     repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath, foreign: Container[str]
 ) -> Iterator[Evidence]:
+    """Yield evidence from recent successful checks of the path's base backup and of later backups."""
     history, base_index = path.cut.history, path.snapshot.manifest.point.index
+
     # A drill records the timeline of its backup and the index of `latest`, which may be on a later timeline.
     is_newest = all(
         one == history.timeline or one.counter < history.timeline.counter for one in catalog.histories
     )
+
     recent = [
         name
         for name, backup in check_names(repository)

@@ -1,7 +1,9 @@
-"""Warns if `restore latest` may not restore what the operator expects.
+"""Warns if a restore of the backup `latest` may not restore what the operator expects.
 
-The backup `latest` is the complete one with the highest index, so it leads forward again after a restore of
-an older one. But it may hold writes that a restore has undone, and it is easily typed for `--until latest`.
+`restore latest` chooses the complete backup with the highest index, so it can bring the newer state back
+after a restore of an older backup. But that backup may hold writes that a restore has undone. The command is
+also easily confused with `--until latest`, which replays the log after the backup too.
+
 The restore needs nothing of what this module reads, so a failure to read is one more warning.
 """
 
@@ -29,7 +31,7 @@ from neumann.remedy import admin_command, repository_options
 def latest_warnings(
     repository: RepositoryFiles, backup: Backup, running: Running, downloads: Spool | None = None
 ) -> list[str]:
-    """The warnings for a restore that has chosen this backup as `latest`."""
+    """Return the warnings for a restore that has chosen this backup as `latest`."""
     warnings: list[str] = []
     try:
         warnings.extend(_on_lost_backups(repository, backup))
@@ -43,13 +45,17 @@ def latest_warnings(
 
 
 def _on_lost_backups(repository: RepositoryFiles, backup: Backup) -> Iterator[str]:
-    """A record is written last and deleted first, so one without a complete backup shows a loss."""
+    """Yield a warning for each later backup that is lost.
+
+    A backup's record is written last and deleted first, so a record without a complete backup shows a loss.
+    """
     later = [
         name
         for name in repository.record_names(BACKUP)
         if (point := names.parse_snapshot(name)) and point[0] > backup.published.index
     ]
     complete = {one.id for one in repository.published(later) if one.complete}
+
     for name in later:
         if name not in complete:
             yield (
@@ -61,11 +67,14 @@ def _on_lost_backups(repository: RepositoryFiles, backup: Backup) -> Iterator[st
 def _on_timelines(
     repository: RepositoryFiles, backup: Backup, running: Running, downloads: Spool | None
 ) -> Iterator[str]:
-    """Sees the repository as a check does. The catalog of a plan may lack the timelines of some backups."""
+    """Yield warnings if timelines conflict, or the backup may not be the current timeline's newest state."""
+    # Read the repository as a check does. The catalog of the restore's plan may lack the timelines of some
+    # backups.
     backups = repository.backups(with_records=False)
     catalog = with_histories(open_log(repository, downloads=downloads), backups)
     sides = timelines.latest_sides(catalog, running.checked_timeline(catalog))
     checked = latest_backup(repository, backups, running, _raise, catalog, is_check=True).backup
+
     if len(sides) > 1:
         named = " and ".join(str(side.timeline) for side in sides)
         listing = admin_command("backup-list", *repository_options(repository.location, repository.key_file))
@@ -73,6 +82,7 @@ def _on_timelines(
             f"the timelines {named} conflict, so backup {backup.id} may lack writes that you need; "
             f"to see the sides, run {listing}"
         )
+
     if checked.id != backup.id:
         yield (
             f"backup {backup.id} has the highest index, but may come from an abandoned timeline or a "
@@ -87,9 +97,13 @@ def _on_timelines(
 def _on_later_log(
     repository: RepositoryFiles, catalog: Catalog, backup: Backup, live: History
 ) -> Iterator[str]:
-    """Raises ArchiveGap if a record shows that the end of the log is lost."""
+    """Yield warnings if the `live` timeline has, or may have, writes that the backup lacks.
+
+    Raises ArchiveGap if a record shows that the end of the log is lost.
+    """
     index = backup.published.index
     writes = {writes_in(catalog, span) for span in _spans_after(catalog, live, index)}
+
     if not complete_on(live, [backup]):
         yield (
             f"backup {backup.id} is not in the history of the current timeline, {live.timeline}; "
@@ -102,6 +116,7 @@ def _on_later_log(
     elif catalog.is_empty and _expects_log(repository, backup):
         yield _unknown_writes(backup, describe_lost_log(catalog.directory, backup.id))
     else:
+        # The log shows no later write, but a later timeline or the end of the log may be lost.
         for lost in lost_timelines(repository, catalog, index):
             if lost.supersedes(catalog, live):
                 yield _unknown_writes(backup, str(lost))
@@ -110,16 +125,21 @@ def _on_later_log(
 
 
 def _expects_log(repository: RepositoryFiles, backup: Backup) -> bool:
-    """The manifest alone does not tell, because the cluster may archive its log somewhere else."""
+    """Return whether this repository should have a log after the backup.
+
+    The manifest alone does not tell, because the cluster may archive its log somewhere else.
+    """
     return backup.manifest is not None and backup.manifest.archiving.on and claim.is_used(repository.backend)
 
 
 def _spans_after(catalog: Catalog, live: History, index: int) -> Iterator[Span]:
-    """The log of this lineage after an index. Only a span with an end shows a gap, and only one without an
-    end shows an unusable last file, so the newest timeline has both."""
+    """Yield the ranges of the log after `index`, on this timeline and its ancestors."""
     *ancestors, newest = timelines.stretches(live)
     for stretch in ancestors:
         yield Span(stretch.timeline, max(index, stretch.base.index), stretch.fork_index)
+
+    # Only a span with an end shows a gap, and only one without an end shows an unusable last file. So the
+    # newest timeline gets both.
     after_index = max(index, newest.base.index)
     yield Span(newest.timeline, after_index, last_index(catalog, newest.timeline))
     yield Span(newest.timeline, after_index)
@@ -130,7 +150,7 @@ def _unknown_writes(backup: Backup, cause: str) -> str:
 
 
 def _cause(error: NeumannError | OSError) -> str:
-    """The remedy of an error is left out, because it is for a command that has failed."""
+    """Return the error's message without its remedy, which is meant for a command that has failed."""
     return error.message if isinstance(error, NeumannError) else str(error)
 
 

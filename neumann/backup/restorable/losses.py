@@ -1,9 +1,12 @@
-"""Known losses: corruption that a check has reported, and that a restore of `latest` does not need.
+"""Keeps the record of known losses: reported damage to files that a restore of `latest` does not need.
 
-The cluster may be unable to repair a lost segment or old backup, which must not fail every drill until it
-expires. The first check that finds it fails, and records it in `records/log/losses`. From then on the listed
-windows leave it out, and checks report it as a known loss. While `latest` cannot be restored, nothing is
-excused. If the record is lost, the next check fails once more and writes it again.
+The cluster may be unable to repair a lost segment or old backup, and that must not fail every restore test
+until the file expires. So the first check that finds the damage fails, and records it in
+`records/log/losses`. From then on the listed restorable windows omit it, and checks report it as a known
+loss.
+
+While `latest` cannot be restored, nothing is accepted as a known loss. If the record itself is lost, the next
+check fails once more and writes it again.
 """
 
 from __future__ import annotations
@@ -28,8 +31,11 @@ _NAME = "losses"
 
 
 class Loss(NamedTuple):
-    """What identifies a loss. `kind` is the code of its error, and `path` is relative to the repository. The
-    indexes are those of the lost entries, or 0 if they are unknown."""
+    """The identity of a loss, by which a later check recognizes it.
+
+    `kind` is the code of its error, and the other fields come from the error's `detail`. `path` is relative
+    to the repository. The indexes are those of the lost entries, or 0 if they are unknown.
+    """
 
     kind: str
     path: str = ""
@@ -39,16 +45,22 @@ class Loss(NamedTuple):
 
 
 class Losses(NamedTuple):
-    """What earlier checks found, and the ids of corrupt backups. The message of each loss is stored only for
-    0.3.0, which compares messages. `spans` has, for each corrupt backup that no window covers, the first and
-    last time that could be restored from it."""
+    """The content of the record: what earlier checks have found.
+
+    Attributes:
+        messages: Each loss with its error message. The message is stored only for release 0.3.0, which
+            compares messages.
+        backups: The ids of the corrupt backups.
+        spans: For each corrupt backup that no window covers, the first and last time that could be restored
+            from it.
+    """
 
     messages: Mapping[Loss, str] = {}
     backups: frozenset[str] = frozenset()
     spans: Mapping[str, tuple[int, int]] = {}
 
     def has(self, repository: RepositoryFiles, problem: NeumannError) -> bool:
-        """Whether this problem was reported before."""
+        """Return whether this problem was reported before."""
         return _loss_of(repository, problem) in self.messages
 
     @property
@@ -60,10 +72,11 @@ class Losses(NamedTuple):
 
 
 def read_losses(repository: RepositoryFiles) -> Losses:
-    """The record, which is empty for a repository without losses. Corrupt if it is unreadable."""
+    """Return the recorded losses, which may be none. Raises Corrupt if the record is unreadable."""
     record = repository.read_unless_corrupt(LOG, _NAME)
     messages = record.get("errors", ())
     losses = [Loss(**one) for one in record["losses"]] if "losses" in record else map(_parse_0_3, messages)
+
     known = {loss: message for loss, message in zip(losses, messages, strict=True) if loss is not None}
     spans = {backup: (first_ns, last_ns) for backup, (first_ns, last_ns) in record.get("spans", {}).items()}
     return Losses(known, frozenset(record.get("backups", ())), spans)
@@ -77,18 +90,24 @@ def record_losses(
     intact: Collection[str] = (),
     replace: bool = False,
 ) -> None:
-    """Add these problems and corrupt `backups`, and forget the backups and paths that are `intact`. A check
-    that read everything `replace`s the earlier problems, which forgets those that were repaired."""
+    """Add `problems` and the corrupt `backups` to the record, and remove the `intact` backups and paths.
+
+    A check that has read everything passes `replace`. Its problems then replace the earlier ones, so those
+    that were repaired are forgotten.
+    """
     before = read_losses(repository)
     known = {loss: text for loss, text in before.messages.items() if not replace and loss.path not in intact}
     for problem in problems:
         if (loss := _loss_of(repository, problem)) is not None:
             known[loss] = before.messages.get(loss) or problem.message.replace(f"{repository.location}/", "")
+
     lost = before.backups.difference(intact).union(backups)
     listed = repository.backups(with_records=False) if lost else []
     lost &= {backup.id for backup in listed}  # some may have expired
+
+    # Write the losses before computing the spans. Those need the log, and reading it takes long and may fail.
     now = Losses(dict(sorted(known.items())), lost, before.spans if lost else {})
-    if now != before:  # before the spans, which need the log: reading it takes long, and may fail
+    if now != before:
         _write(repository, now)
     if lost and (spans := _lost_spans(repository, listed, lost)) != now.spans:
         _write(repository, read_losses(repository)._replace(spans=spans))
@@ -113,8 +132,11 @@ def rescan(catalog: Catalog, losses: Losses) -> None:
 def affected_backups(
     repository: RepositoryFiles, backups: Sequence[Backup], problems: Sequence[NeumannError]
 ) -> set[str]:
-    """The ids of the backups whose own files these problems concern. A table file that was uploaded again
-    has the same name as the corrupt one, so files are compared by identity."""
+    """Return the ids of the backups whose own files these problems concern.
+
+    A table file that was uploaded again has the same name as the corrupt one, so files are compared by
+    identity.
+    """
     paths = {str(problem.detail["path"]) for problem in problems if "path" in problem.detail}
     corrupt = {
         file_identity(repository, path) for path in paths if names.parse_table(path.rpartition("/")[2])
@@ -134,7 +156,7 @@ def affected_backups(
 
 
 def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str]) -> tuple[Survey, bool]:
-    """The survey with windows that start at no `lost` backup, and whether `latest` can still be restored."""
+    """Return the survey with no window that starts at a `lost` backup, and whether `latest` is restorable."""
     catalog = log.catalog
     bases = intact_bases(catalog, backups, lost)
     by_timeline = all_listed_windows(catalog, bases)
@@ -143,12 +165,13 @@ def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str
         for lineage in log.lineages
         if str(lineage.timeline) in log.recoverable
     }
+
     is_restorable = log.latest is not None and latest_refusal(catalog, bases, log.latest) is None
     return log._replace(recoverable=recoverable), is_restorable
 
 
 def intact_bases(catalog: Catalog, backups: Sequence[Backup], lost: Collection[str]) -> list[Snapshot]:
-    """The states from which a restore can start."""
+    """Return the states from which a restore can start, except the `lost` backups."""
     complete = [
         Snapshot(backup.manifest, backup.published.path, "snapshot")
         for backup in backups
@@ -161,11 +184,15 @@ def intact_bases(catalog: Catalog, backups: Sequence[Backup], lost: Collection[s
 def _lost_spans(
     repository: RepositoryFiles, backups: Sequence[Backup], lost: Collection[str]
 ) -> dict[str, tuple[int, int]]:
-    """See `Losses`. A span ends with its log, or at the next backup of its timeline."""
+    """Compute `Losses.spans`, by comparing the restorable windows with and without the `lost` backups.
+
+    A span ends where its log does, or at the next backup of its timeline.
+    """
     catalog = with_histories(open_log(repository), backups)
     manifests = [backup.manifest for backup in backups if backup.manifest is not None]
     before = all_windows(catalog, [Snapshot(manifest, "", "snapshot") for manifest in manifests])
     after = all_windows(catalog, intact_bases(catalog, backups, lost))
+
     spans = {}
     next_ns: dict[Timeline, int] = {}
     for manifest in manifests:  # newest first
@@ -183,7 +210,10 @@ def _window_with(windows: Sequence[Window], index: int) -> Window | None:
 
 
 def _loss_of(repository: RepositoryFiles, problem: NeumannError) -> Loss | None:
-    """None unless the error's `detail` names what is lost. Such a problem is never excused."""
+    """Return the loss that a problem reports, or None if the problem can never become a known loss.
+
+    To become one, the error's `detail` must name what is lost.
+    """
     fields: dict[str, Any] = {
         name: problem.detail[name] for name in Loss._fields[1:] if name in problem.detail
     }
@@ -194,7 +224,7 @@ def _loss_of(repository: RepositoryFiles, problem: NeumannError) -> Loss | None:
 
 
 def _parse_0_3(message: str) -> Loss | None:
-    """The loss in a message that 0.3.0 stored. These patterns must not follow today's wording."""
+    """Return the loss in a message of release 0.3.0. These patterns must not follow today's wording."""
     if match := re.match(r"timeline (\S+): entries (\d+)\.\.(\d+) are missing", message):
         return Loss(ArchiveGap.code, "", match[1], int(match[2]), int(match[3]))
     if match := re.match(r"wal: the log of timeline (\S+) is gone", message):
@@ -207,7 +237,7 @@ def _parse_0_3(message: str) -> Loss | None:
 
 
 def file_identity(repository: RepositoryFiles, path: str) -> tuple[str, int] | str:
-    """What all hard links to a file have in common."""
+    """Return a value that all hard links to a file share: its name and inode, or else just its path."""
     with contextlib.suppress(FileNotFoundError):
         stat = repository.files.stat(path)
         if stat.links > 1 and stat.inode:

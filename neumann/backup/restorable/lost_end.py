@@ -2,6 +2,9 @@
 
 A log that has lost its last files, as after an interrupted rsync, looks complete. Only a later backup or a
 record (evidence.py) can show the loss. The same holds for a later timeline that has lost all its files.
+
+`evidence_beyond` looks for a sign of entries after the *cut*, the last entry that the restore includes.
+`refusal` and `superseded` build the errors, which the caller raises.
 """
 
 from __future__ import annotations
@@ -26,10 +29,12 @@ LOST_END = "lost_end"
 
 
 class Evidence(NamedTuple):
-    """`source` shows that a timeline reached this index. `time_ns` is the log time there, or 0 if unknown.
+    """A record or backup which shows that a timeline reached an index.
 
-    With `is_segment`, a segment began at that index. Even if a backup has all its entries, the loss of that
-    segment and of everything after it shows that later writes may be lost.
+    Attributes:
+        source: Describes that record or backup in the error message.
+        time_ns: The log time at the index, or 0 if it is unknown.
+        is_segment: Whether a segment began at the index.
     """
 
     reached_index: int
@@ -38,12 +43,15 @@ class Evidence(NamedTuple):
     is_segment: bool = False
 
     def shows_loss(self, catalog: Catalog, path: RecoveryPath) -> bool:
-        """Whether the timeline went, or may have gone, further than this path."""
+        """Return whether the timeline went, or may have gone, further than this path."""
         cut = path.cut
         if self.reached_index > cut.index:
             # Time never decreases along a log, so a later entry with an earlier time is from a copy of the
             # cluster.
             return not 0 < self.time_ns < cut.time_ns
+
+        # Even if a backup has all entries of a segment, the loss of that segment and of everything after it
+        # shows that later writes may be lost.
         return (
             self.is_segment
             and path.snapshot.manifest.archiving.on
@@ -53,7 +61,7 @@ class Evidence(NamedTuple):
 
 
 RecordedEvidence = Callable[[Catalog, RecoveryPath, Container[str]], Iterable[Evidence]]
-"""Reads what records show about the timeline of a path's cut, except those of the backups with these ids."""
+"""`evidence.recorded_evidence`, for one repository. The last argument has the ids of backups to ignore."""
 
 LostTimelines = Callable[[Catalog, int], list[LostTimeline]]
 """`lost_timelines` of files/lost_timelines.py, for one repository."""
@@ -66,11 +74,16 @@ def evidence_beyond(
     recorded: RecordedEvidence | None,
     diverged: Iterable[str] = (),
 ) -> Evidence | None:
-    """The evidence that reaches furthest beyond the cut, from the backups in `directory` and the records.
-    The backups with the `diverged` ids are known to come from a different log."""
+    """Return the evidence of a loss that reaches furthest, or None if there is none.
+
+    It comes from the backups in `directory`, and from the records. The backups with the `diverged` ids are
+    ignored, because they are known to come from a different log.
+    """
     cut = path.cut
     listed = catalog.disk.list(directory) if directory else []
     later = [name for name in listed if (point := names.parse_snapshot(name)) and point[0] > cut.index]
+
+    # A later backup of the same log must be unusable, or the path would have started from it.
     evidence: list[Evidence] = []
     foreign = set(diverged)
     for backup in list_published(catalog.disk, directory, later) if later else ():
@@ -80,23 +93,28 @@ def evidence_beyond(
             evidence.append(Evidence(backup.index, f"the damaged backup {backup.path}"))
         else:
             foreign.add(backup.id)
+
     if recorded is not None:
         evidence += recorded(catalog, path, foreign)
+
     beyond = [one for one in evidence if one.shows_loss(catalog, path)]
     return max(beyond, key=lambda one: one.reached_index, default=None)
 
 
 def is_gone_from(catalog: Catalog, timeline: Timeline, index: int) -> bool:
-    """Whether the segment that began at this index is gone, and so are all later segments and parts."""
+    """Return whether the segment that began at this index is gone, with all later segments and parts."""
     last = max(catalog.first_indexes(timeline)[-1:], default=0)
     if last != index or names.segment_name(timeline, index) in catalog.names:
         return last < index
-    left = catalog.last_to_begin(timeline)  # an interrupted copy may still have the start of it, as a part
+
+    # Only a part begins at the index. Unless it has the seal, it is just the start of the segment, which an
+    # interrupted copy may still have.
+    left = catalog.last_to_begin(timeline)
     return left is None or catalog.scan(left, bodies=False).seal is None
 
 
 def refusal(catalog: Catalog, path: RecoveryPath, evidence: Evidence) -> ArchiveGap:
-    """The error for a path that ends before the evidence."""
+    """Return the error for a path that ends before the evidence."""
     cut = path.cut
     finding = f"shows that it reached index {evidence.reached_index}"
     if evidence.reached_index <= cut.index:
@@ -107,7 +125,7 @@ def refusal(catalog: Catalog, path: RecoveryPath, evidence: Evidence) -> Archive
 
 
 def superseded(catalog: Catalog, path: RecoveryPath, lost: LostTimeline) -> ArchiveGap:
-    """The error for a path that ends before a lost timeline."""
+    """Return the error for a path that ends before a lost timeline."""
     error = _refusal(catalog, path, f"timeline {path.cut.history.timeline}", str(lost), lost.reached_index)
     error.detail[LOST_TIMELINE] = str(lost.timeline)
     return error

@@ -1,4 +1,8 @@
-"""`latest` in a backups-only copy, where it means the newest backup."""
+"""Checks a restore of `latest` from a backups-only copy, a repository that has backups but no log.
+
+There, `latest` is the newest backup. Falling back to an older one would lose writes, because no log can be
+replayed on top of it. So only an operator may choose that.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +15,14 @@ from neumann.storage.snapshot.publish import list_published
 
 
 def require_newest(catalog: Catalog, directory: str, path: RecoveryPath, *, is_timeline_named: bool) -> None:
-    """Corrupt if the path avoids a newer backup in `directory` that cannot be used. Without a log, starting
-    from an older one loses writes, so only an operator may choose that."""
+    """Raise Corrupt if `path` skips a newer backup in `directory` that cannot be used.
+
+    If the operator has named a timeline, the backups of other timelines don't count. Raises NotFound if the
+    copy has no complete backup.
+    """
     if not directory or not path.snapshot.directory:
         raise NotFound("this backups-only copy has no complete backup", remedy="run backup-copy again")
+
     for backup in list_published(catalog.disk, directory):
         if backup.index <= path.cut.index:
             continue
@@ -24,6 +32,7 @@ def require_newest(catalog: Catalog, directory: str, path: RecoveryPath, *, is_t
             is_meant = backup.manifest.history == path.cut.history
         else:
             is_meant = backup.manifest.history.timeline not in catalog.retired
+
         if is_meant:
             older = path.snapshot.manifest.snapshot_id
             raise Corrupt(
@@ -33,7 +42,7 @@ def require_newest(catalog: Catalog, directory: str, path: RecoveryPath, *, is_t
 
 
 def describe(path: RecoveryPath) -> str:
-    """The note for the operator."""
+    """Return the note that tells the operator which backup `latest` is."""
     manifest = path.snapshot.manifest
     return (
         f"this is a backups-only copy: `latest` is backup {manifest.snapshot_id} of "

@@ -1,4 +1,7 @@
-"""A survey of an archive as JSON, with the field names that commands and the HTTP API have released."""
+"""Converts a `Survey`, which describes what an archive can restore, to JSON.
+
+Commands and the HTTP API have released these field names and values, so they must not change.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,8 @@ class RangeJson(TypedDict):
 
 
 class LogRangeJson(RangeJson):
+    """A range of archived log, with the number and size of its files."""
+
     first_time: str
     last_time: str
     files: int
@@ -34,12 +39,24 @@ class LogRangeJson(RangeJson):
 
 
 class ClockErrorJson(RangeJson):
+    """A range with unreliable timestamps. `last_time` is None if they are wrong up to the end of the log."""
+
     first_time: str
     last_time: str | None
     error_seconds: float
 
 
 class TimelineJson(TypedDict):
+    """One timeline: where it came from, and how far it goes.
+
+    Attributes:
+        made: When it was created.
+        restored_to: The log time at which it forked from its parent, if it has one.
+        writes: The number of its archived log entries.
+        state: See `timeline_state`.
+        left_out_since: The time from which a restore of `latest` lacks its writes, if it lacks any.
+    """
+
     timeline: str
     made: str
     restored_to: str | None
@@ -91,7 +108,7 @@ def window_json(window: Window) -> WindowJson:
 
 
 def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> SurveyJson:
-    """The survey and its problems, as `wal-list` prints them."""
+    """Return the survey and its problems, as `wal-list` prints them."""
     catalog = survey.catalog
     points = restore_points(catalog, catalog.files)
     return {
@@ -146,7 +163,7 @@ def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> SurveyJson:
 
 
 def _timeline_json(survey: Survey, number: int) -> TimelineJson:
-    """One timeline: where it came from, how far it goes, and whether it lives."""
+    """Describe the timeline of `survey.lineages[number]`."""
     lineage = survey.lineages[number]
     made = lineage.history.records[-1]
     runs = [run for run in survey.check.ranges if run.timeline == lineage.timeline]
@@ -164,7 +181,15 @@ def _timeline_json(survey: Survey, number: int) -> TimelineJson:
 
 
 def timeline_state(survey: Survey, number: int) -> str:
-    """The state of `survey.lineages[number]`: "lives", "left", "may live", "ended" or "retired"."""
+    """Return the state of the timeline of `survey.lineages[number]`.
+
+    It is the first of these that applies:
+        "ended": The timeline is fenced.
+        "retired": It is retired.
+        "lives": It is the timeline that `latest` resolves to.
+        "left": It has no known write since the creation of a later timeline that is not retired.
+        "may live": Its cluster may still be running.
+    """
     lineage = survey.lineages[number]
     if lineage.ended_ns is not None:
         return "ended"
@@ -172,6 +197,7 @@ def timeline_state(survey: Survey, number: int) -> str:
         return "retired"
     if lineage.history == survey.latest:
         return "lives"
+
     is_left = any(
         writes_in(survey.catalog, Span(lineage.timeline, after_ns=later.made_ns), counts_expiry=True)
         is not Writes.SOME

@@ -1,6 +1,11 @@
 """Finds everything that an archive can restore, on all of its timelines. Changes nothing.
 
-It follows the log with the functions of path.py, so it promises exactly what a restore accepts (R14).
+`survey` checks the log, decides which timeline `latest` resolves to, and computes the restorable windows. It
+follows the log with the same functions as a restore, so it promises exactly what a restore accepts (rule R14
+in docs/internals/architecture.md).
+
+A *lineage* is a timeline with its ancestors. A *stretch* is the range of the log that one of them
+contributes, up to the *fork* at which the next one branches off.
 """
 
 from __future__ import annotations
@@ -43,14 +48,15 @@ from neumann.progress import Progress
 class Survey(NamedTuple):
     """What an archive can restore.
 
-    lineages       the lineage of each timeline, the highest one last
-    latest         the history that `latest` means, None if only an operator can decide
-    recoverable    the windows that can be restored, by timeline. One that has neither a log nor snapshots has
-                   an entry only if it is the latest
-    unreachable    why a restore to `latest` would be refused, unless `check` reports it already. It is an
-                   error only if the survey saw all snapshots
-    notes          snapshots that can't be used, and why
-    snapshots      the other ones
+    Attributes:
+        lineages: The lineage of each timeline, the highest timeline last.
+        latest: The lineage that `latest` resolves to, or None if only an operator can decide.
+        recoverable: The restorable windows, by timeline. A timeline with neither a log nor snapshots has an
+            entry only if it is the latest.
+        unreachable: Why a restore of `latest` would be refused, unless `check` reports that already. It is an
+            error only if the survey saw all snapshots.
+        notes: Which snapshots can't be used, and why.
+        snapshots: The usable snapshots.
     """
 
     catalog: Catalog
@@ -73,20 +79,23 @@ def survey(
     catalog: Catalog | None = None,
     progress: Progress | None = None,
 ) -> Survey:
-    """Read the headers of the whole log, and with `bodies` every byte of it that is newer than `since_ns`.
+    """Return what `source` can restore. The windows omit what is found corrupt.
 
-    Windows leave out what is corrupt. `catalog` is that of the source, if there is one already.
+    Reads the headers of the whole log, and with `bodies` every byte of it that is newer than `since_ns`. Pass
+    the source's `catalog` if it is open already.
     """
     catalog = catalog or Catalog(disk, source.wal_directory)
     snapshots, notes = snapshots_in(disk, source.snapshot_directory)
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
+
     log = check_log(catalog, bodies=bodies, since_ns=since_ns, progress=progress)
     lost = _lost_log(source, catalog, snapshots)
     own = {snapshot.manifest.history.timeline for snapshot in snapshots} | {
         segment.timeline for segment in catalog.newest()
     }
     snapshots += empty_snapshots(catalog, snapshots, 1)
+
     lineages, latest, refused = timelines.lineages_in(catalog), None, lost
     if lineages:
         try:
@@ -96,6 +105,7 @@ def survey(
             refused = refused or error
     named = {error.message for error in log.problems}
     unreachable = [refused] if refused is not None and refused.message not in named else []
+
     by_timeline = all_listed_windows(catalog, snapshots)
     recoverable = {
         str(lineage.timeline): by_timeline[lineage.timeline]
@@ -106,13 +116,13 @@ def survey(
 
 
 def expects_log(catalog: Catalog, snapshots: Sequence[Snapshot]) -> bool:
-    """Whether the cluster archived its log, and this is not a copy that leaves the log out on purpose."""
+    """Return whether the cluster archived its log, and this is not a copy that omits the log on purpose."""
     was_archiving = any(snapshot.manifest.archiving.on for snapshot in snapshots)
     return was_archiving and not backups_only.is_on(catalog.names)
 
 
 def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -> NeumannError | None:
-    """The error if a cluster archived its log, and only its snapshots are here."""
+    """Return an error if the source has no log, unless it has snapshots and is not expected to have one."""
     if not catalog.is_empty or (snapshots and not expects_log(catalog, snapshots)):
         return None
     archived = [snapshot.manifest.snapshot_id for snapshot in snapshots if snapshot.manifest.archiving.on]
@@ -121,7 +131,10 @@ def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -
 
 
 def oldest_with_log(catalog: Catalog, snapshots: Sequence[Snapshot], history: History) -> Snapshot | None:
-    """The start of the oldest of the `windows` that has more than one state. Reads only the start of it."""
+    """Return the snapshot that begins the oldest window with more than one state, if there is one.
+
+    Reads only the start of that window.
+    """
     stretches = timelines.stretches(history)
     for snapshot in sorted(on_lineage(snapshots, stretches), key=lambda one: one.position):
         number, index = snapshot.position
@@ -142,11 +155,16 @@ def all_listed_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[
 
 
 def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timeline, list[Window]]:
-    """The `windows` of every timeline. Each takes over those that begin before its parent did, so the log of
-    a long lineage is not followed again for each of its timelines."""
+    """Return the restorable windows of every timeline, oldest first.
+
+    A timeline inherits the windows that begin before its parent did. So only its last two stretches are
+    followed, instead of the whole log of a long lineage for each of its timelines.
+    """
     own: defaultdict[Timeline, list[Snapshot]] = defaultdict(list)
     for snapshot in snapshots:
         own[snapshot.manifest.history.timeline].append(snapshot)
+
+    # Visit parents before their children.
     found: dict[Timeline, list[Window]] = {}
     for history in sorted(catalog.histories.values(), key=lambda one: len(one.records)):
         stretches = [Stretch(history, history.base, timelines.NO_FORK)]
@@ -155,6 +173,7 @@ def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timelin
             parent = catalog.histories[history.records[-2].timeline]
             stretches.insert(0, Stretch(parent, parent.base, history.records[-1].fork_index))
             inherited = [one for one in found[parent.timeline] if one.first_index < stretches[0].base.index]
+
         bases = [
             snapshot._replace(position=(number, snapshot.manifest.point.index))
             for number, stretch in enumerate(stretches)
@@ -162,16 +181,21 @@ def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timelin
             if stretch.base.index <= snapshot.manifest.point.index <= stretch.fork_index
         ]
         found[history.timeline] = _continue_windows(catalog, stretches, bases, inherited)
+
+    # Omit a window that has only the empty initial state.
     return {timeline: [one for one in spans if one.last_index] for timeline, spans in found.items()}
 
 
 def _continue_windows(
     catalog: Catalog, stretches: list[Stretch], bases: list[Snapshot], inherited: list[Window]
 ) -> list[Window]:
-    """Add the windows on these stretches to those that begin before them. The last may reach into them."""
+    """Return the `inherited` windows, which begin before these stretches, followed by those on them."""
     first = stretches[0]
     if not inherited or inherited[-1].timeline != str(first.timeline):
         return inherited + windows_from(catalog, stretches, bases)
+
+    # The last inherited window reaches into the first stretch. To find its end, follow the log from a
+    # placeholder snapshot at the start of that stretch.
     *closed, reaching = inherited
     state = empty_state(first.history, 1)._replace(time_ns=first.history.records[-1].fork_time_ns)
     at_fork = Snapshot(state, "", "the state at the fork", (0, first.base.index))
