@@ -26,7 +26,7 @@ from neumann.storage.store.table_reader import Table
 def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
     """Read every table file of a snapshot. Raises Corrupt if one is missing or differs from the manifest."""
     originals = find_tables(files, directory, manifest.tables)
-    with _naming_cold(files, originals):
+    with _report_all_cold_files(files, originals):
         for ref, original in originals.items():
             Table(files, original.path, ref).check()
 
@@ -34,7 +34,7 @@ def check_tables(files: Files, directory: str, manifest: Manifest) -> None:
 def find_tables(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[TableRef, Original]:
     """Locate table files without reading them. Raises Corrupt for a missing one, ColdObject for cold ones."""
     originals = locate(files, directory, refs)
-    require_warm(files, [one.path for one in originals.values() if is_cold(files, one.path)])
+    require_warm(files, [original.path for original in originals.values() if is_cold(files, original.path)])
     return originals
 
 
@@ -47,12 +47,12 @@ def require_listed_tables(files: Files, directory: str, refs: Sequence[TableRef]
 
 
 @contextlib.contextmanager
-def _naming_cold(files: Files, originals: Mapping[TableRef, Original]) -> Iterator[None]:
+def _report_all_cold_files(files: Files, originals: Mapping[TableRef, Original]) -> Iterator[None]:
     """Make the error name all cold files, if a read finds one that the listing did not show as cold."""
     try:
         yield
     except ColdObject:
-        require_warm(files, find_cold(files, [one.path for one in originals.values()]))
+        require_warm(files, find_cold(files, [original.path for original in originals.values()]))
         raise
 
 
@@ -85,12 +85,13 @@ def copy_tables(
 
     copied = {}
     for ref, original in find_tables(files, source, absent).items():
-        if linked := original.path if is_linked(source, root) else _intact_copy(disk, reuse, ref):
-            sync_and_link(disk, linked, f"{target}/{names.table_name(ref.digest)}")
+        link_source = original.path if is_linked(source, root) else _intact_copy(disk, reuse, ref)
+        if link_source:
+            sync_and_link(disk, link_source, f"{target}/{names.table_name(ref.digest)}")
         else:
             copied[ref] = original
 
-    with _naming_cold(files, copied):
+    with _report_all_cold_files(files, copied):
         download(files, copied, disk, target, jobs, progress)
     disk.sync_dir(target)
     return [*copied.values()]

@@ -70,25 +70,25 @@ def read_content(
 
     `copies` gives other paths at which to read some of those files.
     """
-    elsewhere = copies or {}
+    copy_paths = copies or {}
     opener = _SharedReadAhead(disk, len(manifest.tables))
     tables = [
-        Table(opener, elsewhere.get(ref) or table_path(disk, directory, ref.digest), ref)
+        Table(opener, copy_paths.get(ref) or table_path(disk, directory, ref.digest), ref)
         for ref in manifest.tables
     ]
 
     if sum(ref.rows for ref in manifest.tables) < HELPED_ROWS or not helpers.useful_count(disk):
-        return _summarize([_verified(table) for table in tables])
+        return _summarize([_verified_runs(table) for table in tables])
 
     # A helper process verifies the files while this process reads their rows.
     with contextlib.closing(helpers.Helpers[EmptyResult](1)) as helper:
         helper.submit(VERIFY, VerifyTablesRequest(tables=[(table.path, table.ref) for table in tables]))
-        summary = _summarize([_in_order(table) for table in tables])
+        summary = _summarize([_ordered_runs(table) for table in tables])
         helper.results()
         return summary
 
 
-def _in_order(table: Table) -> Iterator[Columns]:
+def _ordered_runs(table: Table) -> Iterator[Columns]:
     """Yield the runs of a table file that is not verified yet, checking the order of the rows in each.
 
     A merge of rows that are out of order might never end.
@@ -116,11 +116,11 @@ def count_content(disk: Disk, params: CountContentRequest) -> CountContentResult
     return {"rows": content.rows, "content_digest": content.digest.hex(), "time_ns": manifest.time_ns}
 
 
-def _verified(table: Table) -> Iterator[Columns]:
+def _verified_runs(table: Table) -> Iterator[Columns]:
     """Yield the verified rows of a table file, in runs as large as a merge needs them."""
     blocks = table.verified_runs()
-    while some := list(islice(blocks, blocks_per_read(table))):
-        yield table_format.concatenate(some)
+    while batch := list(islice(blocks, blocks_per_read(table))):
+        yield table_format.concatenate(batch)
 
 
 def blocks_per_read(table: Table) -> int:

@@ -46,7 +46,7 @@ def locate(files: Files, directory: str, refs: Sequence[TableRef]) -> dict[Table
 
     def find(ref: TableRef) -> Original:
         path = table_path(files, directory, ref.digest)
-        with _required(path):
+        with _missing_as_corrupt(path):
             return Original(path, size_of(files, path), entry_of(files, path).version)
 
     return dict(zip(refs, read_each(files, directory, find, refs), strict=True))
@@ -62,7 +62,7 @@ def listed_sizes(files: Files, directory: str, refs: Sequence[TableRef]) -> dict
     def find(ref: TableRef) -> tuple[str, int]:
         listed = (path for path in possible_table_paths(directory, ref.digest) if is_listed(files, path))
         path = next(listed, "") or table_path(files, directory, ref.digest)
-        with _required(path):
+        with _missing_as_corrupt(path):
             return path, size_of(files, path)
 
     return dict(read_each(files, directory, find, refs))
@@ -81,7 +81,7 @@ def download(
     Raises Corrupt if an original is missing or is not the expected table file. Only a verified copy gets its
     final name. `jobs` limits the ranges in flight; 0 leaves that to the backend.
     """
-    total = sum(original.size for original in originals.values())
+    total_bytes = sum(original.size for original in originals.values())
     with contextlib.ExitStack() as cleanup:
         copies = [
             cleanup.enter_context(contextlib.closing(_Copy(files, original, ref, disk, directory)))
@@ -91,18 +91,23 @@ def download(
         jobs = min(jobs or _useful_jobs(files, originals, disk), _RANGES_IN_FLIGHT)
         fetcher = cleanup.enter_context(contextlib.closing(Prefetcher(files, jobs)))
         ranges = [(copy, number) for copy in copies for number in copy.ranges()]
-        fetched = zip(ranges, fetcher.each(lambda _, one: one[0].fetch(one[1]), ranges), strict=True)
-        done = 0
+        fetched = zip(ranges, fetcher.each(_fetch_range, ranges), strict=True)
+        done_bytes = 0
 
         def wait_for_range() -> None:
-            nonlocal done
+            nonlocal done_bytes
             (copy, number), size = next(fetched)
             copy.missing.remove(number)
-            done += size
-            progress(done, total)
+            done_bytes += size
+            progress(done_bytes, total_bytes)
 
         for copy in copies:
             copy.finish(wait_for_range)
+
+
+def _fetch_range(_files: object, task: tuple[_Copy, int]) -> int:
+    copy, number = task
+    return copy.fetch(number)
 
 
 def _useful_jobs(files: Files, originals: Mapping[TableRef, Original], disk: Disk) -> int:
@@ -114,7 +119,7 @@ def _useful_jobs(files: Files, originals: Mapping[TableRef, Original], disk: Dis
 
 
 @contextlib.contextmanager
-def _required(path: str) -> Iterator[None]:
+def _missing_as_corrupt(path: str) -> Iterator[None]:
     """Report a missing table file as Corrupt."""
     try:
         yield
@@ -150,7 +155,7 @@ class _Copy:
     def fetch(self, number: int) -> int:
         """Copy one range, and return its size."""
         offset = number * RANGE_BYTES
-        with _required(self._original.path):
+        with _missing_as_corrupt(self._original.path):
             data = self._source.pread(min(RANGE_BYTES, self._original.size - offset), offset)
         self._target.pwrite(data, offset)
         if (number + 1) % _RANGES_PER_SYNC == 0:

@@ -70,8 +70,10 @@ def local_copies(
     copies = {}
     for ref, stored in locate(files, directory, refs).items():
         name = names.table_name(ref.digest)
-        own = f"{paths.snapshots}/{backup.snapshot_id}/{name}", f"{paths.store}/{name}"
-        if _is_unchanged(files, noted[name], stored) and (path := next(filter(files.disk.exists, own), "")):
+        if not _is_unchanged(files, noted[name], stored):
+            continue
+        local_paths = f"{paths.snapshots}/{backup.snapshot_id}/{name}", f"{paths.store}/{name}"
+        if path := next(filter(files.disk.exists, local_paths), ""):
             copies[ref] = path
     return copies
 

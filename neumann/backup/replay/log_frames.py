@@ -45,27 +45,30 @@ class LogFrames:
 def frames_in(catalog: Catalog, part: LogPart) -> Iterator[LogFrame]:
     """Yield the frames that have the entries of `part`. Raises Corrupt at an invalid frame."""
     pieces = catalog.reader.read_pieces(part.segment)
-    data, index = next(pieces, b""), part.after_index
-    offset = position = SEGMENT_HEADER_BYTES  # of the next frame: in the file, and in `data`
+    buffer = next(pieces, b"")
+    index = part.after_index
+    offset = buffer_offset = SEGMENT_HEADER_BYTES  # of the next frame: in the file, and in `buffer`
 
     while index < part.through_index:
         try:
-            header = decode_header(data, position)
+            header = decode_header(buffer, buffer_offset)
         except CorruptFrame as error:
             raise Corrupt(f"{part.segment.path}, offset {offset}: invalid frame header") from error
-        index, size = header.last_index, HEADER_BYTES + header.body_bytes
+        index = header.last_index
+        size = HEADER_BYTES + header.body_bytes
 
         # The file arrives in pieces. Read on until this frame and the next header are in memory.
-        while position + size + HEADER_BYTES > len(data) and (piece := next(pieces, b"")):
-            data, position = data[position:] + piece, 0
+        while buffer_offset + size + HEADER_BYTES > len(buffer) and (piece := next(pieces, b"")):
+            buffer, buffer_offset = buffer[buffer_offset:] + piece, 0
 
         # Skip the frames before the range.
         if index > part.after_index:
-            frame = data[position : position + size]
+            frame = buffer[buffer_offset : buffer_offset + size]
             if len(frame) < size or crc32c(frame[HEADER_BYTES:]) != header.body_crc:
                 raise Corrupt(
                     f"{part.segment.path}, offset {offset}: entries {header.first_index}..{index} fail "
                     "their checksum"
                 )
             yield part, offset, header, frame
-        offset, position = offset + size, position + size
+        offset += size
+        buffer_offset += size

@@ -70,7 +70,7 @@ LOOKUPS_BEFORE_BATCH = 100
 _BATCH_FLUSHES = 2
 """A batch covers the log of so many ordinary flushes. In a larger one, more rows share a block."""
 BATCH_VALUE_BYTES = 32 * 1024 * 1024
-"""Limits a batch, since even a short log may have conditions on large rows. The rest is looked up one by one."""
+"""Limits a batch, as a short log may have conditions on large rows. The rest is looked up one by one."""
 _CACHE_BYTES = 16 * 1024 * 1024
 
 
@@ -109,12 +109,12 @@ class Replay:
         self._tables = [Table(disk, self._path(ref.digest), ref, self._cache) for ref in self._refs]
         self._helpers = helpers.Helpers[TableResult](helpers.useful_count(disk))
 
-        # The writes since the last flush. While they are deferred, `_rows` is None, and `_frames` has each
-        # frame with the entries to skip in it.
-        self._frames: list[tuple[bytes, Sequence[int]]] = []
+        # The writes since the last flush. While they are deferred, `_rows` is None, and `_deferred_frames`
+        # has each frame with the entries to skip in it.
+        self._deferred_frames: list[tuple[bytes, Sequence[int]]] = []
         self._rows: Rows | None = None
         self._unflushed_rows = self._unflushed_bytes = 0
-        self._flushed = 0  # since the last merge
+        self._flush_count = 0  # since the last merge
 
         self._batch: dict[str, Version | None] = {}  # what `_lookup` returns until the next flush
         self._lookups = 0  # those that the batch did not serve
@@ -197,20 +197,20 @@ class Replay:
         if (
             self._rows is None
             and self._helpers.count
-            and not needed_rows(suspects := batches_and_conditionals(commands))
+            and not needed_rows(special_commands := batches_and_conditionals(commands))
         ):
             result = apply_data(self._state, header, commands, None, self._lookup)
-            self._frames.append((frame, result.skipped))
-            self._unflushed_rows += len(commands or ()) + rows_of_batches(suspects)
+            self._deferred_frames.append((frame, result.skipped))
+            self._unflushed_rows += len(commands or ()) + rows_of_batches(special_commands)
         else:
             rows = self._make_rows()
             apply_data(self._state, header, commands, rows, self._lookup)
             self._unflushed_rows = len(rows)
 
     def _make_rows(self) -> Rows:
-        """Stop deferring, and return the rows since the last flush. All flushed rows are then in `_tables`."""
+        """Stop deferring, and return the rows since the last flush. All older rows are then in `_tables`."""
         if self._rows is None:
-            self._rows, self._frames = rows_of(self._frames), []
+            self._rows, self._deferred_frames = rows_of(self._deferred_frames), []
             self._wait_for_helpers()
         return self._rows
 
@@ -230,7 +230,8 @@ class Replay:
                 break
         wanted.difference_update(written)
 
-        self._lookups = value_bytes = 0
+        self._lookups = 0
+        value_bytes = 0
         for row, version in View({}, (), [*self._tables, *self._base]).get_many(wanted):
             self._batch[row] = version
             value_bytes += len(version[0] or b"")
@@ -246,9 +247,9 @@ class Replay:
             return self._batch[row]
 
         self._lookups += 1
-        mark = fingerprint_of(row)
+        fingerprint = fingerprint_of(row)
         for table in chain(self._tables, self._base):
-            version = table.get(row, mark)
+            version = table.get(row, fingerprint)
             if version is not None:
                 return version
         return None
@@ -258,43 +259,43 @@ class Replay:
         self._batch, self._lookups = {}, 0
         if (rows := self._rows) is not None:
             runs = sorted_runs(rows) if self._has_older_rows else map(without_tombstones, sorted_runs(rows))
-            self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
-        elif self._frames:
+            self._add_table(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
+        elif self._deferred_frames:
             params: FlushFramesRequest = {
                 "directory": self._directory,
                 "block_bytes": self._block_bytes,
-                "label": f"replay-{self._flushed}",
-                "drop_tombstones": not self._has_older_rows and not self._flushed,
-                "frames": self._frames,
+                "label": f"replay-{self._flush_count}",
+                "drop_tombstones": not self._has_older_rows and not self._flush_count,
+                "frames": self._deferred_frames,
             }
             self._helpers.submit(FLUSH_FRAMES, params)
 
-        self._rows, self._frames = None, []
+        self._rows, self._deferred_frames = None, []
         self._unflushed_rows = self._unflushed_bytes = 0
-        self._flushed += 1
-        if self._flushed >= FLUSHED_TABLES_MAX:
+        self._flush_count += 1
+        if self._flush_count >= FLUSHED_TABLES_MAX:
             self._wait_for_helpers()
-            self._merge(self._flushed)
-            self._flushed = 0
+            self._merge_newest(self._flush_count)
+            self._flush_count = 0
 
     def _wait_for_helpers(self) -> None:
         for result in self._helpers.results():
             if fields := result["table"]:
-                self._add(TableRef(*fields))
+                self._add_table(TableRef(*fields))
 
-    def _add(self, ref: TableRef | None) -> None:
+    def _add_table(self, ref: TableRef | None) -> None:
         if ref is not None:
             self._refs = (ref, *self._refs)
             self._tables.insert(0, Table(self._disk, self._path(ref.digest), ref, self._cache))
 
-    def _merge(self, count: int) -> None:
+    def _merge_newest(self, count: int) -> None:
         """Merge the newest tables, which this replay has written."""
         merged, self._refs = self._refs[:count], self._refs[count:]
         sources = [table.chunks(blocks_per_read=blocks_per_read(table)) for table in self._tables[:count]]
         del self._tables[:count]
 
         runs = merge(sources, drop_tombstones=not self._has_older_rows)
-        self._add(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
+        self._add_table(write_runs(self._disk, self._directory, runs, self._block_bytes, "replay"))
 
         # Files are named by their digest, so an input may have the same name as a file that is still needed.
         kept = {ref.digest for ref in self._refs}

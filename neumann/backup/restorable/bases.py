@@ -33,14 +33,7 @@ def unlikely_backups(catalog: Catalog, listed: Sequence[str], target: Target, co
     # Skip only backups of the newest timeline and its ancestors. Any other backup may be the only trace of
     # its timeline.
     history = catalog.histories[max(catalog.histories)]
-    bases = [record.base_index for record in history.records]
-    forks = [*(record.fork_index for record in history.records[1:]), NO_END]
-    indexes = {}
-    for name in listed:
-        if (point := names.parse_snapshot(name)) is not None:
-            number = bisect_right(bases, point[0]) - 1
-            if number >= 0 and point[0] <= forks[number]:
-                indexes[name] = point[0]
+    indexes = _indexes_on_lineage(listed, history)
     if len(indexes) <= count:
         return {}
 
@@ -55,6 +48,22 @@ def has_nearer_base(skipped: Mapping[str, int], path: RecoveryPath) -> bool:
     """Return whether a skipped backup may be closer to the target than the base of `path`."""
     last_index = NO_END if path.target.kind is TargetKind.LATEST else path.cut.index
     return any(path.snapshot.manifest.point.index <= index <= last_index for index in skipped.values())
+
+
+def _indexes_on_lineage(backups: Sequence[str], history: History) -> dict[str, int]:
+    """Return the index of each backup that, judging by its name, is on this timeline or an ancestor."""
+    # Each timeline contributes the indexes from its base to the fork of its child.
+    bases = [record.base_index for record in history.records]
+    forks = [*(record.fork_index for record in history.records[1:]), NO_END]
+
+    indexes = {}
+    for name in backups:
+        if (point := names.parse_snapshot(name)) is not None:
+            index = point[0]
+            number = bisect_right(bases, index) - 1
+            if number >= 0 and index <= forks[number]:
+                indexes[name] = index
+    return indexes
 
 
 def _last_index(catalog: Catalog, history: History, target: Target) -> int:

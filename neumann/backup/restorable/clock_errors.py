@@ -88,10 +88,10 @@ class ClockError(NamedTuple):
 
 def clock_errors(catalog: Catalog, history: History, index: int = 0) -> list[ClockError]:
     """Return the clock errors of the last timeline of `history`, from `index` on."""
-    made = history.records[-1]
-    marks = [TimeMark(made.base_index, made.fork_time_ns, 0, 0)]
+    record = history.records[-1]
+    marks = [TimeMark(record.base_index, record.fork_time_ns, clock_ns=0, error_ns=0)]
     marks += [TimeMark(*seal) for seal in catalog.seals(history.timeline, index)]
-    return find_stretches(marks, made.time_ns)
+    return find_stretches(marks, record.time_ns)
 
 
 def find_stretches(marks: Iterable[TimeMark], begun_ns: int) -> list[ClockError]:
@@ -108,44 +108,47 @@ def find_stretches(marks: Iterable[TimeMark], begun_ns: int) -> list[ClockError]
             skewed.append(mark)
             continue
         if skewed:
-            _add(errors, reliable, [*skewed, mark], begun_ns)
+            _append_error(errors, reliable, [*skewed, mark], begun_ns)
             skewed = []
         reliable.append(mark)
     if skewed:
-        _add(errors, reliable, skewed, begun_ns)
+        _append_error(errors, reliable, skewed, begun_ns)
     return errors
 
 
-def _add(errors: list[ClockError], reliable: list[TimeMark], marks: list[TimeMark], begun_ns: int) -> None:
+def _append_error(
+    errors: list[ClockError], reliable: list[TimeMark], marks: list[TimeMark], begun_ns: int
+) -> None:
     """Append the error for `marks`, extended backwards to the last reliable mark that they don't contradict.
 
     The contradicted marks are moved from `reliable` to the front of `marks`.
     """
-    since_ns = _contradicted_since_ns(marks, begun_ns)
-    while len(reliable) > 1 and since_ns < reliable[-1].time_ns:
+    limit_ns = _latest_possible_ns(marks, begun_ns)
+    while len(reliable) > 1 and limit_ns < reliable[-1].time_ns:
         marks.insert(0, reliable.pop())
         if errors and errors[-1].marks[-1] == marks[0]:
             # The earlier error did not end with correct clocks after all, so treat both as one.
             marks[:0] = errors.pop().marks[1:-1]
-            since_ns = min(since_ns, _contradicted_since_ns(marks, begun_ns))
+            limit_ns = min(limit_ns, _latest_possible_ns(marks, begun_ns))
     errors.append(ClockError((reliable[-1], *marks)))
 
 
-def _contradicted_since_ns(marks: list[TimeMark], begun_ns: int) -> int:
+def _latest_possible_ns(marks: list[TimeMark], begun_ns: int) -> int:
     """Return the latest time at which an entry before these marks can have been written.
 
     That is the earliest time that the clocks showed while log time was ahead of them, corrected by how far
     they were set forward afterwards. It is at most the log time of the first mark.
     """
     steps = [0, *(_step_ns(mark, following) for mark, following in pairwise(marks))]
-    later_steps_ns, since_ns = sum(steps), marks[0].time_ns
+    later_steps_ns = sum(steps)
+    limit_ns = marks[0].time_ns
 
     for mark, step_ns in zip(marks, steps, strict=True):
         later_steps_ns -= step_ns
         corrected_ns = mark.clock_ns + max(later_steps_ns, 0)
         if mark.is_ahead and corrected_ns >= begun_ns - _RESET_NS:
-            since_ns = min(since_ns, corrected_ns)
-    return since_ns
+            limit_ns = min(limit_ns, corrected_ns)
+    return limit_ns
 
 
 def _step_ns(mark: TimeMark, following: TimeMark) -> int:
@@ -156,8 +159,10 @@ def _step_ns(mark: TimeMark, following: TimeMark) -> int:
 
     # A step forward looks like time that has passed, so it counts only if a leader recorded it. The mark then
     # has a larger error than the distance between its log time and its clocks.
-    has_spread = following.is_skewed and following.error_ns > abs(following.time_ns - following.clock_ns)
-    if has_spread and moved_ns >= following.error_ns - TIME_ERROR_MAX_NS:
+    has_recorded_step = following.is_skewed and following.error_ns > abs(
+        following.time_ns - following.clock_ns
+    )
+    if has_recorded_step and moved_ns >= following.error_ns - TIME_ERROR_MAX_NS:
         return following.error_ns
 
     if moved_ns < -TIME_ERROR_MAX_NS:
@@ -174,12 +179,12 @@ def refuse_unreliable_time(catalog: Catalog, path: RecoveryPath) -> None:
     if target.time_ns == cut.time_ns or (cut.next_frame and target.time_ns == cut.next_frame[1].time_ns):
         return
 
-    for stretch in clock_errors(catalog, cut.history, path.snapshot.manifest.point.index):
-        if stretch.has(target.time_ns):
-            first, last = stretch.marks[0].index, stretch.marks[-1].index
+    for clock_error in clock_errors(catalog, cut.history, path.snapshot.manifest.point.index):
+        if clock_error.has(target.time_ns):
+            first, last = clock_error.marks[0].index, clock_error.marks[-1].index
             raise BeyondArchive(
                 f"cannot restore to {target.text}: timestamps of entries {first}..{last} are unreliable "
-                f"(clock skew of up to {stretch.error_s:.0f} s)",
-                remedy=f"choose by index: {'; or '.join(map(str, stretch.around(target.time_ns)))}",
+                f"(clock skew of up to {clock_error.error_s:.0f} s)",
+                remedy=f"choose by index: {'; or '.join(map(str, clock_error.around(target.time_ns)))}",
                 detail={"reason": "clock_skew"},
             )

@@ -91,17 +91,18 @@ def archived_in(status: StatusView) -> Archived:
 
 def cluster_in(status: StatusView) -> ClusterView:
     """Return the cluster as a running node sees it. Raises Unavailable if the node is not a member."""
-    archived, leader = archived_in(status), status.leader
+    archived = archived_in(status)
+    leader = status.leader
     is_archiving = status.cluster is not None and status.cluster.is_archiving
     is_caught_up = is_archiving and leader is not None and leader.lag_entries == 0
 
     repo = status.backup_settings.get("repo") if status.backup_settings else None
-    reported = leader.protect if leader is not None else None, repo
+    protect = leader.protect if leader is not None else None
     return ClusterView(
         archived,
         Running(archived.timeline, status.is_serving, archived.cluster_id),
         is_caught_up=is_caught_up,
-        repositories=frozenset(filter(None, reported)),
+        repositories=frozenset(filter(None, (protect, repo))),
     )
 
 
@@ -122,11 +123,13 @@ def archived_on_disk(disk: Disk, paths: Paths) -> Archived | None:
     )
 
 
-def recoverable(files: Files, source: Source, own: Archived, catalog: Catalog | None = None) -> list[Window]:
+def recoverable(
+    files: Files, source: Source, archived: Archived, catalog: Catalog | None = None
+) -> list[Window]:
     """Return the windows of the cluster's timeline that a new machine can restore, oldest first.
 
     Reads only the headers of the log. Raises WrongHistory for the archive of another cluster, or of a copy of
-    this one, and ArchiveGap if a restore would end before `own.through`.
+    this one, and ArchiveGap if a restore would end before `archived.through`.
     """
     catalog = catalog or Catalog(files, source.wal_directory)
     snapshots, _ = snapshots_in(files, source.snapshot_directory)
@@ -134,40 +137,44 @@ def recoverable(files: Files, source: Source, own: Archived, catalog: Catalog | 
         catalog.add_history(snapshot.manifest.history)
 
     location = source.wal_directory or source.snapshot_directory
-    check_cluster(location, catalog, own)
+    check_cluster(location, catalog, archived)
 
-    history = next((h for t, h in catalog.histories.items() if str(t) == own.timeline), None)
+    history = next((h for t, h in catalog.histories.items() if str(t) == archived.timeline), None)
     restorable: list[Window] = []
     if history is not None:
-        restorable = listed_windows(catalog, snapshots + empty_snapshots(catalog, snapshots, 1), history)
+        restorable = listed_windows(
+            catalog, snapshots + empty_snapshots(catalog, snapshots, block_bytes=1), history
+        )
 
     end = (restorable[-1].timeline, restorable[-1].last_index) if restorable else ("", 0)
-    check_end(location, own, *end)
-    check_rows(location, catalog, own)
+    check_end(location, archived, *end)
+    check_rows(location, catalog, archived)
     return restorable
 
 
-def check_cluster(location: str, catalog: Catalog, own: Archived) -> None:
+def check_cluster(location: str, catalog: Catalog, archived: Archived) -> None:
     """Raise WrongHistory if the archive has files, but none of this cluster."""
-    if own.cluster_id not in (owners := catalog.cluster_ids()):
+    if archived.cluster_id not in (owners := catalog.cluster_ids()):
         remedy = "name the archive of this cluster, or with --admin a node of that one"
-        require_own(location, owners, own.cluster_id, remedy, is_archiving=False)
+        require_own(location, owners, archived.cluster_id, remedy, is_archiving=False)
 
 
-def check_rows(location: str, catalog: Catalog, own: Archived) -> None:
+def check_rows(location: str, catalog: Catalog, archived: Archived) -> None:
     """Raise WrongHistory if the archived log leads to other rows than the cluster's log.
 
-    This compares the checksum chains, and only if a log file ends at the index in `own.known`.
+    This compares the checksum chains, and only if a log file ends at the index in `archived.known`.
     """
-    timeline = next((one for one in catalog.histories if str(one) == own.timeline), None)
-    if own.known is None or timeline is None:
+    timeline = next(
+        (candidate for candidate in catalog.histories if str(candidate) == archived.timeline), None
+    )
+    if archived.known is None or timeline is None:
         return
 
-    index, chain = own.known
+    index, chain = archived.known
     if (segment := catalog.last_to_begin(timeline, index)) is not None:
         end = catalog.scan(segment, bodies=False).last
         if end.index == index and end.chain != chain:
-            raise _other_rows(f"the log in {location} leads to other rows than the cluster's own", index)
+            raise _mismatch_error(f"the log in {location} leads to other rows than the cluster's own", index)
 
 
 def compare_restored(
@@ -186,11 +193,11 @@ def compare_restored(
 
     if stats["content_digest"] != restored.digest.hex():
         what = f"the restore gave {row_count(restored.rows)}, but not the {stats['total_entries']:,}"
-        raise _other_rows(f"{what} of the cluster", index)
+        raise _mismatch_error(f"{what} of the cluster", index)
     return True
 
 
-def _other_rows(what: str, index: int) -> WrongHistory:
+def _mismatch_error(what: str, index: int) -> WrongHistory:
     """Return the error for a state that differs from the cluster's at the same index and timeline."""
     return WrongHistory(
         f"{what} at index {index}",
@@ -199,18 +206,18 @@ def _other_rows(what: str, index: int) -> WrongHistory:
     )
 
 
-def check_end(location: str, own: Archived, timeline: str, last_index: int) -> None:
+def check_end(location: str, archived: Archived, timeline: str, last_index: int) -> None:
     """Raise ArchiveGap if a restore that ends at `last_index` of `timeline` lacks archived entries.
 
     `timeline` is "" if nothing can be restored.
     """
-    if not own.through or (timeline == own.timeline and last_index >= own.through):
+    if not archived.through or (timeline == archived.timeline and last_index >= archived.through):
         return
 
     reached = f"ends at index {last_index} of timeline {timeline}" if timeline else "can't begin"
     raise ArchiveGap(
         f"a restore from {location} alone {reached}, and the cluster has archived its log up to index "
-        f"{own.through} of timeline {own.timeline}",
+        f"{archived.through} of timeline {archived.timeline}",
         remedy="copy the missing files there; if they are lost, take a new base backup: "
         + admin_command("backup"),
     )

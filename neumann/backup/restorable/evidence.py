@@ -51,8 +51,8 @@ def require_end(
 
     def outline(catalog: Catalog, snapshots: Sequence[Snapshot]) -> RecoveryPath:
         catalog.add_history(latest)
-        intact = [one for one in snapshots if one.manifest.snapshot_id not in lost]
-        return outline_latest(catalog, intact + empty_snapshots(catalog, intact, 1), latest)
+        intact = [snapshot for snapshot in snapshots if snapshot.manifest.snapshot_id not in lost]
+        return outline_latest(catalog, intact + empty_snapshots(catalog, intact, block_bytes=1), latest)
 
     recorded = partial(recorded_evidence, repository, partial(ProbeCache.read, repository))
     evidence = evidence_beyond(catalog, outline(catalog, snapshots), repository.snapshots, recorded)
@@ -69,23 +69,23 @@ def require_end(
 
 def recorded_evidence(
     repository: RepositoryFiles,
-    probed: Callable[[Timeline], ProbeCache],
+    read_probe: Callable[[Timeline], ProbeCache],
     catalog: Catalog,
     path: RecoveryPath,
-    foreign: Container[str],
+    ignored_backups: Container[str],
 ) -> Iterator[Evidence]:
     """Yield what the records show about the timeline on which `path` ends.
 
-    `probed` reads what the leader's periodic check of the repository has recorded about a timeline. The
-    backups in `foreign` come from a different log, so their records are ignored.
+    `read_probe` reads what the leader's periodic check of the repository has recorded about a timeline. The
+    backups in `ignored_backups` come from a different log, so their records are ignored.
     """
     timeline = path.cut.history.timeline
     for source in (
         _from_headers(repository, catalog, path),
         _from_extent(repository, catalog, timeline),
-        _from_probe(probed, timeline),
-        _from_backups(repository, path, foreign),
-        _from_checks(repository, catalog, path, foreign),
+        _from_probe(read_probe, timeline),
+        _from_backups(repository, path, ignored_backups),
+        _from_checks(repository, catalog, path, ignored_backups),
     ):
         with skip_if_unreadable():
             yield from source
@@ -93,24 +93,34 @@ def recorded_evidence(
 
 def _from_headers(repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath) -> Iterator[Evidence]:
     """Yield the evidence of a loss from the cached headers of log files, except those that have expired."""
-    timeline, source = path.cut.history.timeline, "the cache of log headers"
+    timeline = path.cut.history.timeline
+    source = "the cache of log headers"
     scans = {
         file: scan for file, scan in catalog.reader.known_scans().items() if scan.header.timeline == timeline
     }
-    evidence = [(file, Evidence(scan.last.index, source, scan.last_time_ns)) for file, scan in scans.items()]
+    candidates = [
+        (file, Evidence(scan.last.index, source, scan.last_time_ns)) for file, scan in scans.items()
+    ]
 
     # The last part of a segment has its seal too, but does not begin where that segment does.
     if last := max((file for file in scans if file.endswith(names.SEGMENT)), default=""):
         scan = scans[last]
-        evidence.append((last, Evidence(scan.header.first_index, source, scan.last_time_ns, is_segment=True)))
+        candidates.append(
+            (last, Evidence(scan.header.first_index, source, scan.last_time_ns, is_segment=True))
+        )
 
-    if losses := [(posixpath.basename(file), one) for file, one in evidence if one.shows_loss(catalog, path)]:
+    losses = [
+        (posixpath.basename(file), evidence)
+        for file, evidence in candidates
+        if evidence.shows_loss(catalog, path)
+    ]
+    if losses:
         # Unlike the other records, this cache names expired files until the next expiry. Until then they
         # also stay marked for deletion, which tells them from lost files.
         marked = repository.marked().paths
-        for name, one in losses:
+        for name, evidence in losses:
             if f"{names.WAL}/{name}" not in marked or name in catalog.names:
-                yield one
+                yield evidence
 
 
 def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeline) -> Iterator[Evidence]:
@@ -124,7 +134,8 @@ def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeli
 
     # The name gives only the segment's first index. If unsealed parts of it are left, its seal came after
     # them.
-    _, index = key
+    _, first_index = key
+    index = first_index
     parts = () if name in catalog.names else catalog.walk(timeline, index)
     for segment in parts:
         if segment.first_index == index:
@@ -134,21 +145,24 @@ def _from_extent(repository: RepositoryFiles, catalog: Catalog, timeline: Timeli
             index = scan.last.index + 1
 
     yield Evidence(index, f"the record of {catalog.directory}/{name}")
-    yield Evidence(key[1], "the record of the log's extent", is_segment=True)
+    yield Evidence(first_index, "the record of the log's extent", is_segment=True)
 
 
-def _from_probe(probed: Callable[[Timeline], ProbeCache], timeline: Timeline) -> Iterator[Evidence]:
+def _from_probe(read_probe: Callable[[Timeline], ProbeCache], timeline: Timeline) -> Iterator[Evidence]:
     """Yield evidence from the log files that the leader saw when it checked the repository."""
-    for name, end in probed(timeline).ends.items():
+    for name, end in read_probe(timeline).ends.items():
         key = names.parse_segment(name) or names.parse_part(name)
-        if end.point is not None and key is not None and key[0] == timeline:
+        if end.point is None or key is None:
+            continue
+        file_timeline, first_index = key
+        if file_timeline == timeline:
             yield Evidence(end.point.index, f"the leader's record of {name}", end.time_ns)
             if name.endswith(names.SEGMENT):
-                yield Evidence(key[1], "the leader's record", end.time_ns, is_segment=True)
+                yield Evidence(first_index, "the leader's record", end.time_ns, is_segment=True)
 
 
 def _from_backups(
-    repository: RepositoryFiles, path: RecoveryPath, foreign: Container[str]
+    repository: RepositoryFiles, path: RecoveryPath, ignored_backups: Container[str]
 ) -> Iterator[Evidence]:
     """Yield evidence from the records of this timeline's backups after the cut.
 
@@ -156,27 +170,28 @@ def _from_backups(
     """
     timeline = str(path.cut.history.timeline)
     for backup in repository.record_names(BACKUP):
-        is_later = _index_of(backup) > path.cut.index and backup not in foreign
+        is_later = _index_of(backup) > path.cut.index and backup not in ignored_backups
         with skip_if_unreadable():
             if is_later and repository.read_cache(BACKUP, backup).get("timeline") == timeline:
                 yield Evidence(_index_of(backup), f"the record of backup {backup}")
 
 
 def _from_checks(
-    repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath, foreign: Container[str]
+    repository: RepositoryFiles, catalog: Catalog, path: RecoveryPath, ignored_backups: Container[str]
 ) -> Iterator[Evidence]:
     """Yield evidence from recent successful checks of the path's base backup and of later backups."""
     history, base_index = path.cut.history, path.snapshot.manifest.point.index
 
     # A drill records the timeline of its backup and the index of `latest`, which may be on a later timeline.
     is_newest = all(
-        one == history.timeline or one.counter < history.timeline.counter for one in catalog.histories
+        timeline == history.timeline or timeline.counter < history.timeline.counter
+        for timeline in catalog.histories
     )
 
     recent = [
         name
         for name, backup in check_names(repository)
-        if _index_of(backup) >= base_index and backup not in foreign
+        if _index_of(backup) >= base_index and backup not in ignored_backups
     ]
     for name in recent[:_CHECKS_MAX]:
         with skip_if_unreadable():

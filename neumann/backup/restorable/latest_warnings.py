@@ -34,17 +34,17 @@ def latest_warnings(
     """Return the warnings for a restore that has chosen this backup as `latest`."""
     warnings: list[str] = []
     try:
-        warnings.extend(_on_lost_backups(repository, backup))
+        warnings.extend(_lost_backup_warnings(repository, backup))
     except (NeumannError, OSError) as error:
         warnings.append(f"cannot tell whether a backup after {backup.id} is lost: {_cause(error)}")
     try:
-        warnings.extend(_on_timelines(repository, backup, running, downloads))
+        warnings.extend(_timeline_warnings(repository, backup, running, downloads))
     except (NeumannError, OSError) as error:
         warnings.append(_unknown_writes(backup, _cause(error)))
     return warnings
 
 
-def _on_lost_backups(repository: RepositoryFiles, backup: Backup) -> Iterator[str]:
+def _lost_backup_warnings(repository: RepositoryFiles, backup: Backup) -> Iterator[str]:
     """Yield a warning for each later backup that is lost.
 
     A backup's record is written last and deleted first, so a record without a complete backup shows a loss.
@@ -54,7 +54,7 @@ def _on_lost_backups(repository: RepositoryFiles, backup: Backup) -> Iterator[st
         for name in repository.record_names(BACKUP)
         if (point := names.parse_snapshot(name)) and point[0] > backup.published.index
     ]
-    complete = {one.id for one in repository.published(later) if one.complete}
+    complete = {published.id for published in repository.published(later) if published.complete}
 
     for name in later:
         if name not in complete:
@@ -64,7 +64,7 @@ def _on_lost_backups(repository: RepositoryFiles, backup: Backup) -> Iterator[st
             )
 
 
-def _on_timelines(
+def _timeline_warnings(
     repository: RepositoryFiles, backup: Backup, running: Running, downloads: Spool | None
 ) -> Iterator[str]:
     """Yield warnings if timelines conflict, or the backup may not be the current timeline's newest state."""
@@ -72,11 +72,11 @@ def _on_timelines(
     # backups.
     backups = repository.backups(with_records=False)
     catalog = with_histories(open_log(repository, downloads=downloads), backups)
-    sides = timelines.latest_sides(catalog, running.checked_timeline(catalog))
+    candidates = timelines.latest_sides(catalog, running.checked_timeline(catalog))
     checked = latest_backup(repository, backups, running, _raise, catalog, is_check=True).backup
 
-    if len(sides) > 1:
-        named = " and ".join(str(side.timeline) for side in sides)
+    if len(candidates) > 1:
+        named = " and ".join(str(history.timeline) for history in candidates)
         listing = admin_command("backup-list", *repository_options(repository.location, repository.key_file))
         yield (
             f"the timelines {named} conflict, so backup {backup.id} may lack writes that you need; "
@@ -88,13 +88,13 @@ def _on_timelines(
             f"backup {backup.id} has the highest index, but may come from an abandoned timeline or a "
             f"rehearsal; `backup-verify latest` checks {checked.id}: to restore that backup, give its id"
         )
-    elif not sides:
+    elif not candidates:
         yield _unknown_writes(backup, "every timeline in the repository is fenced or retired")
-    elif len(sides) == 1 and not backups_only.is_on(catalog.names):
-        yield from _on_later_log(repository, catalog, backup, sides[0])
+    elif len(candidates) == 1 and not backups_only.is_on(catalog.names):
+        yield from _later_log_warnings(repository, catalog, backup, candidates[0])
 
 
-def _on_later_log(
+def _later_log_warnings(
     repository: RepositoryFiles, catalog: Catalog, backup: Backup, live: History
 ) -> Iterator[str]:
     """Yield warnings if the `live` timeline has, or may have, writes that the backup lacks.

@@ -12,6 +12,7 @@ check fails once more and writes it again.
 from __future__ import annotations
 
 import contextlib
+import posixpath
 import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -75,7 +76,9 @@ def read_losses(repository: RepositoryFiles) -> Losses:
     """Return the recorded losses, which may be none. Raises Corrupt if the record is unreadable."""
     record = repository.read_unless_corrupt(LOG, _NAME)
     messages = record.get("errors", ())
-    losses = [Loss(**one) for one in record["losses"]] if "losses" in record else map(_parse_0_3, messages)
+    losses = (
+        [Loss(**fields) for fields in record["losses"]] if "losses" in record else map(_parse_0_3, messages)
+    )
 
     known = {loss: message for loss, message in zip(losses, messages, strict=True) if loss is not None}
     spans = {backup: (first_ns, last_ns) for backup, (first_ns, last_ns) in record.get("spans", {}).items()}
@@ -106,10 +109,10 @@ def record_losses(
     lost &= {backup.id for backup in listed}  # some may have expired
 
     # Write the losses before computing the spans. Those need the log, and reading it takes long and may fail.
-    now = Losses(dict(sorted(known.items())), lost, before.spans if lost else {})
-    if now != before:
-        _write(repository, now)
-    if lost and (spans := _lost_spans(repository, listed, lost)) != now.spans:
+    updated = Losses(dict(sorted(known.items())), lost, before.spans if lost else {})
+    if updated != before:
+        _write(repository, updated)
+    if lost and (spans := _lost_spans(repository, listed, lost)) != updated.spans:
         _write(repository, read_losses(repository)._replace(spans=spans))
 
 
@@ -138,21 +141,21 @@ def affected_backups(
     identity.
     """
     paths = {str(problem.detail["path"]) for problem in problems if "path" in problem.detail}
-    corrupt = {
-        file_identity(repository, path) for path in paths if names.parse_table(path.rpartition("/")[2])
+    corrupt_tables = {
+        file_identity(repository, path) for path in paths if names.parse_table(posixpath.basename(path))
     }
-    tables = {path.rpartition("/")[2] for path in paths}
-    return {
-        backup.id
-        for backup in backups
-        if backup.published.path in paths
-        or any(
-            file_identity(repository, table_path(repository.files, backup.published.path, ref.digest))
-            in corrupt
-            for ref in (backup.manifest.tables if backup.manifest is not None else ())
-            if names.table_name(ref.digest) in tables
-        )
-    }
+    file_names = {posixpath.basename(path) for path in paths}
+
+    def has_corrupt_table(backup: Backup) -> bool:
+        refs = backup.manifest.tables if backup.manifest is not None else ()
+        for ref in refs:
+            if names.table_name(ref.digest) in file_names:
+                path = table_path(repository.files, backup.published.path, ref.digest)
+                if file_identity(repository, path) in corrupt_tables:
+                    return True
+        return False
+
+    return {backup.id for backup in backups if backup.published.path in paths or has_corrupt_table(backup)}
 
 
 def without_backups(log: Survey, backups: Sequence[Backup], lost: Collection[str]) -> tuple[Survey, bool]:
@@ -177,8 +180,8 @@ def intact_bases(catalog: Catalog, backups: Sequence[Backup], lost: Collection[s
         for backup in backups
         if backup.manifest is not None and backup.is_complete
     ]
-    intact = [one for one in complete if one.manifest.snapshot_id not in lost]
-    return intact + empty_snapshots(catalog, complete, 1)
+    intact = [snapshot for snapshot in complete if snapshot.manifest.snapshot_id not in lost]
+    return intact + empty_snapshots(catalog, complete, block_bytes=1)
 
 
 def _lost_spans(
@@ -190,18 +193,18 @@ def _lost_spans(
     """
     catalog = with_histories(open_log(repository), backups)
     manifests = [backup.manifest for backup in backups if backup.manifest is not None]
-    before = all_windows(catalog, [Snapshot(manifest, "", "snapshot") for manifest in manifests])
-    after = all_windows(catalog, intact_bases(catalog, backups, lost))
+    with_lost = all_windows(catalog, [Snapshot(manifest, "", "snapshot") for manifest in manifests])
+    without_lost = all_windows(catalog, intact_bases(catalog, backups, lost))
 
     spans = {}
-    next_ns: dict[Timeline, int] = {}
+    next_backup_ns: dict[Timeline, int] = {}
     for manifest in manifests:  # newest first
         timeline, index = manifest.history.timeline, manifest.point.index
-        window = _window_with(before[timeline], index)
-        if manifest.snapshot_id in lost and window and not _window_with(after[timeline], index):
-            last_ns = min(window.last_time_ns, next_ns.get(timeline, window.last_time_ns))
+        window = _window_with(with_lost[timeline], index)
+        if manifest.snapshot_id in lost and window and not _window_with(without_lost[timeline], index):
+            last_ns = min(window.last_time_ns, next_backup_ns.get(timeline, window.last_time_ns))
             spans[manifest.snapshot_id] = manifest.time_ns, last_ns
-        next_ns[timeline] = manifest.time_ns
+        next_backup_ns[timeline] = manifest.time_ns
     return spans
 
 
@@ -241,5 +244,5 @@ def file_identity(repository: RepositoryFiles, path: str) -> tuple[str, int] | s
     with contextlib.suppress(FileNotFoundError):
         stat = repository.files.stat(path)
         if stat.links > 1 and stat.inode:
-            return path.rpartition("/")[2], stat.inode
+            return posixpath.basename(path), stat.inode
     return path

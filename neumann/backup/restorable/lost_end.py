@@ -85,32 +85,32 @@ def evidence_beyond(
 
     # A later backup of the same log must be unusable, or the path would have started from it.
     evidence: list[Evidence] = []
-    foreign = set(diverged)
+    ignored_backups = set(diverged)
     for backup in list_published(catalog.disk, directory, later) if later else ():
-        if backup.manifest is None or backup.id in foreign:
+        if backup.manifest is None or backup.id in ignored_backups:
             continue
         if backup.manifest.history == cut.history and contradiction(catalog, backup.manifest) is None:
             evidence.append(Evidence(backup.index, f"the damaged backup {backup.path}"))
         else:
-            foreign.add(backup.id)
+            ignored_backups.add(backup.id)
 
     if recorded is not None:
-        evidence += recorded(catalog, path, foreign)
+        evidence += recorded(catalog, path, ignored_backups)
 
-    beyond = [one for one in evidence if one.shows_loss(catalog, path)]
-    return max(beyond, key=lambda one: one.reached_index, default=None)
+    beyond = [item for item in evidence if item.shows_loss(catalog, path)]
+    return max(beyond, key=lambda item: item.reached_index, default=None)
 
 
 def is_gone_from(catalog: Catalog, timeline: Timeline, index: int) -> bool:
     """Return whether the segment that began at this index is gone, with all later segments and parts."""
-    last = max(catalog.first_indexes(timeline)[-1:], default=0)
-    if last != index or names.segment_name(timeline, index) in catalog.names:
-        return last < index
+    last_start = max(catalog.first_indexes(timeline)[-1:], default=0)
+    if last_start != index or names.segment_name(timeline, index) in catalog.names:
+        return last_start < index
 
     # Only a part begins at the index. Unless it has the seal, it is just the start of the segment, which an
     # interrupted copy may still have.
-    left = catalog.last_to_begin(timeline)
-    return left is None or catalog.scan(left, bodies=False).seal is None
+    part = catalog.last_to_begin(timeline)
+    return part is None or catalog.scan(part, bodies=False).seal is None
 
 
 def refusal(catalog: Catalog, path: RecoveryPath, evidence: Evidence) -> ArchiveGap:
@@ -121,17 +121,19 @@ def refusal(catalog: Catalog, path: RecoveryPath, evidence: Evidence) -> Archive
         segment = names.segment_name(cut.history.timeline, evidence.reached_index)
         finding = f"names {segment}, which is gone together with any log that followed it"
     subject = f"the end of timeline {cut.history.timeline} is missing: it"
-    return _refusal(catalog, path, subject, f"{evidence.source} {finding}", evidence.reached_index)
+    return _lost_end_error(catalog, path, subject, f"{evidence.source} {finding}", evidence.reached_index)
 
 
 def superseded(catalog: Catalog, path: RecoveryPath, lost: LostTimeline) -> ArchiveGap:
     """Return the error for a path that ends before a lost timeline."""
-    error = _refusal(catalog, path, f"timeline {path.cut.history.timeline}", str(lost), lost.reached_index)
+    error = _lost_end_error(
+        catalog, path, f"timeline {path.cut.history.timeline}", str(lost), lost.reached_index
+    )
     error.detail[LOST_TIMELINE] = str(lost.timeline)
     return error
 
 
-def _refusal(
+def _lost_end_error(
     catalog: Catalog, path: RecoveryPath, subject: str, finding: str, known_index: int
 ) -> ArchiveGap:
     cut = path.cut

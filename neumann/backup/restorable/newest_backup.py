@@ -27,13 +27,15 @@ def require_newest(catalog: Catalog, directory: str, path: RecoveryPath, *, is_t
         if backup.index <= path.cut.index:
             continue
         if backup.manifest is None:
-            is_meant = catalog.disk.exists(f"{backup.path}/{names.MANIFEST}")  # else its copy is unfinished
+            should_be_restored = catalog.disk.exists(
+                f"{backup.path}/{names.MANIFEST}"
+            )  # else its copy is unfinished
         elif is_timeline_named:
-            is_meant = backup.manifest.history == path.cut.history
+            should_be_restored = backup.manifest.history == path.cut.history
         else:
-            is_meant = backup.manifest.history.timeline not in catalog.retired
+            should_be_restored = backup.manifest.history.timeline not in catalog.retired
 
-        if is_meant:
+        if should_be_restored:
             older = path.snapshot.manifest.snapshot_id
             raise Corrupt(
                 f"the newest backup, {backup.path}, cannot be used: {backup.corruption or 'it is corrupt'}",

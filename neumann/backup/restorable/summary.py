@@ -9,12 +9,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, TypedDict
 
 from neumann.backup.archive.catalog import restore_points
+from neumann.backup.archive.log_check import LogRange
 from neumann.backup.archive.timelines import left_out_since
 from neumann.backup.archive.writes import Span, Writes, writes_in
-from neumann.backup.restorable.clock_errors import clock_errors
+from neumann.backup.restorable.clock_errors import ClockError, clock_errors
 from neumann.backup.restorable.path import Window
 from neumann.backup.restorable.survey import Survey
 from neumann.errors import NeumannError
+from neumann.format.history import History
 from neumann.format.times import time_text
 
 if TYPE_CHECKING:
@@ -52,7 +54,7 @@ class TimelineJson(TypedDict):
     Attributes:
         made: When it was created.
         restored_to: The log time at which it forked from its parent, if it has one.
-        writes: The number of its archived log entries.
+        writes: The number of client entries in its archived log.
         state: See `timeline_state`.
         left_out_since: The time from which a restore of `latest` lacks its writes, if it lacks any.
     """
@@ -119,42 +121,24 @@ def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> SurveyJson:
             for timeline, windows in survey.recoverable.items()
             for window in windows
         ],
-        "log": [
-            {
-                "timeline": str(run.timeline),
-                "first_index": run.first_index,
-                "last_index": run.last_index,
-                "first_time": time_text(run.first_time_ns),
-                "last_time": time_text(run.last_time_ns),
-                "files": run.files,
-                "bytes": run.bytes,
-            }
-            for run in survey.check.ranges
-        ],
+        "log": [_log_range_json(log_range) for log_range in survey.check.ranges],
         "restore_points": [
-            {"name": name, "index": index, "time": time_text(time_ns), "timeline": str(head.timeline)}
-            for head, name, index, time_ns in points
+            {"name": name, "index": index, "time": time_text(time_ns), "timeline": str(segment.timeline)}
+            for segment, name, index, time_ns in points
         ],
         "clock_errors": [
-            {
-                "timeline": str(history.timeline),
-                "first_index": stretch.marks[0].index,
-                "last_index": stretch.marks[-1].index,
-                "first_time": time_text(stretch.marks[0].time_ns),
-                "last_time": None if stretch.marks[-1].is_skewed else time_text(stretch.marks[-1].time_ns),
-                "error_seconds": round(stretch.error_s, 3),
-            }
+            _clock_error_json(history, error)
             for history in catalog.histories.values()
-            for stretch in clock_errors(catalog, history)
+            for error in clock_errors(catalog, history)
         ],
         "tails": [
             {
-                "path": head.path,
-                "first_index": head.first_index,
-                "last_index": catalog.scan(head, bodies=False).last.index,
+                "path": segment.path,
+                "first_index": segment.first_index,
+                "last_index": catalog.scan(segment, bodies=False).last.index,
             }
-            for head in catalog.files
-            if catalog.reader.is_partial(head)
+            for segment in catalog.files
+            if catalog.reader.is_partial(segment)
         ],
         "wrong": [str(error) for error in problems],
         "notes": survey.notes,
@@ -162,21 +146,47 @@ def survey_json(survey: Survey, problems: Sequence[NeumannError]) -> SurveyJson:
     }
 
 
+def _log_range_json(log_range: LogRange) -> LogRangeJson:
+    return {
+        "timeline": str(log_range.timeline),
+        "first_index": log_range.first_index,
+        "last_index": log_range.last_index,
+        "first_time": time_text(log_range.first_time_ns),
+        "last_time": time_text(log_range.last_time_ns),
+        "files": log_range.files,
+        "bytes": log_range.bytes,
+    }
+
+
+def _clock_error_json(history: History, error: ClockError) -> ClockErrorJson:
+    first, last = error.marks[0], error.marks[-1]
+    return {
+        "timeline": str(history.timeline),
+        "first_index": first.index,
+        "last_index": last.index,
+        "first_time": time_text(first.time_ns),
+        "last_time": None if last.is_skewed else time_text(last.time_ns),
+        "error_seconds": round(error.error_s, 3),
+    }
+
+
 def _timeline_json(survey: Survey, number: int) -> TimelineJson:
     """Describe the timeline of `survey.lineages[number]`."""
     lineage = survey.lineages[number]
-    made = lineage.history.records[-1]
-    runs = [run for run in survey.check.ranges if run.timeline == lineage.timeline]
+    record = lineage.history.records[-1]
+    log_ranges = [log_range for log_range in survey.check.ranges if log_range.timeline == lineage.timeline]
     since_ns = left_out_since(survey.catalog, survey.latest, lineage) if survey.latest else None
     return {
         "timeline": str(lineage.timeline),
-        "made": time_text(made.time_ns),
-        "restored_to": time_text(made.fork_time_ns) if made.parent else None,
-        "last_time": time_text(max(run.last_time_ns for run in runs)) if runs else None,
-        "writes": sum(run.entries for run in runs),
+        "made": time_text(record.time_ns),
+        "restored_to": time_text(record.fork_time_ns) if record.parent else None,
+        "last_time": time_text(max(log_range.last_time_ns for log_range in log_ranges))
+        if log_ranges
+        else None,
+        "writes": sum(log_range.entries for log_range in log_ranges),
         "state": timeline_state(survey, number),
         "left_out_since": time_text(since_ns) if since_ns is not None else None,
-        "parent": str(made.parent) if made.parent else None,
+        "parent": str(record.parent) if record.parent else None,
     }
 
 

@@ -36,10 +36,7 @@ from neumann.backup.restorable.path import (
     windows_from,
 )
 from neumann.env.interfaces import Files
-from neumann.errors import (
-    NeumannError,
-    NotFound,
-)
+from neumann.errors import NeumannError, NotFound
 from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.progress import Progress
@@ -89,30 +86,31 @@ def survey(
     for snapshot in snapshots:
         catalog.add_history(snapshot.manifest.history)
 
-    log = check_log(catalog, bodies=bodies, since_ns=since_ns, progress=progress)
-    lost = _lost_log(source, catalog, snapshots)
-    own = {snapshot.manifest.history.timeline for snapshot in snapshots} | {
-        segment.timeline for segment in catalog.newest()
-    }
-    snapshots += empty_snapshots(catalog, snapshots, 1)
+    log_check = check_log(catalog, bodies=bodies, since_ns=since_ns, progress=progress)
+    lost_log = _lost_log_error(source, catalog, snapshots)
+    timelines_with_files = {snapshot.manifest.history.timeline for snapshot in snapshots}
+    timelines_with_files |= {segment.timeline for segment in catalog.newest()}
+    snapshots += empty_snapshots(catalog, snapshots, block_bytes=1)
 
-    lineages, latest, refused = timelines.lineages_in(catalog), None, lost
+    lineages = timelines.lineages_in(catalog)
+    latest = None
+    refusal = lost_log
     if lineages:
         try:
             latest = timelines.lineage_of(catalog, LATEST, running.checked_timeline(catalog)).history
-            refused = refused or latest_refusal(catalog, snapshots, latest)
+            refusal = refusal or latest_refusal(catalog, snapshots, latest)
         except NeumannError as error:
-            refused = refused or error
-    named = {error.message for error in log.problems}
-    unreachable = [refused] if refused is not None and refused.message not in named else []
+            refusal = refusal or error
+    reported = {error.message for error in log_check.problems}
+    unreachable = [refusal] if refusal is not None and refusal.message not in reported else []
 
     by_timeline = all_listed_windows(catalog, snapshots)
     recoverable = {
         str(lineage.timeline): by_timeline[lineage.timeline]
         for lineage in lineages
-        if lineage.timeline in own or lineage.history == latest
+        if lineage.timeline in timelines_with_files or lineage.history == latest
     }
-    return Survey(catalog, log, lineages, latest, recoverable, unreachable, notes, snapshots)
+    return Survey(catalog, log_check, lineages, latest, recoverable, unreachable, notes, snapshots)
 
 
 def expects_log(catalog: Catalog, snapshots: Sequence[Snapshot]) -> bool:
@@ -121,7 +119,7 @@ def expects_log(catalog: Catalog, snapshots: Sequence[Snapshot]) -> bool:
     return was_archiving and not backups_only.is_on(catalog.names)
 
 
-def _lost_log(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -> NeumannError | None:
+def _lost_log_error(source: Source, catalog: Catalog, snapshots: Sequence[Snapshot]) -> NeumannError | None:
     """Return an error if the source has no log, unless it has snapshots and is not expected to have one."""
     if not catalog.is_empty or (snapshots and not expects_log(catalog, snapshots)):
         return None
@@ -136,7 +134,7 @@ def oldest_with_log(catalog: Catalog, snapshots: Sequence[Snapshot], history: Hi
     Reads only the start of that window.
     """
     stretches = timelines.stretches(history)
-    for snapshot in sorted(on_lineage(snapshots, stretches), key=lambda one: one.position):
+    for snapshot in sorted(on_lineage(snapshots, stretches), key=lambda base: base.position):
         number, index = snapshot.position
         if contradiction(catalog, snapshot.manifest) is None:
             reach = follow_log(catalog, stretches, snapshot, Stop((number, index + 1)), bodies=False)
@@ -160,30 +158,37 @@ def all_windows(catalog: Catalog, snapshots: Sequence[Snapshot]) -> dict[Timelin
     A timeline inherits the windows that begin before its parent did. So only its last two stretches are
     followed, instead of the whole log of a long lineage for each of its timelines.
     """
-    own: defaultdict[Timeline, list[Snapshot]] = defaultdict(list)
+    snapshots_of: defaultdict[Timeline, list[Snapshot]] = defaultdict(list)
     for snapshot in snapshots:
-        own[snapshot.manifest.history.timeline].append(snapshot)
+        snapshots_of[snapshot.manifest.history.timeline].append(snapshot)
 
     # Visit parents before their children.
-    found: dict[Timeline, list[Window]] = {}
-    for history in sorted(catalog.histories.values(), key=lambda one: len(one.records)):
+    windows_of: dict[Timeline, list[Window]] = {}
+    for history in sorted(catalog.histories.values(), key=lambda lineage: len(lineage.records)):
         stretches = [Stretch(history, history.base, timelines.NO_FORK)]
         inherited: list[Window] = []
         if len(history.records) > 1:
             parent = catalog.histories[history.records[-2].timeline]
             stretches.insert(0, Stretch(parent, parent.base, history.records[-1].fork_index))
-            inherited = [one for one in found[parent.timeline] if one.first_index < stretches[0].base.index]
+            inherited = [
+                window
+                for window in windows_of[parent.timeline]
+                if window.first_index < stretches[0].base.index
+            ]
 
         bases = [
             snapshot._replace(position=(number, snapshot.manifest.point.index))
             for number, stretch in enumerate(stretches)
-            for snapshot in own[stretch.timeline]
+            for snapshot in snapshots_of[stretch.timeline]
             if stretch.base.index <= snapshot.manifest.point.index <= stretch.fork_index
         ]
-        found[history.timeline] = _continue_windows(catalog, stretches, bases, inherited)
+        windows_of[history.timeline] = _continue_windows(catalog, stretches, bases, inherited)
 
     # Omit a window that has only the empty initial state.
-    return {timeline: [one for one in spans if one.last_index] for timeline, spans in found.items()}
+    return {
+        timeline: [window for window in windows if window.last_index]
+        for timeline, windows in windows_of.items()
+    }
 
 
 def _continue_windows(
@@ -197,7 +202,7 @@ def _continue_windows(
     # The last inherited window reaches into the first stretch. To find its end, follow the log from a
     # placeholder snapshot at the start of that stretch.
     *closed, reaching = inherited
-    state = empty_state(first.history, 1)._replace(time_ns=first.history.records[-1].fork_time_ns)
+    state = empty_state(first.history, block_bytes=1)._replace(time_ns=first.history.records[-1].fork_time_ns)
     at_fork = Snapshot(state, "", "the state at the fork", (0, first.base.index))
     continued, *later = windows_from(catalog, stretches, [at_fork, *bases])
     joined = continued._replace(first_index=reaching.first_index, first_time_ns=reaching.first_time_ns)
