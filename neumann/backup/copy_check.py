@@ -15,15 +15,11 @@ from neumann.backup.archive.reader import KnownSegment
 from neumann.backup.copy_selection import Site
 from neumann.backup.files.header_cache import remember_checked_by_copy
 from neumann.backup.files.repository import RepositoryFiles
+from neumann.backup.restorable.find_path import latest_refusal, newest_uncontradicted
+from neumann.backup.restorable.lineage_choice import latest_history
+from neumann.backup.restorable.log_walk import Stop, likely_segments
 from neumann.backup.restorable.losses import Losses, intact_bases, rescan
-from neumann.backup.restorable.path import (
-    Stop,
-    latest_history,
-    latest_refusal,
-    likely_segments,
-    newest_uncontradicted,
-    on_lineage,
-)
+from neumann.backup.restorable.path import on_lineage
 from neumann.errors import ArchiveGap, BeyondArchive, ColdObject, NeumannError, NotFound, WrongHistory
 from neumann.remedy import admin_command, repository_options
 from neumann.storage.wal.segment_file import End

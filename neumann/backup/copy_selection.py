@@ -17,7 +17,7 @@ from neumann.backup.files.check_records import READ
 from neumann.backup.files.expired import Expired
 from neumann.backup.files.header_cache import checked_by_copy, open_log, with_histories
 from neumann.backup.files.repository import Backup, RepositoryFiles, complete_on
-from neumann.backup.restorable.path import latest_history
+from neumann.backup.restorable.lineage_choice import latest_history
 from neumann.backup.retention import inventory
 from neumann.errors import Corrupt, NeumannError, RefusedByState
 from neumann.format import names

@@ -26,7 +26,7 @@ from neumann.backup.archive.writes import Span, Writes, last_index, writes_in
 from neumann.backup.files import retire
 from neumann.backup.files.header_cache import with_histories
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restorable.path import latest_history
+from neumann.backup.restorable.lineage_choice import latest_history
 from neumann.errors import ArchiveGap, Corrupt, WrongHistory
 from neumann.format import names
 from neumann.format.history import History, HistoryRecord

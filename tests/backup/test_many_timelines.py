@@ -15,8 +15,9 @@ from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.files.access import open_repository
 from neumann.backup.files.header_cache import known_files, open_log, remember_log
 from neumann.backup.files.repository import RepositoryFiles
-from neumann.backup.restorable.path import RecoveryPath, empty_snapshots, snapshots_in, windows
+from neumann.backup.restorable.path import RecoveryPath, empty_snapshots, snapshots_in
 from neumann.backup.restorable.survey import all_windows
+from neumann.backup.restorable.windows import windows
 from neumann.backup.restore.destination import Destination
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned, planned_restore

@@ -2,12 +2,16 @@
 
 The path to one target:
 
-path.py             follows the log from a snapshot to the target
+path.py             defines a recovery path, and lists the snapshots from which one can start
+lineage_choice.py   chooses the timeline
+find_path.py        chooses the snapshot, and explains why a target can't be reached
+log_walk.py         follows the log from that snapshot to the target
 bases.py            preselects backups by their names
 clock_errors.py     finds the times that a wrong clock has made unreliable
 
 All targets:
 
+windows.py          finds the restorable windows of one timeline
 survey.py           finds the restorable windows of all timelines
 periods.py          turns those windows into the periods and gaps that `backup-list` prints
 summary.py          turns a survey into JSON

@@ -14,7 +14,8 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.sources import Source
-from neumann.backup.restorable.path import Window, empty_snapshots, listed_windows, snapshots_in
+from neumann.backup.restorable.path import Window, empty_snapshots, snapshots_in
+from neumann.backup.restorable.windows import listed_windows
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.counts import row_count

@@ -20,14 +20,9 @@ from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.lost_timelines import skip_if_unreadable
 from neumann.backup.files.probe_cache import ProbeCache
 from neumann.backup.files.repository import BACKUP, RepositoryFiles
+from neumann.backup.restorable.find_path import outline_latest
 from neumann.backup.restorable.lost_end import Evidence, evidence_beyond, refusal
-from neumann.backup.restorable.path import (
-    RecoveryPath,
-    Snapshot,
-    empty_snapshots,
-    outline_latest,
-    snapshots_in,
-)
+from neumann.backup.restorable.path import RecoveryPath, Snapshot, empty_snapshots, snapshots_in
 from neumann.format import names
 from neumann.format.history import History
 from neumann.format.ids import Timeline

@@ -21,7 +21,8 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.repairable import is_loss
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.repository import LOG, Backup, RepositoryFiles
-from neumann.backup.restorable.path import Snapshot, Window, empty_snapshots, latest_refusal
+from neumann.backup.restorable.find_path import latest_refusal
+from neumann.backup.restorable.path import Snapshot, Window, empty_snapshots
 from neumann.backup.restorable.survey import Survey, all_listed_windows, all_windows
 from neumann.errors import ArchiveGap, Corrupt, NeumannError
 from neumann.format import names

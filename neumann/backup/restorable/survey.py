@@ -22,19 +22,17 @@ from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.sources import Source
 from neumann.backup.archive.targets import LATEST
 from neumann.backup.archive.timelines import Lineage, Stretch
+from neumann.backup.restorable.find_path import latest_refusal
+from neumann.backup.restorable.log_walk import Stop, follow_log
 from neumann.backup.restorable.path import (
     Snapshot,
-    Stop,
     Window,
     empty_snapshots,
     empty_state,
-    follow_log,
-    latest_refusal,
     on_lineage,
     snapshots_in,
-    start_at_rollback,
-    windows_from,
 )
+from neumann.backup.restorable.windows import start_at_rollback, windows_from
 from neumann.env.interfaces import Files
 from neumann.errors import NeumannError, NotFound
 from neumann.format.history import History

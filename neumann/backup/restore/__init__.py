@@ -20,7 +20,7 @@ automatic_restore.py  does both for `restore_if_missing`
 make_latest.py    records a finished restore in its repository
 init_cluster.py   bootstraps a cluster from one node
 
-Planning, in which prepare.py calls plan.py, and that calls restorable/path.py:
+Planning, in which prepare.py calls plan.py, and that calls restorable/find_path.py:
 
 plan.py           `Request` and `Plan`; lists the source, and tries its snapshots until one is usable
 divergence.py     the snapshots and writes of a rolled-back node, which `latest` omits

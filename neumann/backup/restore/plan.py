@@ -31,17 +31,14 @@ from neumann.backup.replay.base_tables import check_tables, require_listed_table
 from neumann.backup.restorable import lost_end, newest_backup
 from neumann.backup.restorable.bases import CANDIDATES, has_nearer_base, unlikely_backups
 from neumann.backup.restorable.clock_errors import refuse_unreliable_time
-from neumann.backup.restorable.path import (
-    RecoveryPath,
-    Snapshot,
-    choose_lineage,
-    empty_snapshots,
+from neumann.backup.restorable.find_path import (
     find_path,
     name_current_windows,
     name_other_timeline,
     path_between_runs,
-    snapshots_in,
 )
+from neumann.backup.restorable.lineage_choice import choose_lineage
+from neumann.backup.restorable.path import RecoveryPath, Snapshot, empty_snapshots, snapshots_in
 from neumann.backup.restore.divergence import Divergence, find_divergence
 from neumann.backup.restore.membership import Membership
 from neumann.backup.restore.notes import notes_on_missing_log, notes_on_path, warnings_in

@@ -13,7 +13,8 @@ from typing import Self
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import describe_gap
 from neumann.backup.archive.timelines import Position
-from neumann.backup.restorable.path import Snapshot, Stop, follow_log, on_lineage
+from neumann.backup.restorable.log_walk import Stop, follow_log
+from neumann.backup.restorable.path import Snapshot, on_lineage
 from neumann.backup.restore.plan import Plan
 from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap
