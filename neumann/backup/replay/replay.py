@@ -255,7 +255,10 @@ class Replay:
         return None
 
     def _flush(self) -> None:
-        """Write the unflushed rows to a table file, here or in a helper. The oldest needs no tombstones."""
+        """Write the unflushed rows to a table file, here or in a helper.
+
+        If there are no older rows, the file needs no tombstones, which mark deleted rows.
+        """
         self._batch, self._lookups = {}, 0
         if (rows := self._rows) is not None:
             runs = sorted_runs(rows) if self._has_older_rows else map(without_tombstones, sorted_runs(rows))

@@ -2,7 +2,7 @@
 
 *Records* are the JSON files under records/. Five kinds of them mention an index that a timeline has reached,
 and each has a `_from_*` function here. If such an index is after the *cut*, the last entry that a restore
-includes, lost_end.py refuses `latest`.
+includes, `latest` is normally refused (see `Evidence.shows_loss` in lost_end.py).
 
 No restore needs a record, so one that cannot be read is skipped with a warning. A transient error is raised.
 """

@@ -30,24 +30,10 @@ from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.archive.timelines import Position, Stretch
 from neumann.backup.restorable.log_walk import Reach, Stop, follow_log, likely_segments
-from neumann.backup.restorable.path import (
-    CutPoint,
-    RecoveryPath,
-    Snapshot,
-    on_lineage,
-)
-from neumann.backup.restorable.windows import (
-    describe_windows,
-)
+from neumann.backup.restorable.path import CutPoint, RecoveryPath, Snapshot, on_lineage
+from neumann.backup.restorable.windows import describe_windows
 from neumann.error_flags import RESTORABLE_INDEX, TRUNCATION
-from neumann.errors import (
-    ArchiveGap,
-    BadInput,
-    BeyondArchive,
-    ColdObject,
-    NeumannError,
-    WrongHistory,
-)
+from neumann.errors import ArchiveGap, BadInput, BeyondArchive, ColdObject, NeumannError, WrongHistory
 from neumann.format.frame import FrameHeader
 from neumann.format.history import History, Seen
 from neumann.format.ids import Timeline

@@ -14,11 +14,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.repairable import mark_repairable
 from neumann.backup.archive.targets import LATEST, Target
 from neumann.backup.archive.timelines import Stretch
-from neumann.errors import (
-    ArchiveGap,
-    BeyondArchive,
-    WrongHistory,
-)
+from neumann.errors import ArchiveGap, BeyondArchive, WrongHistory
 from neumann.format.history import History
 
 

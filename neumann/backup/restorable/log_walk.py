@@ -18,17 +18,8 @@ from typing import NamedTuple
 from neumann.backup.archive.catalog import Catalog, LogPart, describe_gap
 from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.timelines import Position, Stretch
-from neumann.backup.restorable.path import (
-    Snapshot,
-)
-from neumann.errors import (
-    ArchiveGap,
-    ColdObject,
-    Corrupt,
-    NeumannError,
-    Unavailable,
-    WrongHistory,
-)
+from neumann.backup.restorable.path import Snapshot
+from neumann.errors import ArchiveGap, ColdObject, Corrupt, NeumannError, Unavailable, WrongHistory
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.times import time_text

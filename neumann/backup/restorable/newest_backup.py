@@ -27,9 +27,8 @@ def require_newest(catalog: Catalog, directory: str, path: RecoveryPath, *, is_t
         if backup.index <= path.cut.index:
             continue
         if backup.manifest is None:
-            should_be_restored = catalog.disk.exists(
-                f"{backup.path}/{names.MANIFEST}"
-            )  # else its copy is unfinished
+            # Without a manifest file, the backup is not corrupt: its copy is unfinished.
+            should_be_restored = catalog.disk.exists(f"{backup.path}/{names.MANIFEST}")
         elif is_timeline_named:
             should_be_restored = backup.manifest.history == path.cut.history
         else:

@@ -22,10 +22,7 @@ from neumann.backup.archive.targets import Target
 from neumann.backup.archive.timelines import Position, Stretch
 from neumann.backup.files.repository import without_deleted
 from neumann.env.interfaces import Files
-from neumann.errors import (
-    AccessDenied,
-    WrongHistory,
-)
+from neumann.errors import AccessDenied, WrongHistory
 from neumann.format.frame import FrameHeader
 from neumann.format.history import History, Seen
 from neumann.format.ids import Configuration, Timeline
@@ -197,8 +194,7 @@ def _begins_at_root(catalog: Catalog, history: History) -> bool:
     """Return whether the archived log of this timeline begins with the first entry of its whole lineage.
 
     An application that is killed at its start leaves a timeline without log, and the next restore of `latest`
-    forks at its base. A retired ancestor proves nothing: it may have had later writes, whose log
-    has expired.
+    forks at its base. A retired ancestor proves nothing: it may have had later writes, whose log has expired.
     """
     has_no_earlier_entry = all(
         child.fork_index == parent.base_index

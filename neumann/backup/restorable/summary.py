@@ -56,7 +56,7 @@ class TimelineJson(TypedDict):
         restored_to: The log time at which it forked from its parent, if it has one.
         writes: The number of client entries in its archived log.
         state: See `timeline_state`.
-        left_out_since: The time from which a restore of `latest` lacks its writes, if it lacks any.
+        left_out_since: The time from which `latest` lacks its writes, if it is known to lack any.
     """
 
     timeline: str

@@ -51,7 +51,7 @@ class Survey(NamedTuple):
         unreachable: Why a restore of `latest` would be refused, unless `check` reports that already. It is an
             error only if the survey saw all snapshots.
         notes: Which snapshots can't be used, and why.
-        snapshots: The usable snapshots.
+        snapshots: The usable snapshots, including an empty initial state if a restore can start from it.
     """
 
     catalog: Catalog

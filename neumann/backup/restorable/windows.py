@@ -16,11 +16,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import contradiction
 from neumann.backup.archive.timelines import Position, Stretch
 from neumann.backup.restorable.log_walk import Stop, follow_log
-from neumann.backup.restorable.path import (
-    Snapshot,
-    Window,
-    on_lineage,
-)
+from neumann.backup.restorable.path import Snapshot, Window, on_lineage
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Timeline
 
