@@ -111,11 +111,10 @@ class PastState:
         self, table: str, start: str, stop: str, prefix: str, limit: int | None, reverse: bool
     ) -> Iterator[Row]:
         bounds = text("start", start), text("stop", stop), text("prefix", prefix)
-        key_range = scan_range(text("table", table), *bounds)
 
         count = 0
         with _translating_os_errors():
-            for run in self._rows.runs(*key_range, reverse=reverse):
+            for run in self._rows.runs(*scan_range(text("table", table), *bounds), reverse=reverse):
                 # A run holds consecutive rows as columns, in ascending order even in a reverse scan.
                 rows = list(zip(*run, strict=True))
                 for row, packed, revision, time_ns in reversed(rows) if reverse else rows:
