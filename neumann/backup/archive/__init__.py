@@ -1,1 +1,48 @@
-"""The archive of the log: the leader pushes segments, recovery reads them (decisions: The archive)."""
+"""Writes and reads the WAL archive. For the design, see "The archive" in docs/internals/decisions.md.
+
+Terms, in addition to those of docs/concepts.md:
+
+    catalog      the view of one archive directory: a listing, whose files are loaded on demand
+    lineage      a timeline with its ancestors; a `History` has one record for each of them
+    fork         the last entry of its parent that a new timeline includes
+    marked fork  a fork whose restore was meant to keep every write of the parent
+    base index   the index after which a timeline's own entries begin
+    stretch      the range of a lineage's log that one of its timelines contributes
+    live         neither fenced nor retired, whether or not a cluster still runs on the timeline
+    side         one of the timelines in a conflict
+    tail         the log directory of a stopped node, read in addition to the archive
+    chain        the running checksum that links each frame to the log before it
+    claim        the files that name a repository's owner until it has a history file
+
+Writing:
+
+    archiver.py       the leader's loop; sent_files.py remembers what it has sent
+    sender.py         how it sends a file; command.py runs `archive_command`, which copy_command.py parses
+    push.py           `wal-push`
+    receive.py        `wal-receive`; receive_source.py chooses the node, and receive_parts.py stores frames
+    writer.py         the rules for storing a file; log_keys.py has the keys
+    ownership.py      refuses a location that is another cluster's, or not mounted; see also claim.py
+    other_log.py      recognizes log that a rolled-back cluster must not overwrite
+    backups_only.py   marks a copy that has no log on purpose
+
+Reading:
+
+    sources.py        finds the directories that a command's options name
+    catalog.py        finds segments; reader.py reads them, with parts.py and tail.py for open ones
+    search.py         `wal-search`
+    writes.py         whether a range of the log has writes
+    idle_log.py       walks back through log without writes
+
+Choosing a timeline:
+
+    targets.py        parses recovery targets
+    timelines.py      resolves a target to a timeline; conflict.py describes a conflict
+    running.py        how a running node affects that choice
+
+Checking:
+
+    log_check.py      finds gaps and corruption
+    contradiction.py  finds a backup that the log contradicts
+    read_back.py      the last step of `archive-check`
+    repairable.py     distinguishes repairable damage from loss; compressed.py recognizes one kind
+"""

@@ -1,24 +1,18 @@
-"""The leader archives committed, sealed segments, oldest first, one at a time.
+"""The leader's archiving loop, which copies committed, sealed segments to the archive, oldest first.
 
-A `Sender` copies each file: `archive_command`, or the upload of `[backup] protect`. After each success the
-leader proposes an `archived` entry. The log is thus the only record of how far the archive reaches, and every
-future leader has it. The first such entry switches archiving on (R7), and is committed before anything is
-archived.
+`Archiver.run` takes these steps. A `Sender` copies one file at a time, with `archive_command` or with the
+upload of `[backup] protect`.
 
-A command may refuse a file that it has archived before. So until the entry is committed, this node notes the
-file in raft/archived, and skips it.
+- It switches archiving on, by committing a first `Archived` entry before it copies anything. From then on, no
+  node drops unarchived log without an operator's consent (rule R7 in docs/internals/architecture.md).
+- It sends the timeline's history file, which marks a directory as the archive.
+- It sends each segment, and then commits an `Archived` entry with the segment's last index. The log is thus
+  the only record of how far the archive reaches, and every future leader has it.
+- If this node lacks the next entries, it fetches them from a peer. If no voter has them, it commits a `Break`
+  entry, which declares a gap in the archive.
 
-A failed attempt is retried after a second. It is logged the first time and then at doubling intervals.
-
-A timeline's history file is archived before its first segment, and marks a directory as the archive. Each new
-leader sends it, unless raft/archived lists it, until the first segment of the timeline is archived. Later
-leaders never do, because they could write it into the empty mount point of a missing volume.
-
-A cluster that was made from another one's backup (--as-new-cluster) often starts with the settings of that
-cluster, and so with its archive. There nothing is archived until an operator has confirmed it.
-
-An `Archiver`, and its counters, live as long as the node; `run` lasts as long as one leadership. Cancelling
-`run` kills the command's process group.
+A failed attempt is retried after a second. A command may refuse a file that it has archived before, so this
+node notes each sent file in raft/archived, and skips it while its `Archived` entry is not committed.
 """
 
 from __future__ import annotations
@@ -55,9 +49,15 @@ _REASON_CHARS_MAX = 128
 
 
 class PeerSearch(NamedTuple):
-    """The result of a search for missing entries on the peers. Either `path` is a file with a segment from a
-    peer. Or `path` is empty: no voter has the entries up to `gone_through`, or the `silent` voters have not
-    answered."""
+    """The result of searching the peers for entries that this node's log no longer has.
+
+    Attributes:
+        path: A local file with the segment that a peer has sent, or "" if none has.
+        name: That segment's name in the archive.
+        last_index: That segment's last index.
+        gone_through: Without a `path`, the index up to which no voter has the entries.
+        silent: Without a `path`, the voters that did not respond, and so may still have the entries.
+    """
 
     path: str = ""
     name: str = ""
@@ -70,26 +70,28 @@ class ArchivedLog(Protocol):
     """What the archiver needs from its node. All results are current, and come from the event loop."""
 
     def settings(self) -> Settings:
-        """The present settings; a reload may change them."""
+        """Return the current settings, which a reload may change."""
         ...
 
     def archiving(self) -> Archiving:
-        """What the applied log says about archiving."""
+        """Return whether archiving is on and how far it has got, according to the applied log."""
         ...
 
     def history(self) -> History: ...
 
     def first_retained_index(self) -> int:
-        """The first index that this node's log still holds."""
+        """Return the first index that this node's log still holds."""
         ...
 
     def sealed_segments(self, after_index: int) -> Sequence[SegmentInfo]:
-        """Sealed segments whose entries are all committed, with last_index > after_index; oldest first."""
+        """Return the sealed, fully committed segments that end after `after_index`, oldest first."""
         ...
 
     async def verify_or_repair(self, path: str) -> bool:
-        """Read every byte of a segment. False if it was corrupt, and a peer's copy has replaced it. Corrupt
-        if no copy can replace it now."""
+        """Verify every byte of a segment. Return False if it was corrupt, and a peer's copy replaced it.
+
+        Raises Corrupt if no copy can replace it now.
+        """
         ...
 
     def run_blocking(self, work: Callable[[], Any]) -> Awaitable[Any]:
@@ -97,28 +99,33 @@ class ArchivedLog(Protocol):
         ...
 
     async def upload(self, path: str, name: str) -> None:
-        """Copy a file to the repository of `protect`, verifying every byte; else NeumannError or OSError."""
+        """Copy a file to the repository of `protect`, verifying every byte.
+
+        Raises NeumannError or OSError on failure.
+        """
         ...
 
     def client_age_ns(self, after_index: int) -> int:
-        """The age of the oldest client entry after after_index, committed or not; 0 if there is none."""
+        """Return the age of the oldest client entry after `after_index`, committed or not, or 0 if none."""
         ...
 
     def client_entries(self, after_index: int) -> int:
-        """The number of client entries after after_index, which is the end of a segment."""
+        """Count the client entries after `after_index`, which is the end of a segment."""
         ...
 
     async def search_peers(self, first_index: int, last_index: int) -> PeerSearch:
-        """Search the peers for entries that this node's log no longer has. NeumannError or OSError if a peer
-        has them but they can't be fetched."""
+        """Search the peers for entries that this node's log no longer has.
+
+        Raises NeumannError or OSError if a peer has them but they cannot be fetched.
+        """
         ...
 
     def force_snapshot(self) -> None:
-        """Make and publish a snapshot now: recovery of what follows a break begins from it."""
+        """Take and publish a snapshot now, from which the log after a gap can be restored."""
         ...
 
     def propose(self, special: Archived | Break) -> Awaitable[int]:
-        """Propose the entry, wait until it is committed, and return its index; else NeumannError."""
+        """Propose the entry, and return its index once it is committed. Raises NeumannError on failure."""
         ...
 
 
@@ -138,8 +145,7 @@ class ArchiveStatus:
 
 
 class Lag(NamedTuple):
-    """What is not yet archived: sealed segments, their bytes, client entries, the age of the oldest of
-    these."""
+    """The unarchived backlog: sealed segments and their bytes, client entries and the age of the oldest."""
 
     segments: int
     bytes: int
@@ -148,7 +154,11 @@ class Lag(NamedTuple):
 
 
 def is_held(history: History, archiving: Archiving) -> bool:
-    """Whether archiving waits for an operator: it was never on, and the cluster began as a copy."""
+    """Return whether archiving waits for an operator, because this cluster is a clone that never archived.
+
+    A cluster that was created from another one's backup (--as-new-cluster) often starts with that cluster's
+    settings, and so would write to its archive.
+    """
     return archiving == Archiving() and history.records[0].base_index > 0
 
 
@@ -158,7 +168,11 @@ def _digest(command: str) -> str:
 
 
 class Archiver:
-    """Call `run` once for each leadership, and `wake` when there may be something to archive."""
+    """Archives a node's log while that node is the leader.
+
+    The object and its counters live as long as the node. Call `run` once for each leadership, and `wake` when
+    there may be something to archive.
+    """
 
     def __init__(self, env: Env, paths: Paths, log: ArchivedLog) -> None:
         self.status = ArchiveStatus()
@@ -166,11 +180,13 @@ class Archiver:
         """Whether the archive has the history of this timeline, so that segments can follow."""
         self.given_up_through = 0
         """The last entry that no archive will have (`_break`)."""
+
         self._env = env
         self._paths = paths
         self._log = log
         self._command = ArchiveCommand(env, paths, log.run_blocking)
         self._upload = Upload(log.upload)
+
         self._wakened = asyncio.Event()
         self._pushed_through = 0
         """The last index that this node has archived. Its `archived` entry may not be committed yet."""
@@ -182,7 +198,7 @@ class Archiver:
         self._hide_noted_command()
 
     def has_resumed_within(self, seconds: float) -> bool:
-        """Whether archiving works, but came out of failures or skipped a gap this recently."""
+        """Return whether archiving works, but recovered from failures or skipped a gap within `seconds`."""
         if self._resumed_ns is None or self.status.failures_in_a_row:
             return False
         return (self._env.clock.monotonic_ns() - self._resumed_ns) / 1e9 < seconds
@@ -193,8 +209,10 @@ class Archiver:
         return not self._is_released and is_held(self._log.history(), self._log.archiving())
 
     def begin(self) -> None:
-        """An operator confirms that the archive belongs to this cluster. The log says so once archiving is
-        on."""
+        """Let a cloned cluster archive, because an operator has confirmed that the archive is its own.
+
+        The confirmation becomes durable when the log records that archiving is on.
+        """
         self._is_released = True
         self.wake()
 
@@ -203,12 +221,12 @@ class Archiver:
         self._wakened.set()
 
     def retry(self) -> None:
-        """Try again at once: an operator is waiting, who may have removed the cause of the failure."""
+        """Skip the delay after a failure, because a waiting operator may have removed its cause."""
         self._is_retry_due = True
         self.wake()
 
     def lag(self) -> Lag:
-        """What the archive lacks now. Any node can compute it from its own log."""
+        """Return what the archive lacks now. Any node can compute this from its own log."""
         archiving = self._log.archiving()
         waiting = self._log.sealed_segments(archiving.through)
         seconds = self._log.client_age_ns(archiving.through) / 1e9
@@ -216,7 +234,7 @@ class Archiver:
         return Lag(len(waiting), sum(segment.bytes for segment in waiting), entries, seconds)
 
     async def give_up_waiting(self, reason: str) -> None:
-        """Declare that what waits now will never be archived, because an operator's limit is reached (R7)."""
+        """Declare the waiting segments a gap, because the backlog has reached an operator's limit."""
         through = self._log.archiving().through
         waiting = self._log.sealed_segments(through)
         if waiting:
@@ -224,11 +242,16 @@ class Archiver:
             self.wake()
 
     async def run(self) -> None:
-        """Archive until cancelled. The caller leads, and has committed an entry of its own term."""
+        """Archive until cancelled. Cancelling kills the process group of a running command.
+
+        This node must be the leader, and have committed an entry of its own term.
+        """
         self.status.failures_in_a_row = 0
         is_history_due = self._is_history_due()
         if not is_history_due:
             self._lay_out_history()
+
+        # The last entry that this node had already dropped when it switched archiving on.
         dropped = 0
         while True:
             self.has_history = not is_history_due
@@ -236,6 +259,8 @@ class Archiver:
             if not self._log.settings().destination or self.is_held:
                 await self._wakened.wait()
                 continue
+
+            # Each pass takes the first step that is due, so a step that failed is repeated.
             if not self._log.archiving().on:
                 dropped = self._log.first_retained_index() - 1
                 await self._begin(dropped)
@@ -252,24 +277,26 @@ class Archiver:
         return max(self._pushed_through, self._log.archiving().through)
 
     async def push_history_at_shutdown(self) -> bool:
-        """Archive the history file if it is still due, in one attempt."""
+        """Try once to archive the history file, if it is still due. Return False if that fails."""
         if not self._is_history_due():
             return True
         return await self.push_at_shutdown(self._write_history())
 
     async def push_at_shutdown(self, path: str) -> bool:
-        """Archive one file while `run` is idle or has ended, in one attempt."""
+        """Try once to archive a file, and return whether that worked. `run` must be idle, or have ended."""
         name = path.rpartition("/")[2]
         if (failure := await self._attempt(path, name)) is not None:
             self._count_failure(name, failure)
         return failure is None
 
     async def _begin(self, dropped: int) -> None:
-        """Switch archiving on. Entries that were dropped while it was off are first recorded as a gap, so
-        that they never count as archived.
+        """Take the next step to switch archiving on, given the last entry that this node has dropped.
 
-        Entries that were dropped before archiving was ever on are no gap. They are skipped later, once the
-        history file is archived, because any recorded progress would make that file look archived too.
+        Entries that were dropped while archiving was switched off are first recorded as a gap, so that they
+        never count as archived.
+
+        Entries that were dropped before it was ever on are not a gap. `run` skips them only after it has sent
+        the history file, because any recorded progress would make that file look archived too.
         """
         through, base_index = self._log.archiving().through, self._log.history().base.index
         if base_index < through < dropped:
@@ -278,7 +305,11 @@ class Archiver:
             await self._propose(max(through, base_index))
 
     def _is_history_due(self) -> bool:
-        """Whether nothing of this timeline is archived yet. Later each manifest has the history too."""
+        """Return whether to send the history file: archiving is off, or has no segment of this timeline.
+
+        Until then, each new leader sends it, unless raft/archived lists it. Later leaders do not, because
+        they could write it into the empty mount point of a missing volume. Each manifest has the history too.
+        """
         archiving = self._log.archiving()
         return not archiving.on or archiving.through <= self._log.history().base.index
 
@@ -292,30 +323,34 @@ class Archiver:
         return path
 
     def _lay_out_history(self) -> None:
-        """Write the file for an operator, who may need it to begin an archive. Nothing waits for it."""
+        """Write the history file for an operator, who may need it to start an archive. Failure is harmless."""
         try:
             self._write_history()
         except (NeumannError, OSError) as error:
             self.status.last_error = f"the history file could not be written: {error}"
 
     async def _push_history(self) -> bool:
+        """Archive the history file. After a failure, wait for the next attempt and return False."""
         name = names.history_name(self._log.history().timeline)
         try:
             path = self._write_history()
         except (NeumannError, OSError) as error:
             await self._failed(name, Failure("disk", str(error)))
             return False
+
         if not await self._push(path, name):
             return False
         self._note(name)
         return True
 
     async def _push_oldest(self) -> bool:
-        """Archive the oldest waiting segment; False if there is none. A failure also waits here."""
+        """Work on the oldest entries that are not recorded as archived. Return False if nothing is due."""
         through = self._log.archiving().through
         if self._pushed_through > through:
+            # The file was sent, but its `Archived` entry was not committed.
             await self._propose(self._pushed_through)
             return True
+
         waiting = self._log.sealed_segments(through)
         begin = waiting[0].first_index if waiting else self._log.first_retained_index()
         if begin > through + 1:
@@ -349,6 +384,7 @@ class Archiver:
             text = f"a peer has it, and it could not be fetched: {error}"
             await self._failed(name, Failure("missing", text))
             return
+
         if search.path:
             if await self._push(search.path, search.name):
                 self._note(search.name)
@@ -363,7 +399,7 @@ class Archiver:
             await self._break(first, search.gone_through, "no voter has them any more")
 
     async def _break(self, first: int, last: int, reason: str) -> None:
-        """Declare that no archive has these entries. Recovery then begins from a snapshot after them."""
+        """Commit that the entries first..last will never be archived, and take a snapshot after them."""
         before, self.given_up_through = self.given_up_through, last  # a waiting caller sees this first
         if await self._say(Break(first, last, reason)):
             self._resumed_ns = self._env.clock.monotonic_ns()
@@ -378,11 +414,11 @@ class Archiver:
         return failure is None
 
     def _sender(self) -> Sender:
-        """The sender of the present settings. A reload can change it at any time."""
+        """Return the sender for the current settings. A reload can change it at any time."""
         return self._command if self._log.settings().command else self._upload
 
     async def _attempt(self, path: str, name: str) -> Failure | None:
-        """Try once."""
+        """Send a file once, unless it is noted as sent. Return the failure, or None if it is archived."""
         settings, sender = self._log.settings(), self._sender()
         if not sender.is_idempotent and name in self._read_note(settings.destination):
             return None
@@ -426,17 +462,18 @@ class Archiver:
             self.note(name, self._log.settings().destination)
 
     def note(self, name: str, destination: str) -> None:
-        """Note that a file was archived by this command, or in this repository."""
+        """Note in raft/archived that a file was sent to `destination`, a command or a repository."""
         noted, history = self._read_note(destination), names.history_name(self._log.history().timeline)
         if name not in noted:
             self._write_note([_digest(destination), *(one for one in noted if one == history), name])
 
     def may_have_archived(self, name: str, destination: str) -> bool:
-        """Whether the note has this file, or cannot be read."""
+        """Return whether raft/archived lists this file for `destination`, or cannot be read."""
         is_unreadable = not self._note_lines() and self._env.disk.exists(self._paths.archived)
         return is_unreadable or name in self._read_note(destination)
 
     def _count_failure(self, name: str, failure: Failure) -> None:
+        """Record a failure in the status. Log a new error at once, and a repeated one at doubling intervals."""
         self.status.failures_in_a_row += 1
         self.status.failures[failure.reason] += 1
         self.status.last_failure_ns = self._env.clock.wall_ns()
@@ -455,6 +492,7 @@ class Archiver:
     async def _failed(self, name: str, failure: Failure) -> None:
         """Count a failure and wait. An operator's request or a change of the settings ends the wait."""
         self._count_failure(name, failure)
+
         settings = self._log.settings()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_RETRY_S):
@@ -464,11 +502,11 @@ class Archiver:
         self._is_retry_due = False
 
     async def _propose(self, through: int) -> None:
-        """Say in the log that everything up to this index is archived."""
+        """Try to commit that everything up to the index `through` is archived."""
         await self._say(Archived(through))
 
     async def _say(self, entry: Archived | Break) -> bool:
-        """Propose the entry. If that fails, return False; the caller tries again."""
+        """Propose the entry, and return whether it was committed. After a failure, pause before the retry."""
         try:
             await self._log.propose(entry)
         except NeumannError as error:

@@ -1,4 +1,4 @@
-"""The marker `wal/backups-only`, with which `backup-copy --backups-only` records that a copy has no log.
+"""The marker file `wal/backups-only`, with which `backup-copy --backups-only` records that a copy has no log.
 
 It is stored in wal/, so a repository whose log is lost or not mounted never looks like such a copy. Any log
 or history file beside it ends the mode, also one from `cp` or from a release that does not know the marker.
@@ -19,19 +19,19 @@ MARKER = "backups-only"
 
 
 def is_on(listed: Collection[str]) -> bool:
-    """Whether a repository with these names in wal/ is a backups-only copy."""
+    """Return whether a repository with these names in wal/ is a backups-only copy."""
     return MARKER in listed and not has_archive(listed)
 
 
 def has_archive(listed: Collection[str]) -> bool:
-    """Whether these names in wal/ include a log file or a history file."""
+    """Return whether these names in wal/ include a log file or a history file."""
     return any(
         names.parse_history(one) or names.parse_segment(one) or names.parse_part(one) for one in listed
     )
 
 
 def start(repository: Backend, history: History) -> None:
-    """Write the marker. Every copy does, which also replaces a corrupt one."""
+    """Write the marker file. Every backups-only copy writes it again, which replaces a corrupt one."""
     first = History(history.cluster_id, history.records[:1])
     repository.write(f"{names.WAL}/{MARKER}", history_format.encode(first))
 

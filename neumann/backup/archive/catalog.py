@@ -1,11 +1,18 @@
-"""The log files of an archive: its segments, its histories, and the files that are corrupt.
+"""The catalog: an index of the segments, history files and corrupt files in one archive directory.
 
-The cost follows the work, not the size of the archive. A catalog starts from one listing, and loads a segment
-when a caller first needs it: from a disk its first bytes, from a remote backend the whole file in one
-request. `files` and `segments` load everything. An error in reading is passed on, so a failure is never taken
-for a missing file. A history contains those of its ancestors, so only `read_histories` reads their files.
+Restores, checks and listings find their log through a `Catalog`. Its cost follows the work, not the size of
+the archive, because it learns about a segment in three stages:
 
-`reader.py` reads and scans the files. `parts.py` and `tail.py` deal with segments that are still open.
+    listed   The file name gives the segment's *key*: its timeline and first index.
+    loaded   On first use, its first bytes give a `SegmentFile`. A remote file is fetched whole for that.
+    scanned  On request, its frame headers are checked, or with `bodies=True` all of its bytes.
+
+Unless a caller passes `bodies=True`, the *header cache* (files/header_cache.py) can stand in for the file.
+
+A segment is *usable* if it loads. A corrupt file is skipped and added to `problems`, and one in cold storage
+to `cold`. Other read errors propagate, so a failure is never taken for a missing file.
+
+reader.py does the reading. parts.py and tail.py deal with segments that are still open.
 """
 
 from __future__ import annotations
@@ -49,8 +56,10 @@ from neumann.storage.wal.segment_file import (
 
 
 class LogPart(NamedTuple):
-    """The entries after_index+1 .. through_index of a segment. `number` is the stretch of the timeline
-    that they are on (timelines.py)."""
+    """The entries after_index+1 .. through_index of a segment. This is unrelated to `*.part` files.
+
+    `number` is the position of the segment's timeline in the lineage (see `timelines.stretches`).
+    """
 
     segment: SegmentFile
     number: int
@@ -68,18 +77,16 @@ class UnusableFile(NamedTuple):
 
 
 class Catalog:
-    """One archive directory; "" is an archive without a log.
+    """Finds the log files of one archive directory, and loads them on demand.
 
-    `tail` is the log directory of a stopped node, or "". Its segments fill in where the archive has none, and
-    its newest segment counts although it is open. Its entries may never have been committed; those of a part
-    were. `unused_tail` has a line for each of its segments that parts replace. A file whose name is in
-    `known` is not read for its headers if it still has its size. With `for_replay`, all downloads are kept,
-    because the replay reads them again. Catalogs of one command can share their `downloads`, to which `seals`
-    then adds small files.
-
-    `names` is the listing. `histories` has each timeline that a history file or `add_history` names.
-    `problems` has the corrupt files that were loaded so far. `is_empty`: the directory has no segment, intact
-    or corrupt.
+    Attributes:
+        names: The listing of the directory.
+        histories: The history of each timeline that a history file or `add_history` names.
+        retired: The timelines that an operator has retired.
+        problems: The unusable files that were found so far.
+        unknown: The names of unrecognized files, and of parts without a header.
+        unused_tail: A message for each segment of the tail that parts replace.
+        is_empty: Whether the directory has no segment or part, intact or corrupt.
     """
 
     def __init__(
@@ -93,6 +100,19 @@ class Catalog:
         for_replay: bool = False,
         downloads: Spool | None = None,
     ) -> None:
+        """List the archive, and read its parts and history files.
+
+        Args:
+            disk: Reads files by path, on any backend.
+            directory: The archive, or "" for one without a log.
+            tail: The log directory of a stopped node, or "". Its segments fill in where the archive has none,
+                and its newest one counts although it is open. Unlike the entries of a part, its entries may
+                never have been committed.
+            prefetcher: Reads files ahead. By default, the catalog creates its own.
+            known: The header cache, by file name. An entry is valid while its file has the same size.
+            for_replay: Keep all downloads, because a replay will read them again.
+            downloads: Lets the catalogs of one command share downloads. `seals` then adds small files.
+        """
         self.directory = directory
         self.tail = tail
         self.histories: dict[Timeline, History] = {}
@@ -101,16 +121,19 @@ class Catalog:
         self.unused_tail: list[str] = []
         self.retired: set[Timeline] = set()
         self.disk = disk
+
         prefetcher = prefetcher or Prefetcher(disk, parallel_reads(disk, directory))
         self.reader = LogReader(
             disk, directory, tail, prefetcher, known or {}, for_replay=for_replay, downloads=downloads
         )
         self.names: Collection[str] = dict.fromkeys(self.reader.names)  # sorted, with fast lookups
+
         self._paths: dict[SegmentKey, list[str]] = {}  # the files that may hold a segment, best first
         self._indexes: dict[Timeline, list[int]] = {}
         self._loaded: dict[SegmentKey, SegmentFile | None] = {}
         self._unread: set[SegmentKey] = set()  # loaded from `known`
         self._unread_histories: set[Timeline] = set()
+
         for name in self.names:
             self._add_name(name)
         for timeline in sorted(self._unread_histories, reverse=True):
@@ -131,7 +154,7 @@ class Catalog:
         self._index()
 
     def add_history(self, history: History) -> None:
-        """Add the timeline of a manifest's history, and all its ancestors."""
+        """Add a timeline and all its ancestors. Raises WrongHistory if one is known with another history."""
         new: list[History] = []
         for count in range(len(history.records), 0, -1):
             part = history.prefix(count)
@@ -155,6 +178,7 @@ class Catalog:
         """Forget the files of all other clusters."""
         foreign = {timeline for timeline, h in self.histories.items() if h.cluster_id != cluster_id}
         foreign |= {segment.timeline for segment in self.newest() if segment.cluster_id != cluster_id}
+
         self.histories = {t: h for t, h in self.histories.items() if t not in foreign}
         self.problems = [problem for problem in self.problems if problem.timeline not in foreign]
         self._indexes = {t: indexes for t, indexes in self._indexes.items() if t not in foreign}
@@ -163,27 +187,26 @@ class Catalog:
 
     @property
     def files(self) -> list[SegmentFile]:
-        """All usable segments, in the order of timeline and index."""
+        """All usable segments, ordered by timeline and index. This loads every one of them."""
         return [segment for timeline in self._indexes for segment in self.walk(timeline)]
 
     @property
     def timelines(self) -> list[Timeline]:
-        """The timelines that the name of a segment has, in order."""
+        """The timelines that appear in the names of segments, in order."""
         return list(self._indexes)
 
     def segments(self, timeline: Timeline) -> list[SegmentFile]:
-        """All usable segments of one timeline, in order."""
+        """Load all usable segments of one timeline, in order."""
         return list(self.walk(timeline))
 
     def first_indexes(self, timeline: Timeline) -> Sequence[int]:
-        """Where the timeline's segments begin according to their names, usable or not. Reads nothing."""
+        """Return the first index of each listed segment of the timeline, usable or not. Reads nothing."""
         return self._indexes.get(timeline, ())
 
     def walk(
         self, timeline: Timeline, first: int = 0, last: int = NO_END, *, bodies: bool = False
     ) -> Iterator[SegmentFile]:
-        """The usable segments that may have entries first..last, in order, fetched ahead. With `bodies` they
-        come from their files, never from `known`."""
+        """Iterate over the usable segments that may have the entries first..last, in order, with prefetch."""
         keys = self.keys(timeline, first, last)
         with contextlib.suppress(ColdObject):  # `cold` lists them
             self.require_warm(key for key in keys if self._needs_file(key, bodies))
@@ -193,7 +216,7 @@ class Catalog:
     def newest_first(
         self, timeline: Timeline, index: int = NO_END, *, bodies: bool = False
     ) -> Iterator[SegmentFile]:
-        """The usable segments that begin at this index or before it, loaded one by one."""
+        """Yield the usable segments that begin at or before `index`, newest first, without prefetch."""
         indexes = self.first_indexes(timeline)
         for position in reversed(range(bisect_right(indexes, index))):
             if (segment := self._load((timeline, indexes[position]), bodies)) is not None:
@@ -202,19 +225,22 @@ class Catalog:
     def last_to_begin(
         self, timeline: Timeline, index: int = NO_END, *, bodies: bool = False
     ) -> SegmentFile | None:
-        """The last usable segment that begins at this index or before it."""
+        """Return the last usable segment that begins at or before `index`."""
         return next(self.newest_first(timeline, index, bodies=bodies), None)
 
     def newest(self) -> list[SegmentFile]:
-        """The last usable segment of each timeline."""
+        """Return the last usable segment of each timeline."""
         return list(filter(None, map(self.last_to_begin, self._indexes)))
 
     def index_after(self, timeline: Timeline, time_ns: int, first: int = 0) -> int:
-        """The first index of the first segment that begins after this time and after the index `first`, by
-        binary search; above any index if there is none."""
+        """Return the start of the first segment that begins after both `time_ns` and the index `first`.
+
+        Returns NO_END if there is none. This is a binary search, so it loads few segments.
+        """
         indexes = self.first_indexes(timeline)
 
         def begins_ns(index: int) -> int:
+            # A segment that is unusable or has no frame takes the time of the one before it.
             dated = (one.first_time_ns for one in self.newest_first(timeline, index) if one.first_time_ns)
             return next(dated, 0)
 
@@ -222,43 +248,48 @@ class Catalog:
         return indexes[position] if position < len(indexes) else NO_END
 
     def index_at(self, timeline: Timeline, time_ns: int) -> int:
-        """An index from which on the segments have all entries of this time and later."""
+        """Return an index at which to start reading in order to see all entries from `time_ns` on."""
         if not time_ns:
             return 0
         before = self.newest_first(timeline, self.index_after(timeline, time_ns) - 1)
         return next((one.first_index for one in before if one.first_time_ns), 0)
 
     def cluster_ids(self) -> set[bytes]:
-        """The clusters of all histories and segments. No two clusters share a timeline."""
+        """Return the ids of the clusters that have histories or segments here."""
         segments = [self.last_to_begin(one) for one in self._indexes if one not in self.histories]
         segments += [one for one in self._loaded.values() if one and one.timeline in self._indexes]
         return {one.cluster_id for one in segments if one} | {h.cluster_id for h in self.histories.values()}
 
     def problem_at(self, timeline: Timeline, index: int) -> UnusableFile | None:
-        """The corrupt file of this timeline that begins at `index`, according to its name; or the corrupt
-        part that is the last file before it."""
+        """Return the corrupt file that explains why the timeline's log does not continue at `index`.
+
+        That is a file whose name has this first index, or a part that is the last file before it.
+        """
         for key in self.keys(timeline, index, index):
             if key[1] < index and self._paths[key][-1] in self.reader.parts.data:
                 index = key[1]
+
         if (timeline, index) in self._paths:
             self._load((timeline, index), False)
         return next((p for p in self.problems if p.timeline == timeline and p.first_index == index), None)
 
     def cold(self) -> list[SegmentKey]:
-        """The segments that were wanted and could not be read, because they are in cold storage."""
+        """Return the segments that failed to load because they are in cold storage."""
         return sorted(key for key in self._cold if self._loaded.get(key, True) is None)
 
     def require_warm(self, keys: Iterable[SegmentKey], others: Sequence[str] = ()) -> None:
-        """One ColdObject for all of these segments, and other files, that must be thawed first."""
+        """Raise one ColdObject for all of these segments, and `others` paths, that must be thawed first."""
         cold = sorted(self._cold.intersection(keys))
         require_warm(self.disk, [self._paths[key][0] for key in cold] + find_cold(self.disk, others))
+
+        # They are readable after all, so forget any failure to load them.
         for key in cold:
             self._cold.remove(key)
             if self._loaded.get(key, True) is None:
                 del self._loaded[key]
 
     def keys(self, timeline: Timeline, first: int, last: int) -> list[SegmentKey]:
-        """The segments that may have the entries first..last, according to their names."""
+        """Return the keys of the segments that may have the entries first..last, judging by their names."""
         indexes = self.first_indexes(timeline)
         wanted = indexes[max(0, bisect_right(indexes, first) - 1) : bisect_right(indexes, last)]
         return [(timeline, index) for index in wanted]
@@ -270,28 +301,33 @@ class Catalog:
         return self._load(key, bodies=True)
 
     def scan(self, segment: SegmentFile, *, bodies: bool) -> SegmentScan:
-        """See `LogReader.scan`."""
+        """Check a segment's frame headers, or with `bodies` every byte. See `LogReader.scan`."""
         return self.reader.scan(segment, bodies=bodies)
 
     def listed_bytes(self, timeline: Timeline, first_index: int) -> int:
-        """The size of a segment as the listing has it."""
+        """Return the size of a segment according to the listing."""
         return self.reader.listed_bytes(self._paths[timeline, first_index][0])
 
     def known_files(self) -> dict[str, KnownSegment]:
-        """What the next catalog need not read again, by file name: the sealed segments that were scanned, and
-        the parts of timelines that have a child. Other parts are about to change."""
+        """Return the header cache for the next catalog, by file name.
+
+        It has the sealed segments that were scanned, and the parts of timelines that have a child. Other
+        parts are about to change.
+        """
         parents = {history.records[-1].parent for history in self.histories.values()}
         unusable = {key for key, segment in self._loaded.items() if segment is None}
         return self.reader.known_files(parents, unusable)
 
     def prefetch_scans(self, keys: Iterable[SegmentKey], *, bodies: bool) -> None:
-        """These segments are probably scanned next. Those that were scanned are not read again."""
+        """Start fetching these segments for a scan, except those that are cold or need no further read."""
         wanted = (key for key in keys if key not in self._cold and self._needs_file(key, bodies))
         self.reader.prefetch_paths(self._paths[key][0] for key in wanted)
 
     def seals(self, timeline: Timeline, index: int = 0) -> Iterator[Seal]:
-        """The markers that end the timeline's segments, from the last one before `index` on. Reads only the
-        ends of the files, and only of those that were not scanned."""
+        """Iterate over the seals of the timeline's segments, starting with the last one before `index`.
+
+        Reads only the ends of the files, and only of those that were not scanned.
+        """
         indexes = self.first_indexes(timeline)
         keys = [(timeline, first) for first in indexes[max(0, bisect_right(indexes, index) - 2) :]]
         loaded = {key: self._load(key, False) for key in keys if key in self._loaded or self._is_known(key)}
@@ -305,7 +341,7 @@ class Catalog:
     # --- loading ---------------------------------------------------------------------------------
 
     def _load(self, key: SegmentKey, bodies: bool) -> SegmentFile | None:
-        """None if no file of this segment can be used."""
+        """Load a segment from the header cache, or from its first usable file. Return None if it has none."""
         paths, parts = self._paths[key], self.reader.parts
         is_part = paths[-1] in parts.data
         needs_bytes = bodies or (is_part and paths[-1] not in parts.unread)  # they overrule the cache
@@ -321,6 +357,7 @@ class Catalog:
         return self._loaded[key]
 
     def _load_file(self, path: str, key: SegmentKey) -> SegmentFile | None:
+        """Load one file. If it is corrupt, too new or in cold storage, record that and return None."""
         try:
             return self.reader.load(path, key)
         except (Corrupt, FormatTooNew) as error:
@@ -334,10 +371,12 @@ class Catalog:
             return None
 
     def _is_known(self, key: SegmentKey) -> bool:
+        """Return whether the header cache has a valid entry for this sealed segment."""
         path = self._paths[key][0]
         return path.endswith(names.SEGMENT) and self.reader.is_known(path)
 
     def _needs_file(self, key: SegmentKey, bodies: bool) -> bool:
+        """Return whether loading and scanning this segment would have to read its file."""
         if (path := self._paths[key][-1]) in self.reader.parts.data and self._loaded.get(key):
             return bodies and path in self.reader.parts.unread
         if key in self._unread:
@@ -382,7 +421,7 @@ class Catalog:
             self._indexes.setdefault(timeline, []).append(first_index)
 
     def _is_superseded(self, part: str) -> bool:
-        """Whether a complete segment of the archive has the first entry of this part."""
+        """Return whether a complete segment of the archive has the first entry of this part."""
         timeline, index = part_key(part)
         segment = next(
             (one for one in self.newest_first(timeline, index) if not self.reader.is_tail(one)), None
@@ -399,6 +438,7 @@ class Catalog:
             loaded = (self._load(key, False) for key in self.keys(timeline, first, NO_END))
             segments = [one for one in loaded if one is not None and self.reader.is_tail(one)]
             parts, unused = reconcile(self.reader, segments, parts)
+
             for segment, why in unused.items():
                 key = timeline, segment.first_index
                 self.unused_tail.append(f"{segment.path} is not used: {why}")
@@ -423,15 +463,17 @@ class Catalog:
 
 
 def describe_gap(timeline: Timeline, first_index: int, last_index: int) -> str:
-    """One line for entries that are missing from the archive."""
+    """Describe missing entries in one line. An empty range means that two files do not fit together."""
     if last_index < first_index:
         return f"timeline {timeline}: the log does not continue at index {first_index}: another history"
     return f"timeline {timeline}: entries {first_index}..{last_index} are missing from the archive"
 
 
 def describe_lost_log(directory: str, snapshot_id: str) -> str:
-    """One line for a repository without any log, although the snapshot's cluster archived its log. "" for one
-    without snapshots."""
+    """Describe a repository that has no log, although the snapshot's cluster archived its log.
+
+    Pass "" as `snapshot_id` if the repository has no snapshot either.
+    """
     if not snapshot_id:
         return f"{directory} holds no log and no snapshot: nothing can be restored from it"
     return f"{directory} holds no log, though the cluster of snapshot {snapshot_id} archived its log"
@@ -440,7 +482,7 @@ def describe_lost_log(directory: str, snapshot_id: str) -> str:
 def restore_points(
     catalog: Catalog, segments: Iterable[SegmentFile]
 ) -> list[tuple[SegmentFile, str, int, int]]:
-    """(segment, name, index, time) of every restore point in these segments."""
+    """Return (segment, name, index, time) for every restore point in these segments."""
     return [
         (segment, point.name, point.index, point.time_ns)
         for segment in segments
@@ -449,20 +491,21 @@ def restore_points(
 
 
 def gap(timeline: Timeline, first_index: int, last_index: int) -> NeumannError:
-    """The error for entries missing between two files, or for two files that don't fit together."""
+    """Build the error for entries missing between two files, or for two files that do not fit together."""
     kind = WrongHistory if last_index < first_index else ArchiveGap
     detail = {"timeline": str(timeline), "first_index": first_index, "last_index": last_index}
     return kind(describe_gap(timeline, first_index, last_index), detail=detail)
 
 
 def log_end(disk: Disk, paths: Paths) -> tuple[int, int]:
-    """(term, index) of the last entry in a data directory that can be read, (0, 0) without a manifest."""
+    """Return (term, index) of a data directory's last readable entry, or (0, 0) without a manifest."""
     try:
         manifest = load_newest(disk, paths.store)
     except NeumannError:
         manifest = None
     if manifest is None:
         return 0, 0
+
     catalog = Catalog(disk, paths.wal)
     newest = catalog.last_to_begin(manifest.history.timeline)
     end = catalog.scan(newest, bodies=False).last if newest is not None else manifest.point

@@ -1,14 +1,16 @@
-"""The claim, which decides who owns a repository that has no history file yet.
+"""The claim, which decides which cluster owns a repository that has no history file yet.
 
-    records/claim/owner    created before any other upload, so only one of several first starts gets further
+Several new clusters may start at once with the same empty repository. Two files settle that race:
+
+    records/claim/owner    created before any other upload, so only one of those clusters can proceed
     records/claim/used     created after the first upload of log, and before that log counts as protected
 
 Neither file is ever replaced. A claim without `used` shows that no write was protected here, so the next
 start may continue the owner's cluster from its empty state. It does not take the claim over, because the
 owner may still be running: as two timelines of one cluster, they notice each other.
 
-Once there are history files, they identify the owner (ownership.py), as they do for releases that know no
-claim. A claim that is corrupt or in cold storage therefore hinders neither uploads nor restores.
+Once there are history files, they identify the owner (ownership.py), as they do for releases that predate
+claims. A claim that is corrupt or in cold storage then hinders neither uploads nor restores.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ _TRACES_OF_BACKUPS = (names.SNAPSHOTS, names.TABLES, "records/backup")
 
 
 def read(backend: Backend) -> Claim | None:
-    """The claim of a repository, or None if it has none."""
+    """Return the claim of a repository, or None if it has none."""
     try:
         stored = backend.read(_OWNER)
         return claim_format.decode(stored.data, backend.path(_OWNER)) if stored is not None else None
@@ -44,16 +46,19 @@ def read(backend: Backend) -> Claim | None:
 
 
 def owners(backend: Backend) -> set[bytes]:
-    """The id of the cluster that has claimed a repository, if any, for `ownership.require_own`."""
+    """Return the id of the claiming cluster, if any, as a set for `ownership.require_own`."""
     claim = read(backend)
     return {claim.history.cluster_id} if claim is not None else set()
 
 
 def acquire(backend: Backend, history: History, *, is_new: bool) -> Claim:
-    """Try to claim a repository, and return the claim that won. A timeline `is_new` if it has never uploaded
-    anything there."""
+    """Try to claim a repository, and return the claim that won, which may be another cluster's.
+
+    `is_new` says that the timeline of `history` has never uploaded anything there.
+    """
     began_empty = len(history.records) == 1 and history.base.index == 0
     own = Claim(_first_timeline(history), is_first_start=is_new and began_empty)
+
     try:
         backend.create(_OWNER, claim_format.encode(own))
     except FileExistsError as error:
@@ -64,8 +69,10 @@ def acquire(backend: Backend, history: History, *, is_new: bool) -> Claim:
 
 
 def record_use(backend: Backend, history: History) -> None:
-    """Record that the repository has had log, and recreate a missing claim. The caller has found its own
-    history file there. This takes one request if nothing is missing."""
+    """Record that the repository has had log, and recreate a missing claim.
+
+    The caller must have found its own history file there. This takes one request if nothing is missing.
+    """
     listed = backend.list(names.CLAIM)
     if names.CLAIM_USED not in listed:
         with contextlib.suppress(FileExistsError):
@@ -76,30 +83,38 @@ def record_use(backend: Backend, history: History) -> None:
 
 
 def is_complete(backend: Backend) -> bool:
-    """Whether `record_use` has nothing to do. On S3, these two requests cost a sixth of its listing."""
+    """Return whether both files exist, so that `record_use` has nothing to do.
+
+    On S3, these two requests cost a sixth of the listing that `record_use` makes.
+    """
     return is_used(backend) and backend.exists(_OWNER)
 
 
 def is_used(backend: Backend) -> bool:
-    """Whether `record_use` has run."""
+    """Return whether the repository is recorded as having had log."""
     return backend.exists(_USED)
 
 
 def unused_history(files: Files, repo: str) -> History | None:
-    """The history of a first start that claimed the repository, if its cluster never got as far as a log or a
-    backup. None for any other repository, also for one that has lost its files."""
+    """Return the owner's history if it claimed the repository at its first start, but stored no data.
+
+    Returns None if there is log or a backup, and also for a repository that was used and has lost its files.
+    """
     listed = files.list(f"{repo}/{names.CLAIM}")
     if names.CLAIM_USED in listed or names.CLAIM_OWNER not in listed:
         return None
+
     has_backups = any(has_content(files.list(f"{repo}/{folder}")) for folder in _TRACES_OF_BACKUPS)
     if has_backups or _has_log(files, repo):
         return None
+
     path = f"{repo}/{_OWNER}"
     claim = claim_format.decode(read_file(files, path), path)
     return claim.history if claim.is_first_start else None
 
 
 def _has_log(files: Files, repo: str) -> bool:
+    """Return whether wal/ has a segment, or a part that may hold a complete frame."""
     listed = files.list(f"{repo}/{names.WAL}")
     if any(map(names.parse_segment, listed)):
         return True
@@ -107,7 +122,7 @@ def _has_log(files: Files, repo: str) -> bool:
 
 
 def _is_torn(files: Files, part: str) -> bool:
-    """Whether the writer of a part was killed before its first frame was complete."""
+    """Return whether the writer of a part was killed before its first frame was complete."""
     try:
         data = read_file(files, part)
         return len(data) <= SEGMENT_HEADER_BYTES or intact_frames(data, part).bytes <= SEGMENT_HEADER_BYTES

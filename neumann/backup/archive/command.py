@@ -1,13 +1,15 @@
 """Runs `archive_command` for one file. The contract is PostgreSQL's: only exit status 0 means archived.
 
-Many commands refuse to overwrite a file, such as the one that PostgreSQL's manual recommends:
-`test ! -f DIR/%f && cp %p DIR/%f`. Running it twice for a segment would fail for ever. The archiver skips the
-files that it has noted, but it has no note if another leader archived the file, or if this node crashed
-first. In that case, a file in DIR with the same bytes counts as archived.
+Two checks surround the command, where copy_command.py can tell its destination:
 
-A plain `cp` overwrites, which repairs an interrupted or corrupt copy. After a rollback to images of the
-disks, it would destroy the later log. So a command that copies to a local path does not run if the file there
-has other log (other_log.py).
+Before it runs, the destination is checked for a different log under the same name (other_log.py). A plain
+`cp` overwrites, which repairs an interrupted or corrupt copy. But after the cluster was rolled back to disk
+images, it would destroy the later log. So a command that copies to a local path does not run in that case.
+
+After it fails, a destination with the same bytes counts as archived. Many commands refuse to overwrite, such
+as the one that PostgreSQL's manual recommends: `test ! -f DIR/%f && cp %p DIR/%f`. Repeating that for a
+segment would fail forever. The archiver skips the files that it has noted as sent, but it has no note if
+another leader archived the file, or if this node crashed first.
 """
 
 from __future__ import annotations
@@ -59,10 +61,12 @@ class ArchiveCommand:
                 archived = substitute(destination, path, name)
                 if (refusal := await self._check_overwrite(archived, path, settings.timeout_s)) is not None:
                     return refusal
+
         command = substitute(settings.command, path, name)
         end = await self._env.run_command(command, self._paths.root, settings.timeout_s)
         if end.reason == "ok":
             return None
+
         other = await self._find_other(settings, path, name)
         if other is not None:
             problem = "the archive has a different file with this name: move it away"
@@ -76,7 +80,7 @@ class ArchiveCommand:
         return Failure(end.reason, problem + SEE_LOG, private)
 
     async def _check_overwrite(self, archived: str, path: str, timeout_s: float) -> Failure | None:
-        """Why the segment at `path` must not replace `archived` now; None if it may.
+        """Return why the segment at `path` must not replace the file `archived` now, or None if it may.
 
         A file that cannot be fetched may be replaced: it may be a damaged copy, or this disk may be full, and
         then only archiving frees space.
@@ -98,14 +102,17 @@ class ArchiveCommand:
         finally:
             with contextlib.suppress(NeumannError, OSError):  # the next fetch replaces a leftover
                 disk.unlink(fetched)
+
         if why and archived != self._unchecked:
             self._unchecked = archived
             _log.warning("%s cannot be checked, and archive_command may overwrite it: %s", archived, why)
         return None
 
     async def _fetch(self, archived: str, timeout_s: float) -> CommandEnd:
-        """Copy an archived file, if it exists, to `_FETCHED`. A shell does it, because it expands the path as
-        for the command, and can be killed."""
+        """Copy an archived file, if it exists, to `_FETCHED`.
+
+        A shell does the copy, because it expands the path as it will for the command, and can be killed.
+        """
         end = await self._env.run_command(f"test -f {archived}", self._paths.root, timeout_s)
         if end.reason != "ok":
             return end
@@ -113,7 +120,10 @@ class ArchiveCommand:
         return await self._env.run_command(f"cp -f {archived} {_FETCHED}", self._paths.root, timeout_s)
 
     def _contradicts(self, fetched: str, path: str) -> bool:
-        """Whether the fetched file has other log than the segment. Corrupt if the segment is at fault."""
+        """Return whether the fetched file holds a different log than the segment at `path`.
+
+        Raises Corrupt if they differ and the segment itself is corrupt.
+        """
         segment = read_file(self._env.disk, posixpath.join(self._paths.root, path))
         if not has_other_log(read_file(self._env.disk, fetched), segment):
             return False
@@ -122,8 +132,11 @@ class ArchiveCommand:
         return True
 
     def _one_word(self, path: str) -> str:
-        """The path for %p. A shell would split a path with a space, or see code in it. Then %p is the path
-        from the data directory, where the command runs: it has only names of ours, and needs no quotes."""
+        """Return a form of `path` that can replace %p without quotes.
+
+        A shell would split a path with a space, or interpret special characters in it. Such a path is made
+        relative to the data directory, where the command runs, so that only neumann's own names remain.
+        """
         return path if PLAIN_PATH.fullmatch(path) else path.removeprefix(f"{self._paths.root}/")
 
     async def _find_other(self, settings: Settings, path: str, name: str) -> str | None:
@@ -142,7 +155,7 @@ class ArchiveCommand:
 
 
 def substitute(command: str, path: str, name: str) -> str:
-    """The shell command that archives this file: %p is its path, %f its name, %% a percent sign.
+    """Fill in the placeholders of a command: %p is the file's path, %f its name, and %% a percent sign.
 
     The configuration accepts no other placeholder.
     """

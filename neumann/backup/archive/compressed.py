@@ -1,4 +1,8 @@
-"""Recognizes log files that an `archive_command` has compressed, so that they are not reported as lost."""
+"""Recognizes log files that an `archive_command` has compressed, so that they are not reported as lost.
+
+neumann does not read such files. One with a suffix like `.gz` would look like a gap in the log, and one that
+has kept its name would look corrupt. The errors here tell the operator how to unpack them instead.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ MISSING_LOG = (ArchiveGap, BeyondArchive, NotFound)
 
 
 class _Format(NamedTuple):
+    """The first bytes of a compressed file, and the shell command that unpacks it."""
     magic: bytes
     unpack: str
 
@@ -29,7 +34,7 @@ _FORMATS = {
 
 
 def compressed_files(listed: Collection[str]) -> dict[str, str]:
-    """The suffix of each log file that is there only in compressed form, by its original name."""
+    """Map the original name of each log file that exists only in compressed form to its suffix."""
     present = set(listed)
     return {
         name: suffix
@@ -41,13 +46,15 @@ def compressed_files(listed: Collection[str]) -> dict[str, str]:
 
 
 def compressed_error(directory: str, listed: Collection[str]) -> NotFound | None:
-    """One error for all `compressed_files` of an archive, or None if it has none."""
+    """Build one error for all `compressed_files` of an archive, or return None if it has none."""
     if not (files := compressed_files(listed)):
         return None
+
     name, suffix = min(files.items())
     how, where = "unpack them", shlex.quote(f"{directory}/")
     if not directory.startswith("/"):
         how, where = "copy the archive to a local directory, and use that after running this in it", "."
+
     error = NotFound(
         f"{directory} has compressed log files, which neumann does not read, such as {name}.{suffix}",
         remedy=f"{how}: find {where} -name '*.{suffix}' -exec {_FORMATS[suffix].unpack} {{}} +",
@@ -56,7 +63,10 @@ def compressed_error(directory: str, listed: Collection[str]) -> NotFound | None
 
 
 def explain(directory: str, listed: Collection[str], problems: list[NeumannError]) -> list[NeumannError]:
-    """The problems of a check. While files are compressed, it cannot tell whether any log is missing."""
+    """Return the problems of a check, with `compressed_error`, if any, in place of those about missing log.
+
+    While files are compressed, a check cannot tell whether any log is really missing.
+    """
     error = compressed_error(directory, listed)
     return (
         problems if error is None else [error, *(one for one in problems if not isinstance(one, MISSING_LOG))]
@@ -64,7 +74,7 @@ def explain(directory: str, listed: Collection[str], problems: list[NeumannError
 
 
 def refuse_compressed_content(data: bytes, path: str) -> None:
-    """Corrupt if a file that begins with these bytes was compressed without a change of its name."""
+    """Raise Corrupt if the file that begins with `data` was compressed without a change of its name."""
     for suffix, (magic, unpack) in _FORMATS.items():
         if data.startswith(magic):
             error = Corrupt(

@@ -1,4 +1,8 @@
-"""A conflict of timelines, and the commands that show and end it. timelines.py decides what conflicts."""
+"""Describes a conflict of timelines to the operator, with the commands that inspect and resolve it.
+
+timelines.py decides which timelines conflict. Each of them is a *side*, and the operator keeps one side by
+retiring the others.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +20,10 @@ from neumann.remedy import admin_command
 class Conflict(NamedTuple):
     """Timelines of which each may have writes that another lacks. Only an operator can choose one.
 
-    cause    what is wrong, as the message of an error
-    forks    for each side, the index after which another side lacks its entries
-    retire   for each side that the operator may keep, the timelines to retire in order to keep it
+    Attributes:
+        cause: What is wrong, as the message of an error.
+        forks: For each side, the index after which another side lacks its entries.
+        retire: For each side that the operator may keep, the timelines to retire in order to keep it.
     """
 
     cause: str
@@ -33,10 +38,14 @@ class Conflict(NamedTuple):
         sides: Sequence[History],
         rivals: Mapping[Timeline, Sequence[Timeline]],
     ) -> Conflict:
-        """`rivals` has the competitors of each side that may be kept. The archive may lack a side."""
+        """Build the conflict between `sides`, which need not all be in the archive.
+
+        `rivals` maps each side that may be kept to the timelines that compete with it for `latest`.
+        """
         forks = {side.timeline: min(map(side.shared_index, sides)) for side in sides}
         histories = {**catalog.histories, **{side.timeline: side for side in sides}}
         retired = [history for timeline, history in histories.items() if timeline in catalog.retired]
+
         retire = {}
         for kept, others in rivals.items():
             # `timeline-retire` refuses to drop the writes of a retired timeline that it does not name.
@@ -60,8 +69,10 @@ class Conflict(NamedTuple):
         }
 
     def remedy(self, options: Sequence[str]) -> str:
-        """What keeps every write comes first, and each command that discards writes says whose.
-        `options` name the repository."""
+        """Return the operator's choices, as commands in which `options` name the repository.
+
+        The steps that keep every write come first. Each command that discards writes says whose they are.
+        """
         steps = [
             f"to see what {side} wrote: "
             + admin_command("diff", *options, "--timeline", side, "--from", f"{index}@{side}")
@@ -81,5 +92,5 @@ class Conflict(NamedTuple):
 
 
 def is_conflict(error: NeumannError) -> bool:
-    """Whether the error has the `detail` of a Conflict."""
+    """Return whether the error has the `detail` of a Conflict."""
     return RETIRE in error.detail

@@ -21,7 +21,7 @@ _SAMPLE_SEGMENTS = 4
 
 
 def walk_back(catalog: Catalog, timeline: Timeline) -> Iterator[SegmentFile]:
-    """Like `Catalog.newest_first`, for a caller that continues only while the segments have no writes."""
+    """Yield segments newest first, for a caller that continues only while they have no writes."""
     sizes: deque[int] = deque(maxlen=_SAMPLE_SEGMENTS)
     prefetched: list[SegmentKey] = []
     for segment in catalog.newest_first(timeline):
@@ -29,6 +29,8 @@ def walk_back(catalog: Catalog, timeline: Timeline) -> Iterator[SegmentFile]:
         key = timeline, segment.first_index
         if not catalog.reader.is_remote:
             continue
+
+        # The caller has asked for more, so this segment is a sample of an idle one.
         sizes.append(catalog.listed_bytes(*key))
         was_prefetched = bool(prefetched) and key >= prefetched[-1]
         if len(sizes) == _SAMPLE_SEGMENTS and not was_prefetched:
@@ -37,7 +39,7 @@ def walk_back(catalog: Catalog, timeline: Timeline) -> Iterator[SegmentFile]:
 
 
 def _small_before(catalog: Catalog, segment: SegmentFile, limit_bytes: int) -> list[SegmentKey]:
-    """The segments before this one, newest first, as long as their sizes are below the limit."""
+    """Return the keys before `segment`, newest first, as long as their sizes are below the limit."""
     indexes = catalog.first_indexes(segment.timeline)
     positions = reversed(range(bisect_left(indexes, segment.first_index)))
     earlier = ((segment.timeline, indexes[position]) for position in positions)

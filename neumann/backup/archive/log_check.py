@@ -1,4 +1,8 @@
-"""Checks all log files of a catalog for gaps, corruption and files of other clusters."""
+"""Checks all log files of an archive for gaps, corruption and files of other clusters.
+
+The check walks the segments of each timeline in order, and joins those that continue each other into ranges.
+So it finds gaps from the files themselves, never from a record of what was archived.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +41,13 @@ class LogRange(NamedTuple):
 
 
 class LogCheck(NamedTuple):
-    """`ranges` are in order. `problems` has an error for each gap, corrupt file and file of another cluster.
-    `files_read` counts the files that were read to the last byte."""
+    """The result of `check_log`.
+
+    Attributes:
+        ranges: The log that the archive has, ordered by timeline and index.
+        problems: An error for each gap, corrupt file and file of another cluster.
+        files_read: The number of files that were read to the last byte.
+    """
 
     ranges: list[LogRange]
     problems: list[NeumannError]
@@ -48,15 +57,15 @@ class LogCheck(NamedTuple):
 def check_log(
     catalog: Catalog, *, bodies: bool, since_ns: int = 0, progress: Progress | None = None
 ) -> LogCheck:
-    """Check the whole archive. With `bodies`, every byte of the segments that end after `since_ns`.
+    """Check the frame headers of the whole archive.
 
-    Gaps are found from the files themselves, never from a record of what was archived. `progress` counts
-    bytes.
+    With `bodies`, also check every byte of the segments that end after `since_ns`. `progress` counts bytes.
     """
     ranges: list[LogRange] = []
     problems: list[NeumannError] = []
     last: LogPoint | None = None
     files_read = 0
+
     catalog.read_histories()
     for segment, is_read in _to_check(catalog, bodies, since_ns, progress):
         files_read += is_read
@@ -64,6 +73,7 @@ def check_log(
         if catalog.reader.is_corrupt(segment, read):
             detail = {"path": segment.path, "first_index": read.last.index + 1}
             problems.append(Corrupt(read.corruption, detail=detail))
+
         times = read.first_time_ns, read.last_time_ns
         run = LogRange(
             segment.timeline, segment.first_index, read.last.index, *times, 1, segment.bytes, read.entries
@@ -80,6 +90,7 @@ def check_log(
                 problems.append(gap(segment.timeline, before.last_index + 1, segment.first_index - 1))
             ranges.append(run)
         last = read.last
+
     for problem in catalog.problems:
         problem.error.detail["path"] = problem.path
     unusable = [problem.error for problem in catalog.problems]
@@ -89,7 +100,7 @@ def check_log(
 def _to_check(
     catalog: Catalog, bodies: bool, since_ns: int, progress: Progress | None
 ) -> Iterator[tuple[SegmentFile, bool]]:
-    """Every usable segment, and whether all its bytes are to be read."""
+    """Yield every usable segment with whether to read all its bytes, and report the progress."""
     done = total = 0
     if progress is not None:
         total = sum(
@@ -106,8 +117,10 @@ def _to_check(
 
 
 def exit_code_of(problems: Sequence[NeumannError]) -> int:
-    """The exit code for all these errors, 0 for none. Corruption counts before another cluster's files, then
-    gaps, then missing things."""
+    """Return the exit code of the most serious of these problems, or 0 if there are none.
+
+    Corruption ranks first, then another cluster's files, then gaps, and then anything else that is missing.
+    """
     for kind in (Corrupt, FormatTooNew, WrongHistory, ArchiveGap, BeyondArchive, NotFound):
         if any(isinstance(error, kind) for error in problems):
             return kind.exit_code
@@ -115,11 +128,13 @@ def exit_code_of(problems: Sequence[NeumannError]) -> int:
 
 
 def _foreign_files(catalog: Catalog) -> list[NeumannError]:
-    """Errors for files of more than one cluster, and for timelines without a history file."""
+    """Return errors for files of more than one cluster, and for timelines without a history file."""
     problems: list[NeumannError] = []
     clusters = sorted(cluster_id.hex() for cluster_id in catalog.cluster_ids())
     if len(clusters) > 1:
         problems.append(WrongHistory(f"files of {len(clusters)} clusters: {' and '.join(clusters)}"))
+
+    # A history file has no first index. An unusable one is already among the catalog's problems.
     corrupt = {problem.timeline for problem in catalog.problems if not problem.first_index}
     for timeline in sorted(
         {segment.timeline for segment in catalog.newest()} - catalog.histories.keys() - corrupt

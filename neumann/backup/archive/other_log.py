@@ -20,7 +20,7 @@ OWN_ARCHIVE = (
 
 
 def has_other_log(archived: bytes, segment: bytes) -> bool:
-    """Whether the readable frames of an archived file are not a prefix of this intact segment."""
+    """Return whether the readable frames of an archived file are not a prefix of this intact segment."""
     try:
         end = intact_frames(archived, "the archived file").bytes
     except Corrupt:  # without a header, no frame is readable
@@ -31,8 +31,9 @@ def has_other_log(archived: bytes, segment: bytes) -> bool:
 
 
 def rollback_remedy(restore_options: Sequence[str], separation: str) -> str:
-    """The operator's choice between the archived log and the cluster's own. `separation` is the step that
-    gives this cluster another repository.
+    """Describe the operator's choice between the archived log and the cluster's own.
+
+    `separation` is the step that gives this cluster another repository.
 
     The restoring node does not `rejoin`: a sole voter cannot, and it may have the only base snapshot.
     """

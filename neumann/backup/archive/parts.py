@@ -1,8 +1,9 @@
 """Lists an archive and reads its parts, which hold the committed entries of segments that are still open.
 
-The archive may be in use, and a part is removed as soon as its segment is complete. So a catalog first reads
-all the parts, and lists the segments after that. If a listed part has vanished, it reads the parts of
-the new listing too. One that stays listed and missing is an error, unless a segment replaces it.
+The archive may be in use, and a writer removes a part as soon as it has stored the complete segment. A reader
+with an older listing would then find neither. So `list_with_parts` reads the parts first, and then lists the
+segments again. If a listed part has vanished, it reads the parts of the new listing too. A part that stays
+listed but missing is an error, unless a segment replaces it.
 """
 
 from __future__ import annotations
@@ -30,8 +31,11 @@ _SKIPPED_NAMES_MIN = 1000
 
 
 class PartBytes(Mapping[str, bytes]):
-    """The content of parts, by path. Most of it is in a temporary file, because after an import or an outage
-    the parts can be hundreds of megabytes ahead of the segments."""
+    """The content of parts, by path.
+
+    Most of it is kept in a temporary file, because after an import or an outage the parts can be hundreds of
+    megabytes ahead of the segments.
+    """
 
     def __init__(self) -> None:
         self._sizes: dict[str, int] = {}
@@ -57,8 +61,11 @@ class PartBytes(Mapping[str, bytes]):
         return len(self._sizes)
 
     def keep_longest(self, vanished: list[str]) -> None:
-        """Several shutdowns may have archived the same open segment. The longest part includes the others,
-        and that may be one which has vanished."""
+        """Keep only the longest of the parts that begin at the same index, because it includes the others.
+
+        Such parts arise when several shutdowns archive the same open segment. A `vanished` part may have been
+        the longest, so it wins, and is kept without content.
+        """
         by_size = sorted(self._sizes, key=self._sizes.__getitem__)
         longest = {part_key(path): path for path in (*by_size, *vanished)}
         self._sizes = {path: self._sizes.get(path, 0) for path in sorted(longest.values())}
@@ -75,7 +82,7 @@ class Parts(NamedTuple):
 
 
 class _Listing:
-    """The listings of one directory by one caller."""
+    """Lists one directory repeatedly, and reuses the start of the previous listing if it is remote."""
 
     def __init__(self, disk: Files, directory: str) -> None:
         self._disk = disk
@@ -83,7 +90,7 @@ class _Listing:
         self._entries: dict[str, Entry] = {}
 
     def refresh(self, after: str = "") -> list[str]:
-        """All names. Those up to `after` may be from the previous call."""
+        """Return all names. Those up to `after` may come from the previous call."""
         if not isinstance(self._disk, Backends) or self._disk.is_on_disk(self._directory):
             return self._disk.list(self._directory)
         self._entries = self._disk.entries_again(self._directory, self._entries, after)
@@ -93,7 +100,10 @@ class _Listing:
 def list_with_parts(
     disk: Files, directory: str, prefetcher: Prefetcher, is_known: Callable[[str], bool]
 ) -> tuple[list[str], Parts]:
-    """The names in the directory, whose end is listed after its parts were read, and those parts."""
+    """Return the names in `directory` and its parts. The end of the listing is newer than the parts.
+
+    `is_known` tells whether the headers of a part are cached, so that reading it can be deferred.
+    """
     listing = _Listing(disk, directory)
     listed = listing.refresh() if directory else []
     read = PartBytes()
@@ -127,8 +137,10 @@ def list_with_parts(
 
 
 def _end_of_old_log(listed: list[str], timeline: Timeline) -> str:
-    """The last segment before the parts of this timeline, or "" if the log up to there is short. A segment
-    that replaces one of those parts sorts after it."""
+    """Return the name after which to list again, or "" to list everything because the old log is short.
+
+    It is the last segment before the timeline's parts. A segment that replaces one of them sorts after it.
+    """
     parts = enumerate(map(names.parse_part, listed))
     position = next(position for position, part in parts if part is not None and part.timeline == timeline)
     if position < _SKIPPED_NAMES_MIN:
@@ -137,7 +149,7 @@ def _end_of_old_log(listed: list[str], timeline: Timeline) -> str:
 
 
 def part_key(path: str) -> tuple[Timeline, int]:
-    """The timeline and first index in the name of a part."""
+    """Return the timeline and first index in the name of a part."""
     key = names.parse_part(path.rpartition("/")[2])
     assert key is not None
     return key

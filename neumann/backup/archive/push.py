@@ -1,7 +1,8 @@
-"""`wal-push`: safely copies one segment or history file into an archive.
+"""`wal-push`: safely copies one segment, part or history file into an archive.
 
-Every byte is verified before the copy, which writer.py makes. If the archive has the same bytes, the push
-succeeds and syncs them again. So a killed push can be repeated, and two concurrent pushes do no harm.
+A push verifies every byte of the file, checks that the archive belongs to the file's cluster, and stores the
+file through writer.py. If the archive already has the same bytes, the push succeeds and syncs them again. So
+a killed push can be repeated, and two concurrent pushes do no harm.
 
 The model is PostgreSQL's basic_archive.
 """
@@ -38,7 +39,10 @@ from neumann.storage.wal.segment_file import End, SegmentScan, intact_frames, sc
 
 
 class PushResult(NamedTuple):
-    """`did`: "copied"; "there" if the archive had the same bytes; "replaced" if it had a part of them."""
+    """The outcome of a successful push.
+
+    `did` is "copied", "there" if the archive had the same bytes, or "replaced" if it had a prefix of them.
+    """
 
     name: str
     bytes: int
@@ -46,8 +50,13 @@ class PushResult(NamedTuple):
 
 
 class _File(NamedTuple):
-    """A checked file that is to be archived. `history` is None for a segment. `history_path` is the path of
-    the history file of its timeline on this node, or "" if there is none."""
+    """A verified file that is to be archived.
+
+    Attributes:
+        history: The content of a history file. None for a segment or part.
+        history_path: The history file of its timeline on this node, or "" if there is none. Remedies name it.
+        scan: The scan of a sealed segment. None for any other file.
+    """
 
     path: str
     name: str
@@ -68,13 +77,17 @@ def push(
     create: bool = False,
     on_segment: Callable[[SegmentScan], object] | None = None,
 ) -> PushResult:
-    """Archive the file at `path`, which is absolute. When this returns, `target` has the file, durably.
+    """Archive the file at the absolute `path`. When this returns, `target` has the file, durably.
 
-    `create` allows the file to start an archive. BadInput, Corrupt or RefusedByState if the file cannot be
-    archived. RefusedByState if the target is not an archive or has other bytes under that name. WrongHistory
-    if it belongs to another cluster. Unavailable if the copy failed and may be retried.
+    `create` allows a history file to start an archive. `on_segment` gets the scan of a sealed segment once it
+    is archived, which saves the caller from reading it again.
 
-    `on_segment` gets the scan of a sealed segment once it is archived, which saves reading it again.
+    Raises:
+        BadInput, Corrupt: The file cannot be archived.
+        RefusedByState: The segment is still open, or `target` is not an archive, or has other bytes under
+            that name.
+        WrongHistory: `target` belongs to another cluster.
+        Unavailable: The copy failed, and may be retried.
     """
     file = _read(source, path)
     result = _archive(file, target, create)
@@ -86,15 +99,20 @@ def push(
 def push_to(
     backends: Backends, path: str, location: str, key_file: str = "", *, create: bool, begin: bool
 ) -> PushResult:
-    """`push` to a location. With `begin` or `create`, a missing directory is created if the file may start an
-    archive."""
+    """Open the archive at `location`, and `push` a local file to it.
+
+    A missing directory is created only for a history file: with `create` for any, and with `begin` for that
+    of a cluster's first timeline. `key_file` opens an encrypted repository.
+    """
     is_history = names.parse_history(posixpath.basename(path)) is not None
     target = backends.archive(location, key_file, is_new=is_history)
+
     if (begin or create) and target.capabilities.directories and not target.exists(""):
         file = _read(backends.disk, path)
         if file.history is None or not (create or ownership.may_add(file.history, ())):
             raise _missing_history(location, file)
         target.make_directory()
+
     target.probe(repair=True)
     if key_file:  # the repository exists, and only neumann creates directories in it
         target.make_directory()
@@ -102,17 +120,19 @@ def push_to(
 
 
 def push_bytes(name: str, data: bytes, target: Backend) -> PushResult:
-    """The same for bytes that are not in a local file."""
+    """Archive `data` under `name`, with the same checks as `push`."""
     return _archive(_examine(name, data, name), target, False)
 
 
 def _archive(file: _File, target: Backend, create: bool) -> PushResult:
+    """Store a verified file if `target` accepts it, and translate the writer's errors for the operator."""
     if create and file.history is None:
         raise BadInput(
             f"{file.name} cannot start an archive",
             remedy="--create goes with a .history file",
             detail={"option": "--create"},
         )
+
     try:
         if file.history is None:
             is_accepted = writer.accepts_segment(target, file.cluster_id, file.timeline)
@@ -120,6 +140,7 @@ def _archive(file: _File, target: Backend, create: bool) -> PushResult:
             is_accepted = writer.accepts_history(target, file.history, create=create)
         if not is_accepted:
             raise _missing_history(target.location, file)
+
         did = writer.put(target, file.name, file.data)
         if file.history is not None:
             backups_only.end(target)
@@ -136,18 +157,22 @@ def _read(disk: Files, path: str) -> _File:
         raise BadInput(
             f"{path}: {name!r} is not the name of a segment or a history file", detail={"reason": "name"}
         )
+
     try:
         data = read_file(disk, path)
     except FileNotFoundError as error:
         raise NotFound(f"{path} does not exist") from error
+
     file = _examine(name, data, path)
     return file._replace(history_path=_find_history(disk, file))
 
 
 def _find_history(disk: Files, file: _File) -> str:
-    """The path of the history file: a leader writes it to raft/; segments are in raft/wal/ or scratch/."""
+    """Return the local path of the history file of this file's timeline, or "" if there is none."""
     if file.history is not None:
         return file.path
+
+    # A leader writes it to raft/, and segments are in raft/wal/ or scratch/.
     beside = posixpath.dirname(file.path)
     above = posixpath.dirname(beside)
     history_name = names.history_name(file.timeline)
@@ -156,7 +181,7 @@ def _find_history(disk: Files, file: _File) -> str:
 
 
 def _examine(name: str, data: bytes, path: str) -> _File:
-    """Check every byte of a file that is to be archived under this name."""
+    """Verify every byte of a file that is to be archived as `name`. Errors refer to it as `path`."""
     segment, timeline = names.parse_segment(name), names.parse_history(name)
     if timeline is not None:
         history = history_format.decode(data, path)
@@ -196,10 +221,15 @@ def _missing_history(directory: str, file: _File) -> RefusedByState:
 
 
 def _other_bytes(archive: str, file: _File, old: bytes) -> NeumannError:
-    """The reason why the existing file with that name is not replaced. Raises if it is another cluster's."""
+    """Build the error for an archived file that has the name of `file`, but the content `old`.
+
+    It is either corrupt, or from a second log of the timeline. Raises WrongHistory if it is another
+    cluster's.
+    """
     path = f"{archive}/{file.name}"
     remedy = "verify-checksums on each node tells which one is right; nothing is overwritten"
     what = f"{path} is there with other bytes ({len(old)}, and {len(file.data)} are to be archived)"
+
     if file.history is None:
         try:
             read = scan_segment(old, path, bodies=True)
@@ -209,6 +239,7 @@ def _other_bytes(archive: str, file: _File, old: bytes) -> NeumannError:
         if read.end is not End.SEALED and not has_other_log(old, file.data):
             return _corrupt_file(what, read.corruption)
         remedy = rollback_remedy(["--wal-dir", archive], OWN_ARCHIVE)
+
     return RefusedByState(
         f"{what}; they differ from byte {_first_difference(old, file.data)} on: two logs of one timeline",
         remedy=remedy,
@@ -222,7 +253,7 @@ def _corrupt_file(what: str, corruption: str) -> RefusedByState:
 
 
 def _first_difference(one: bytes, other: bytes) -> int:
-    """The number of equal bytes at the beginning."""
+    """Return the length of the common prefix, by binary search."""
     return bisect_left(range(min(len(one), len(other))), True, key=lambda n: one[: n + 1] != other[: n + 1])
 
 

@@ -22,10 +22,12 @@ class ReadBack(NamedTuple):
 def read_back(
     read: Callable[[str], bytes], directory: str, name: str, point: str, cluster_id: bytes
 ) -> ReadBack:
-    """Find the restore point in that segment of the archive.
+    """Verify that the archived segment `name` is intact, and holds the restore point named `point`.
 
-    ArchiveGap: the file is not there. Corrupt: it is not as it was sealed. WrongHistory: it belongs to
-    another cluster or another log.
+    Raises:
+        ArchiveGap: The file is missing.
+        Corrupt: It is not as it was sealed.
+        WrongHistory: It belongs to another cluster or another log.
     """
     path = f"{directory}/{name}"
     try:
@@ -35,6 +37,7 @@ def read_back(
             f"archive_command exited with 0, but {path} is not there",
             remedy="does archive_command write to this directory? is it the mounted one?",
         ) from error
+
     scan = scan_segment(data, path, bodies=True)
     if scan.header.cluster_id != cluster_id:
         raise WrongHistory(f"{path} is of cluster {scan.header.cluster_id.hex()}, not of {cluster_id.hex()}")

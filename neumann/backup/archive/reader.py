@@ -1,4 +1,15 @@
-"""Reads and scans the log files of a catalog, and keeps the results so that no file is fetched twice."""
+"""Reads and scans the log files of a `Catalog`, and keeps the results to avoid fetching a file twice.
+
+The catalog decides which file holds a segment. `LogReader` reads that file at one of three depths:
+
+    load                its first bytes, which identify it as a `SegmentFile`
+    scan(bodies=False)  a *header scan*, which checks the header of each frame
+    scan(bodies=True)   a *full scan*, which checks every byte
+
+A remote file is loaded whole, in one request, and gets its full scan right away. A file is *known* if the
+repository's header cache (files/header_cache.py) has its header scan, so that only a full scan or a read of
+its bytes needs the file. The *tail* is the log directory of a stopped node, read beside the archive.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +55,10 @@ _SMALL_FILES_MAX = 256
 
 
 class SegmentFile(NamedTuple):
-    """A segment file, known by its name and first bytes. `first_time_ns` is 0 if it has no frame."""
+    """A segment file, as its name and first bytes describe it.
+
+    `previous` is the point in the log that it continues. `first_time_ns` is 0 if it has no frame.
+    """
 
     path: str
     cluster_id: bytes
@@ -56,17 +70,18 @@ class SegmentFile(NamedTuple):
 
 
 class KnownSegment(NamedTuple):
-    """A sealed segment or a part whose headers were read before, and the size that a listing showed."""
+    """An entry of the header cache: the listed size of a sealed segment or a part, and its header scan."""
 
     bytes: int
     scan: SegmentScan
 
 
 class LogReader:
-    """The files of one archive, by path. `names` is its listing. `Catalog` describes the arguments.
+    """Reads the files of one archive, by path. `Catalog.__init__` describes the arguments.
 
-    Of several scans of one file, `scanned` prefers one of every byte in `_scans`, then one of the headers in
-    `_scans`, and then that in `_downloaded`. The bytes of parts are in `parts`, and not in `_spool`.
+    Attributes:
+        names: The listing of the archive.
+        parts: Its parts. Their bytes are kept here, and not with the other downloads.
     """
 
     def __init__(
@@ -88,6 +103,7 @@ class LogReader:
         self._time_limit: TimeLimit | None = None
         self._for_replay = for_replay
         self._keeps_small_files = self.is_remote and downloads is not None
+
         self._spool = downloads or Spool(spills=for_replay)
         """The bytes of remote files. It may drop them, and they are then downloaded again."""
         self._known = {f"{directory}/{name}": one for name, one in known.items()}
@@ -101,6 +117,7 @@ class LogReader:
         self._downloaded: dict[str, SegmentScan] = {}
         """The scan of every byte that `load` makes while it has a remote file. It serves as a header scan
         only if it found the segment sealed, so that a corrupt body has the same effect as in a local file."""
+
         self.names, self.parts = list_with_parts(disk, directory, prefetcher, self._is_known_part)
 
     # --- a time limit ----------------------------------------------------------------------------
@@ -119,11 +136,13 @@ class LogReader:
             self._spool.drop_optional()
 
     def _access(self, read: Callable[[Files, str], T], path: str) -> T:
+        """Call `read` on a file, within the time limit if there is one."""
         if self._time_limit is None:
             return read(self._disk, path)
         return self._time_limit.run(lambda: read(self._disk, path))
 
     def _fetch(self, path: str) -> bytes:
+        """Read a whole file through the prefetcher, within the time limit if there is one."""
         if self._time_limit is None:
             return self._prefetcher.read(path)
         return self._time_limit.run(self._prefetcher.detach(path))
@@ -131,21 +150,20 @@ class LogReader:
     # --- scans -----------------------------------------------------------------------------------
 
     def is_tail(self, segment: SegmentFile) -> bool:
-        """Whether the file is in a node's own log, and not in the archive."""
+        """Return whether the file is in a node's own log, and not in the archive."""
         return bool(self._tail) and segment.path.startswith(f"{self._tail}/")
 
     def is_partial(self, segment: SegmentFile) -> bool:
-        """Whether the segment may still grow. Then it is not corruption that it has no end."""
+        """Return whether the segment may still grow, so that a missing seal is not corruption."""
         is_open = self.is_tail(segment) and self.scan(segment, bodies=False).end is End.OPEN
         return is_open or segment.path.endswith(names.PART)
 
     def is_corrupt(self, segment: SegmentFile, scan: SegmentScan) -> bool:
-        """Whether this scan of the segment shows corruption."""
+        """Return whether this scan of the segment shows corruption."""
         return scan.end is End.BROKEN or (scan.end is End.OPEN and not self.is_partial(segment))
 
     def scan(self, segment: SegmentFile, *, bodies: bool) -> SegmentScan:
-        """Read a whole segment, once. With `bodies`, and in a part, every byte is checked; otherwise the
-        frame headers."""
+        """Return a full scan with `bodies`, and otherwise at least a header scan. Reuses earlier scans."""
         scan = self.scanned(segment.path, bodies)
         if scan is None and segment.path in self.parts.data:
             scan, bodies = scan_part(self.read(segment), segment.path), True
@@ -156,7 +174,7 @@ class LogReader:
         return scan
 
     def scanned(self, path: str, bodies: bool) -> SegmentScan | None:
-        """The result of `scan`, if that needs no further read."""
+        """Return what `scan` would, or None if the file has yet to be scanned."""
         scan = self._scans.get((path, True)) or self._scans.get((path, bodies))
         downloaded = self._downloaded.get(path)
         return scan or (downloaded if downloaded and (bodies or downloaded.end is End.SEALED) else None)
@@ -171,22 +189,23 @@ class LogReader:
         return scan_segment(data, segment.path, bodies=bodies, may_be_open=self.is_tail(segment))
 
     def headers(self, segment: SegmentFile) -> list[FrameHeader]:
-        """The headers of a segment's intact frames."""
+        """Return the headers of a segment's intact frames."""
         if segment.path not in self.parts.data:
             return list(headers_of(self.read(segment), segment.path))
         last = self.scan(segment, bodies=True).last.index
         return [one for one in headers_of(self.read(segment), segment.path) if one.last_index <= last]
 
     def seal(self, segment: SegmentFile) -> Seal | None:
-        """The marker that ends a segment. Reads at most the end of the file."""
+        """Return the marker that ends a segment, if it has one. Reads at most the end of the file."""
         scan = self.scanned(segment.path, False)
         if scan is not None and (scan.seal is not None or segment.path in self.parts.unread):
             return scan.seal
+
         data = self.parts.data.get(segment.path) or self._spool.get(segment.path)
         return seal_in(data[-SEAL_BYTES_MAX:] if data else self._access(_read_end, segment.path))
 
     def read_seals(self, paths: list[str]) -> Iterator[Seal | None]:
-        """The markers that end these files, which are read in parallel."""
+        """Read the seal of each of these files in parallel. A file without one gives None."""
         if self._keeps_small_files:
             self._download_small(paths[:_SMALL_FILES_MAX])
 
@@ -196,7 +215,7 @@ class LogReader:
         return (seal_in(ends[path]) for path in paths)
 
     def _download_small(self, paths: list[str]) -> None:
-        """Keep the small ones of these files. Each costs one request, as its end alone would."""
+        """Download and keep the small files among `paths`. Each costs one request, as its end alone would."""
         small = [path for path in paths if path not in self._spool and self._size(path) <= _SMALL_FILE_BYTES]
         for path, data in zip(small, self._prefetcher.each(_read_if_small, small), strict=True):
             if data is not None:
@@ -205,25 +224,28 @@ class LogReader:
     # --- bytes -----------------------------------------------------------------------------------
 
     def load(self, path: str, key: SegmentKey) -> SegmentFile:
-        """Read the start of a file, or all of a remote one. Corrupt unless it is the segment `key`."""
+        """Read the start of a file, or all of a remote one. Raises Corrupt unless it is the segment `key`."""
         if path in self.parts.data:
             data = self._read_part(path)
             return _decode_head(data, len(data), path, key)
+
         self._scans.pop((path, False), None)  # the header scan may be from `_known`
         if not self.is_remote or not path.startswith(f"{self._directory}/"):
             return _decode_head(*self._access(_read_head, path), path, key)
+
         data = self.read_path(path)
         segment = _decode_head(data, len(data), path, key)
         self._downloaded[path] = scan_segment(data, path, bodies=True)  # the spool may drop the bytes
         return segment
 
     def read(self, segment: SegmentFile) -> bytes:
-        """All bytes of a segment or part."""
+        """Return all bytes of a segment or part."""
         return (
             self._read_part(segment.path) if segment.path in self.parts.data else self.read_path(segment.path)
         )
 
     def _read_part(self, path: str) -> bytes:
+        """Return the bytes of a part, and fetch them first if the header cache has stood in for them."""
         if path in self.parts.unread:
             try:
                 self.parts.data[path] = self._fetch(path)
@@ -233,17 +255,18 @@ class LogReader:
                 self.parts.unreadable[path] = error
             self.parts.unread.remove(path)
             del self._scans[path, False]  # the header scan from `_known`
+
         if path in self.parts.unreadable:
             raise self.parts.unreadable[path]
         return self.parts.data[path]
 
     def read_pieces(self, segment: SegmentFile) -> Iterator[bytes]:
-        """The bytes of `read`. An earlier download comes in pieces, which saves memory."""
+        """Iterate over the bytes of a segment. An earlier download comes in pieces, which saves memory."""
         is_spooled = segment.path in self._spool and segment.path not in self.parts.data
         return self._spool.pieces(segment.path) if is_spooled else iter([self.read(segment)])
 
     def read_path(self, path: str) -> bytes:
-        """All bytes of a file of the archive. A download is kept for the next read."""
+        """Return all bytes of a file of the archive. A download is kept for the next read."""
         data = self._spool.get(path)
         if data is None:
             data = self._fetch(path)
@@ -254,25 +277,25 @@ class LogReader:
         return data
 
     def prefetch(self, segments: Iterable[SegmentFile]) -> None:
-        """These segments are probably read next."""
+        """Start fetching these segments, which the caller will probably read next."""
         wanted = (one for one in segments if one.path not in self.parts.data and one.path not in self._spool)
         if self._time_limit is None:
             self._prefetcher.announce((one.path, one.bytes) for one in wanted)
 
     def prefetch_paths(self, paths: Iterable[str]) -> None:
-        """The same for files that may not have been loaded yet."""
+        """Start fetching these files, which need not have been loaded yet."""
         if self._time_limit is not None:
             return
         if wanted := [path for path in paths if path not in self._spool]:
             self._prefetcher.announce((path, self.listed_bytes(path)) for path in wanted)
 
     def listed_bytes(self, path: str) -> int:
-        """The size of a file as the listing has it. It differs from its length if it is encrypted."""
+        """Return the size of a file in the listing, which differs from its length if it is encrypted."""
         is_read = path in self.parts.data and path not in self.parts.unread
         return len(self.parts.data[path]) if is_read else self._size(path)
 
     def _size(self, path: str) -> int:
-        """The size of a file when it was first asked for."""
+        """Return the size that a file had when this reader first looked it up."""
         if path not in self._sizes:
             self._sizes[path] = self._access(_listed_size, path)
         return self._sizes[path]
@@ -280,10 +303,11 @@ class LogReader:
     # --- the cache of headers --------------------------------------------------------------------
 
     def is_known(self, path: str) -> bool:
-        """Whether the cache has this file, with its present size."""
+        """Return whether the header cache has this file, with its present size."""
         return path in self._known and self._known[path].bytes == self._size(path)
 
     def _is_known_part(self, path: str) -> bool:
+        """Return whether the header cache can stand in for this part."""
         try:
             # Before the read: with a later size, a part that has grown since would seem to be known.
             self._size(path)
@@ -292,7 +316,7 @@ class LogReader:
         return self.is_known(path) and not self._tail  # a tail is compared with the bytes of the parts
 
     def load_known(self, path: str, key: SegmentKey) -> SegmentFile:
-        """Like `load`, from the cache."""
+        """Load a segment from the header cache, without reading its file."""
         size, scan = self._known[path]
         self._scans[path, False] = scan
         return SegmentFile(path, scan.header.cluster_id, *key, scan.header.previous, scan.first_time_ns, size)
@@ -300,7 +324,10 @@ class LogReader:
     def known_files(
         self, parents: Container[Timeline | None], unusable: Container[SegmentKey]
     ) -> dict[str, KnownSegment]:
-        """The next cache: see `Catalog.known_files`. `parents` are the timelines that have a child."""
+        """Return the header cache for the next command, by file name. See `Catalog.known_files`.
+
+        `parents` are the timelines that have a child, and `unusable` the segments that failed to load.
+        """
         known = {}
         for name in self.names:
             path = f"{self._directory}/{name}"
@@ -318,7 +345,7 @@ class LogReader:
         return known
 
     def known_scans(self) -> dict[str, SegmentScan]:
-        """What `known` has, by path, including files that are no longer there."""
+        """Return the scans in the header cache, by path, including those of files that no longer exist."""
         return {path: one.scan for path, one in self._known.items()}
 
 
@@ -327,7 +354,10 @@ def _key_of(scan: SegmentScan) -> SegmentKey:
 
 
 def _scan_complete_part(data: bytes, path: str) -> SegmentScan | None:
-    """None unless the part is intact and ends with a frame. Only then does its size identify its content."""
+    """Scan a part, or return None unless it is intact and ends with a complete frame.
+
+    Only then does its size identify its content, as the header cache requires.
+    """
     try:
         scan = scan_part(data, path)
     except (Corrupt, FormatTooNew):
@@ -348,7 +378,7 @@ def _read_if_small(disk: Files, path: str) -> bytes | None:
 
 
 def _read_head(disk: Files, path: str) -> tuple[bytes, int]:
-    """The headers of a segment and of its first frame, and the size of the file."""
+    """Return the headers of a segment and of its first frame, and the size of the file."""
     file = disk.open(path)
     try:
         return file.pread(SEGMENT_HEADER_BYTES + HEADER_BYTES, 0), file.size()
@@ -357,7 +387,10 @@ def _read_head(disk: Files, path: str) -> tuple[bytes, int]:
 
 
 def _read_end(disk: Files, path: str) -> bytes:
-    """b"" for what is not a regular file or fails authentication: like any corrupt file, it has no seal."""
+    """Return the last bytes of a file, where its seal would be.
+
+    Returns b"" if it is not a regular file or fails authentication: like any corrupt file, it has no seal.
+    """
     try:
         with contextlib.closing(disk.open(path)) as file:
             return file.pread(SEAL_BYTES_MAX, max(0, file.size() - SEAL_BYTES_MAX))
@@ -366,6 +399,7 @@ def _read_end(disk: Files, path: str) -> bytes:
 
 
 def _decode_head(data: bytes, size: int, path: str, key: SegmentKey) -> SegmentFile:
+    """Describe a segment from its first bytes. Raises Corrupt unless it is the segment `key`."""
     if not size:
         raise Corrupt(f"{path}: the file is empty")
     refuse_compressed_content(data, path)
@@ -374,6 +408,7 @@ def _decode_head(data: bytes, size: int, path: str, key: SegmentKey) -> SegmentF
         raise Corrupt(
             f"{path}: is segment {names.segment_name(header.timeline, header.first_index)} under another name"
         )
+
     try:
         first_time_ns = frame_format.decode_header(data, SEGMENT_HEADER_BYTES).time_ns
     except CorruptFrame:

@@ -1,4 +1,4 @@
-"""Tells damage that an operator can repair from a loss of data.
+"""Distinguishes damage that an operator can repair from a loss of data.
 
 A loss that a check has reported may stop failing later checks (restorable/losses.py). Repairable damage must
 keep failing them, so every error about a file that is not lost log or backup data needs `mark_repairable`.
@@ -16,16 +16,16 @@ _Error = TypeVar("_Error", bound=NeumannError)
 
 
 def mark_repairable(error: _Error, kind: FileKind) -> _Error:
-    """Note in the error that it concerns a file that can be unpacked, replaced or deleted. Returns it."""
+    """Mark the error as concerning a file that can be unpacked, replaced or deleted, and return it."""
     error.detail[FILE_KIND] = kind
     return error
 
 
 def repairable_kind(error: NeumannError) -> FileKind | None:
-    """The kind with which the error was marked, if any."""
+    """Return the kind with which the error was marked, if any."""
     return cast(FileKind | None, error.detail.get(FILE_KIND))
 
 
 def is_loss(problem: NeumannError) -> bool:
-    """Whether this is missing or corrupt log or backup data. The work of another cluster is not a loss."""
+    """Return whether log or backup data is missing or corrupt. Another cluster's files are not a loss."""
     return isinstance(problem, ArchiveGap | Corrupt) and repairable_kind(problem) is None

@@ -1,9 +1,13 @@
-"""What the timeline of a running node means for a command that works on a repository.
+"""Decides how the timeline of a running node affects a command that works on a repository.
 
-A cluster that serves decides what `latest` means. A node that does not serve may have missed a restore, or
-it may be production without a leader beside a rehearsal, and the repository can look the same in both cases.
-So it decides nothing, but it does not count as stopped either. Its timeline is *disputed* if the repository
-of its cluster shows it as neither retired nor fenced, and does not by itself mean that one by `latest`. Then:
+If the node serves clients, `latest` refers to its timeline.
+
+If it runs but does not serve, it may have missed a restore. Or it may be the production cluster, currently
+without a leader, while the newer timeline is only a trial restore. The repository can look the same in both
+cases. So such a node does not decide `latest`, but it does not count as stopped either.
+
+Its timeline is *disputed* if its cluster's repository shows it as neither retired nor fenced, and yet would
+not resolve `latest` to that timeline alone. Then:
 
 - Reads follow the repository with a warning, and are refused in a conflict.
 - Checks and listings do the same, but keep the node's side of a conflict, so that an election fails no check.
@@ -34,16 +38,17 @@ class Running:
         return self.timeline if self.is_serving else ""
 
     def checked_timeline(self, catalog: Catalog) -> str:
-        """The same for checks and listings."""
+        """Return the timeline that checks and listings follow, or "" if the repository alone decides."""
         is_a_side = (own := self._unconfirmed(catalog)) is not None and own in timelines.latest_sides(catalog)
         return self.timeline if is_a_side else self.serving_timeline
 
     def is_disputed(self, catalog: Catalog) -> bool:
+        """Return whether the node does not serve, and the repository disagrees with it about `latest`."""
         own = self._unconfirmed(catalog)
         return self._is_missing(catalog) if own is None else timelines.latest_sides(catalog) != [own]
 
     def warnings(self, catalog: Catalog, followed: History, target: Target = LATEST) -> list[str]:
-        """A warning if the repository alone has led the target off this node's lineage."""
+        """Return a warning if a read has `followed` a timeline outside a non-serving node's lineage."""
         own = self._unconfirmed(catalog)
         if own is not None and followed.records[-1] not in own.records:
             advice = f"unless the node has missed a restore, read and restore with --timeline {self.timeline}"
@@ -57,9 +62,10 @@ class Running:
         ]
 
     def check_warnings(self, catalog: Catalog, checked: History) -> list[str]:
-        """The same for a check, which must not hide the conflict in which it has kept the node's side."""
+        """Return the `warnings` for a check, or name the conflict in which it has kept the node's side."""
         if str(checked.timeline) != self.timeline or not self.is_disputed(catalog):
             return self.warnings(catalog, checked)
+
         sides = " and ".join(str(side.timeline) for side in timelines.latest_sides(catalog))
         return [
             f"the timelines {sides} conflict; this result is for {self.timeline}, the timeline of this node, "
@@ -67,14 +73,14 @@ class Running:
         ]
 
     def _is_missing(self, catalog: Catalog) -> bool:
-        """Whether the node does not serve, and the repository of its cluster does not know its timeline."""
+        """Return whether the node does not serve, and its cluster's repository does not know its timeline."""
         if self.is_serving or not self.cluster_id:
             return False
         known = map(str, [*catalog.histories, *catalog.retired])
         return self.timeline not in known and self.cluster_id in catalog.cluster_ids()
 
     def _unconfirmed(self, catalog: Catalog) -> History | None:
-        """The history of a node that does not serve, if the repository has its timeline as a live one."""
+        """Return the node's history if it does not serve, and its timeline is neither fenced nor retired."""
         if self.is_serving:
             return None
         own = next((timeline for timeline in catalog.histories if str(timeline) == self.timeline), None)

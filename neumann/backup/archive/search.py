@@ -1,7 +1,8 @@
-"""Finds archived entries that wrote to a row (wal-search).
+"""`wal-search`: finds the archived entries that wrote to a row, without replaying the log.
 
-An entry in the archive was committed. Whether a conditional one changed something, only a replay can tell, so
-it is marked. What can't be read is reported, so an incomplete search never looks complete.
+Every entry in the archive was committed. But only a replay can tell whether the condition of a write held, so
+such an entry is marked as conditional. Log that cannot be read is reported, so an incomplete search never
+looks complete.
 """
 
 from __future__ import annotations
@@ -34,8 +35,13 @@ class Query(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """An entry that was found. `op`, `table` and `key` are those of its first matching row, `matches` counts
-    the matching rows, and `rows` all its rows. `conditional`: it may have changed nothing."""
+    """A log entry that matches a query. `op`, `table` and `key` are those of its first matching row.
+
+    Attributes:
+        matches: The number of its rows that match.
+        rows: The number of all its rows.
+        conditional: Whether it has a condition, and so may have changed nothing.
+    """
 
     timeline: Timeline
     index: int  # type: ignore[assignment]  # shadows tuple.index
@@ -49,7 +55,7 @@ class Entry(NamedTuple):
 
 
 def search(catalog: Catalog, query: Query, problems: list[NeumannError]) -> Iterator[Entry]:
-    """The matching entries, oldest first in each timeline. Adds to `problems` what could not be read."""
+    """Yield the matching entries, oldest first in each timeline. Add unreadable log to `problems`."""
     assert query.op is None or query.op in OPERATIONS
     problems += filter(None, [compressed_error(catalog.directory, catalog.names)])
     for timeline in catalog.timelines:
@@ -60,18 +66,23 @@ def search(catalog: Catalog, query: Query, problems: list[NeumannError]) -> Iter
 def _in_timeline(
     catalog: Catalog, timeline: Timeline, query: Query, problems: list[NeumannError]
 ) -> Iterator[Entry]:
+    """Yield the matches in one timeline, and add its gaps, corrupt files and cold files to `problems`."""
     first = catalog.index_at(timeline, query.from_ns)
     end = catalog.index_after(timeline, query.to_ns) if query.to_ns else NO_END
     try:
         catalog.require_warm(catalog.keys(timeline, first, end - 1))
     except ColdObject as error:
         problems.append(error)
+
     last: LogPoint | None = None
     for segment in catalog.walk(timeline, first, end - 1, bodies=True):
         problems += [problem.error for problem in catalog.problems if problem.error not in problems]
         if 0 < query.to_ns < segment.first_time_ns:
             return
+
         read = catalog.scan(segment, bodies=True)
+
+        # Log in cold storage was reported above, and is not a gap.
         if last is not None and last != segment.previous and (timeline, last.index + 1) not in catalog.cold():
             problems.append(gap(timeline, last.index + 1, segment.first_index - 1))
         if catalog.reader.is_corrupt(segment, read):
@@ -81,6 +92,7 @@ def _in_timeline(
 
 
 def _in_segment(catalog: Catalog, segment: SegmentFile, last_index: int, query: Query) -> Iterator[Entry]:
+    """Yield the matches in a segment, which is intact up to `last_index`."""
     needles = [text.encode() for text in (query.table, query.key) if text is not None]
     for frame in _frames(catalog, segment):
         header = frame.header
@@ -88,13 +100,17 @@ def _in_segment(catalog: Catalog, segment: SegmentFile, last_index: int, query: 
             return
         if header.kind is Kind.DATA and header.time_ns >= query.from_ns:
             body = frame.body
+
+            # Decode only a frame whose bytes contain the table and the key.
             if all(needle in body for needle in needles):
                 yield from _in_frame(segment.timeline, header, decode_body(body) or (), query)
 
 
 def client_writes(catalog: Catalog, segment: SegmentFile) -> Iterator[FrameHeader]:
-    """The frames with a client's command, newest first. Any timeline repeats the deletions of expired rows by
-    itself, so those are left out."""
+    """Yield the headers of the frames that have a client's command, newest first.
+
+    Frames that only delete expired rows are omitted, because any timeline repeats those deletions itself.
+    """
     for frame in reversed(list(_frames(catalog, segment))):
         if frame.header.kind is Kind.DATA:
             commands = decode_body(frame.body)
@@ -115,6 +131,7 @@ def _in_frame(
             matching = [row for row in rows if _matches(row, query)]
         except (ValueError, TypeError, IndexError):
             continue  # it can't be decoded, so it changed nothing (R3)
+
         if matching:
             op, table, key, *_ = matching[0]
             conditional = any(condition is not None for _, _, _, condition, *_ in rows)

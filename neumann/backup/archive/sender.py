@@ -1,4 +1,8 @@
-"""How the archiver hands over a file: to `archive_command` (command.py), or to the upload of `protect`."""
+"""The interface through which archiver.py copies a file to the archive.
+
+It has two implementations: `ArchiveCommand` in command.py runs the operator's `archive_command`, and `Upload`
+writes to the repository that `[backup] protect` names.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,10 @@ SEE_LOG = "; see the leader's log"
 
 
 class Settings(NamedTuple):
-    """Where files go: to a command, or to the repository of `protect`. Each attempt reads the settings again,
-    so a reload takes effect."""
+    """Where files go: to a command, or to the repository of `protect`.
+
+    Each attempt reads the settings again, so a reload takes effect.
+    """
 
     command: str
     timeout_s: float
@@ -25,7 +31,14 @@ class Settings(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """A failed attempt. `reason` labels the metric. `private` may quote the command: it is only logged."""
+    """A failed attempt to archive a file.
+
+    Attributes:
+        reason: The label under which the metric counts it.
+        message: The description for the status.
+        private: Details that are only logged, because they may quote the command.
+        remedy: What to do, if only an operator can resolve it.
+    """
 
     reason: str
     message: str
@@ -42,7 +55,7 @@ class Sender(Protocol):
     """Whether a corrupt file is refused. If not, the archiver verifies a segment again after it was sent."""
 
     async def send(self, settings: Settings, path: str, name: str) -> Failure | None:
-        """Try once. None means that the archive has the file."""
+        """Try once to archive the file at `path` as `name`. Return None if the archive now has it."""
         ...
 
 

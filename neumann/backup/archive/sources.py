@@ -1,6 +1,6 @@
-"""Finds the log archive and the snapshots that a command reads.
+"""Resolves the options --repo, --wal-dir, --snapshot-dir and --include-tail to directories that exist.
 
-They are read by path through `Files` (backends/router.py), wherever they are stored.
+The directories may be local or remote: `Files` (backends/router.py) reads either kind by path.
 """
 
 from __future__ import annotations
@@ -21,11 +21,14 @@ class Source(NamedTuple):
 
 
 def directory(files: Files, name: str, what: str) -> str:
-    """The directory `name` in its normal form. BadInput if it is not a directory, NotFound if it is missing.
-    Any other error in reading it is passed on."""
+    """Return the normalized path of the directory `name`. Errors call it `what`, such as "--repo".
+
+    Raises NotFound if it is missing, and BadInput if it is not a directory. Other read errors propagate.
+    """
     path = normalize(name, what)
     if not files.exists(path):
         raise NotFound(f"{what} {path} does not exist", remedy="check the name, and that it is mounted")
+
     stat = files.stat(path)
     if not stat.is_directory:
         raise BadInput(
@@ -37,10 +40,13 @@ def directory(files: Files, name: str, what: str) -> str:
 
 
 def tail(files: Files, name: str) -> str:
-    """The log directory of a stopped node, found from itself or from the data directory; "" for none.
-    NotFound if it has no segment."""
+    """Return the log directory of a stopped node, given that directory or the node's data directory.
+
+    Returns "" if `name` is empty. Raises NotFound if the directory has no segment.
+    """
     if not name:
         return ""
+
     root = directory(files, name, "--include-tail")
     below = f"{root}/{names.RAFT}/{names.WAL}"
     wal = below if files.exists(below) else root
@@ -53,9 +59,13 @@ def tail(files: Files, name: str) -> str:
 
 
 def source(files: Files, *, repo: str = "", wal_dir: str = "", snapshot_dir: str = "") -> Source:
-    """The source in `--repo R`, which has `wal/` and `snapshots/`, or in `--wal-dir W [--snapshot-dir S]`."""
+    """Return the directories in `--repo R`, or those of `--wal-dir W [--snapshot-dir S]`.
+
+    A repository must have at least one of `wal/` and `snapshots/`.
+    """
     if bool(repo) == bool(wal_dir):
         raise BadInput("name one source", remedy="--repo R, or --wal-dir W with --snapshot-dir S if any")
+
     if repo:
         if snapshot_dir:
             raise BadInput("--repo and --snapshot-dir exclude each other")
@@ -63,6 +73,7 @@ def source(files: Files, *, repo: str = "", wal_dir: str = "", snapshot_dir: str
         wal, snapshots = (path if files.exists(path) else "" for path in (f"{root}/wal", f"{root}/snapshots"))
         if not wal and not snapshots:
             raise NotFound(f"--repo {root} has neither wal/ nor snapshots/")
+
         return Source(wal, snapshots)
     return Source(
         directory(files, wal_dir, "--wal-dir"),

@@ -1,7 +1,8 @@
-"""Decides between the parts of an archive and the tail, which is the log of a stopped node.
+"""Chooses between two sources of the newest log: the archive's parts, and the log of a stopped node.
 
-Where they overlap, the one that reaches further is used. Parts are committed, so the tail ends before a
-segment that contradicts one.
+The node's log is the *tail*, which `--include-tail` adds to a restore. Where the two overlap, the catalog
+uses the one that reaches further. Parts hold only committed entries, while the tail may not. So if a segment
+of the tail contradicts a part, the tail is used only up to the segment before it.
 """
 
 from __future__ import annotations
@@ -23,23 +24,27 @@ from neumann.storage.wal.segment_file import (
 def reconcile(
     reader: LogReader, segments: list[SegmentFile], parts: list[str]
 ) -> tuple[list[str], dict[SegmentFile, str]]:
-    """Compare the tail's `segments` of one timeline with the `parts`. Returns the parts that are still
-    needed, and the segments that must not be used, each with the reason."""
+    """Compare the tail's `segments` of one timeline, oldest first, with the paths in `parts`.
+
+    Returns the parts that are still needed, and the segments that must not be used, each with the reason.
+    """
     unused: dict[SegmentFile, str] = {}
     for number, segment in enumerate(segments):
         covered = _covered_parts(reader, segment, parts)
         if covered is None:
             unused |= dict.fromkeys(segments[number:], "the archive has other, committed entries there")
             break
+
         parts = [part for part in parts if part not in covered]
         if (segment.timeline, segment.first_index) in map(part_key, parts):
+            # A part begins at the same index and is still needed, so it replaces the segment.
             scan = reader.scan(segment, bodies=True)
             unused[segment] = scan.corruption if scan.end is End.BROKEN else "the archive reaches further"
     return parts, unused
 
 
 def _covered_parts(reader: LogReader, segment: SegmentFile, parts: list[str]) -> set[str] | None:
-    """The parts whose entries are all in this segment of the tail. None if it contradicts a part."""
+    """Return the parts whose entries are all in this segment of the tail, or None if it contradicts one."""
     own, covered = reader.scan(segment, bodies=True), set[str]()
     frames = [one for one in reader.headers(segment) if one.last_index <= own.last.index]
     points = {segment.previous, *(one.end for one in frames)}

@@ -1,6 +1,13 @@
-"""Recovery targets, times and durations as people write them. PURE.
+"""Parses recovery targets and times as people write them. No I/O.
 
-A time needs a zone: `Z`, `UTC` or an offset, or it is in seconds since 1970. Seconds may have nine decimals.
+A time can have these forms:
+
+    2024-01-15T10:30:00Z            ISO 8601, also with a space, or without the separators - and :
+    Mon Jan 15 10:30:00 UTC 2024    the output of common tools, which starts with a weekday
+    1705314600                      seconds since 1970
+    10 minutes ago                  relative, if the caller passes the current time
+
+A date needs a zone: `Z`, `UTC` or an offset. In the first and third form, seconds may have nine decimals.
 """
 
 from __future__ import annotations
@@ -51,10 +58,10 @@ class TargetKind(Enum):
 
 
 class Target(NamedTuple):
-    """Where to recover to. `text` is what the operator wrote. The kind says which of the other fields counts.
+    """A recovery target. `kind` says which of `time_ns`, `index` and `name` applies.
 
-    A time includes the frame of exactly this time. `exclusive` stops just before the frame, entry or restore
-    point.
+    `text` is what the operator wrote, for messages. A time includes the frame of exactly that time. With
+    `exclusive`, a restore stops just before the frame, entry or restore point.
     """
 
     kind: TargetKind
@@ -80,12 +87,16 @@ def parse_target(
     backup: str | None = None,
     now_ns: int = 0,
 ) -> Target:
-    """BadInput unless exactly one target is given. With `now_ns`, `until` may be like "10 minutes ago"."""
+    """Build the target that a command's options name. Raises BadInput unless there is just one valid target.
+
+    `until` is "latest" or a time. With `now_ns`, it may be relative, like "10 minutes ago".
+    """
     if [until, until_index, until_name, backup].count(None) != 3:
         raise BadInput(
             "name one recovery target",
             remedy="--until 2024-01-15T10:30:00Z, --until latest, --until-index N or --until-name NAME",
         )
+
     if backup is not None:
         return Target(TargetKind.BACKUP, f"backup {backup!r}", name=backup, exclusive=exclusive)
     if until_index is not None:
@@ -99,6 +110,8 @@ def parse_target(
         if exclusive:
             raise BadInput("--exclusive needs a target that is a specific point; latest is not")
         return LATEST
+
+    # Two likely mistakes get a remedy of their own.
     if until.lower() == "now":
         raise BadInput(f"invalid time {until!r}", remedy="for the newest archived state, use --until latest")
     if _NAME.fullmatch(until) or parse_snapshot(until) is not None:
@@ -107,6 +120,7 @@ def parse_target(
             remedy=f"{_LIKE} or '1 day ago', or use latest; "
             f"if it names a backup or a restore point, use --until-name {until}",
         )
+
     time_ns = parse_time(until, now_ns)
     is_relative = _AGO.fullmatch(until.strip()) is not None
     text = f"{time_text(time_ns)} ({until})" if is_relative else until
@@ -114,7 +128,7 @@ def parse_target(
 
 
 def parse_time(text: str, now_ns: int = 0) -> int:
-    """Nanoseconds since 1970 in UTC, from a time with its zone or, given `now_ns`, like "10 minutes ago"."""
+    """Convert a time in one of the module's forms to nanoseconds since 1970, or raise BadInput."""
     text = text.strip()
     if now_ns and (ago := _AGO.fullmatch(text)) is not None:
         return max(0, now_ns - int(ago[1]) * _UNIT_S[ago[2][0].lower()] * NS_PER_S)
@@ -128,6 +142,7 @@ def parse_time(text: str, now_ns: int = 0) -> int:
         )
     if match is None:
         raise BadInput(f"invalid time {text!r}", remedy=_LIKE)
+
     year, month, day, hour, minute, second, fraction, utc, offset_h, offset_min, zone = match.groups()
     written = f"{year}-{month}-{day}T{hour}:{minute}:{second or '00'}"
     if utc is None and offset_h is None:
@@ -137,6 +152,7 @@ def parse_time(text: str, now_ns: int = 0) -> int:
             f"ambiguous time {text!r}: {why}",
             remedy=f"write {exact}Z if that is UTC, or {exact}+HH:MM with your offset from UTC on that day",
         )
+
     try:
         parsed = datetime.fromisoformat(f"{written}{offset_h or '+00'}:{offset_min or '00'}")
     except ValueError as error:
@@ -148,13 +164,13 @@ def parse_time(text: str, now_ns: int = 0) -> int:
 
 
 def is_time(text: str) -> bool:
-    """Whether the text has the form of a time. `parse_time` may still refuse it, as for a missing zone."""
+    """Return whether the text looks like a time. `parse_time` may still refuse it, as for a missing zone."""
     text = text.strip()
     return any(form.fullmatch(_as_iso(text) or text) for form in (_AGO, _EPOCH, _TIME))
 
 
 def datetime_text(time: object) -> str:
-    """The text of an aware datetime; BadInput for anything else."""
+    """Format an aware datetime as text. Raises BadInput for anything else."""
     if not isinstance(time, datetime) or time.utcoffset() is None:
         raise BadInput(f"{time!r} is not an aware datetime", remedy="use datetime.now(UTC), or add a tzinfo")
     microseconds = (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
@@ -162,7 +178,7 @@ def datetime_text(time: object) -> str:
 
 
 def _as_iso(text: str) -> str:
-    """A time that starts with a weekday, rewritten as ISO 8601; "" for any other text."""
+    """Rewrite a time that starts with a weekday as ISO 8601. Return "" for any other text."""
     if (match := _WITH_WEEKDAY.fullmatch(" ".join(text.split()))) is None:
         return ""
     day, month, month_first, day_second, year, hour, rest, half, year_second, offset, year_last = (

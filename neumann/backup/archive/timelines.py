@@ -17,8 +17,14 @@ went back to 10:00, and another at 15:00 went back to 13:00. Each letter is a wr
 `meanings` makes that choice. If clients kept writing to timeline 2 after 15:00, `latest` would be ambiguous.
 `conflicts` finds such timelines.
 
-A `Lineage` is a timeline with its ancestors, and a `Stretch` is the part that one of them contributes. A new
-timeline numbers its entries from a higher index, so indexes and times never decrease along a lineage.
+Terms:
+
+- A `Lineage` is a timeline with its ancestors, and a `Stretch` is the log that one of them contributes. A new
+  timeline numbers its entries from a higher index, so indexes and times never decrease along a lineage.
+- The *highest* timeline is the newest, because a restore numbers its timeline above all that it can see.
+- A timeline is *live* if it is neither fenced nor retired.
+- A fork is *marked* if its restore was meant to keep every write of the parent, as one of `latest` is.
+- The *sides* of a conflict are the timelines that take part in it.
 """
 
 from __future__ import annotations
@@ -48,8 +54,7 @@ Position = tuple[int, int]
 
 
 class Stretch(NamedTuple):
-    """One timeline's part of the lineage: the entries base.index+1 .. fork_index. The last one has
-    NO_FORK."""
+    """The entries base.index+1 .. fork_index, which one timeline contributes to a lineage."""
 
     history: History
     base: LogPoint
@@ -62,22 +67,24 @@ class Stretch(NamedTuple):
 
 
 def stretches(history: History) -> list[Stretch]:
-    """The lineage that ends with this history, oldest stretch first."""
+    """Split the lineage of this history into its stretches, oldest first."""
     parts = [history.prefix(count) for count in range(1, len(history.records) + 1)]
     forks = [*(record.fork_index for record in history.records[1:]), NO_FORK]
     return [Stretch(part, part.base, fork) for part, fork in zip(parts, forks, strict=True)]
 
 
 def last_indexes(history: History) -> dict[Timeline, int]:
-    """For each timeline of this lineage, the last index that belongs to the lineage."""
+    """Map each timeline of this lineage to its last index that belongs to the lineage."""
     return {stretch.timeline: stretch.fork_index for stretch in stretches(history)}
 
 
 def position_of_index(lineage: list[Stretch], index: int) -> Position:
-    """The stretch of an index. BadInput for an index between a fork and the next base: no entry has it."""
+    """Locate an index in a lineage. Raises BadInput if it is one that a restore has skipped."""
     for number, stretch in enumerate(lineage):
         if index == stretch.base.index or stretch.base.index < index <= stretch.fork_index:
             return number, index
+
+    # The index is before the first stretch, or between a fork and the start of the next timeline.
     before = [stretch for stretch in lineage if stretch.base.index < index]
     if not before:
         return 0, index
@@ -102,8 +109,10 @@ class Lineage(NamedTuple):
 
     @property
     def made_ns(self) -> int:
-        """When a restore created the timeline, which is never before the log that the restore saw. The first
-        timeline is older than any time."""
+        """When a restore created the timeline, or 0 for the first timeline.
+
+        This is never earlier than the log that the restore saw.
+        """
         return _made_ns(self.history.records[-1])
 
 
@@ -112,7 +121,7 @@ def _made_ns(record: HistoryRecord) -> int:
 
 
 def lineages_in(catalog: Catalog) -> list[Lineage]:
-    """Every timeline that the archive knows, the highest one last."""
+    """Return the lineage of every timeline that the archive knows, the highest one last."""
     return [_lineage(catalog, timeline) for timeline in _records_in(catalog)]
 
 
@@ -121,11 +130,13 @@ def _lineage(catalog: Catalog, timeline: Timeline) -> Lineage:
 
 
 def _records_in(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
-    """How each timeline began, the highest one last.
+    """Return the record of how each timeline began, ranked with the highest timeline last.
 
-    Level 1 counted from the parent on, so a later restore may have the same number, or a lower one. That is
-    why the time counts first below the first marked fork. From there on the number does, and among equal
-    numbers an operator's choice ranks above a restore of `latest`.
+    From the first marked fork on, timelines rank by number. Among equal numbers, an operator's choice ranks
+    above a restore of `latest`.
+
+    Timelines below that fork rank by creation time. Feature level 1 numbered a timeline from its parent's
+    number, so a later restore may have the same number, or a lower one.
     """
     records: dict[Timeline, HistoryRecord] = {}
     for timeline in sorted(catalog.histories, reverse=True):
@@ -145,19 +156,20 @@ def _records_in(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
 
 
 def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
-    """When another timeline fenced this one, None if none has. Clients write nothing after that."""
+    """Return when another timeline fenced this one, or None if none has."""
     for segment in walk_back(catalog, timeline):
         scan = catalog.scan(segment, bodies=False)
+
+        # Clients write nothing after the fencing, so the search can stop at the last write.
         if scan.ended_ns is not None or scan.entries:
             return scan.ended_ns
     return None
 
 
 def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
-    """The lineage that the target means. WrongHistory if another timeline conflicts with it: an operator then
-    has to choose one, or retire the other.
+    """Return the lineage that the target refers to, by the rules of `meanings`.
 
-    `running` is the timeline of a cluster that runs: the target means that one or its ancestors.
+    Raises WrongHistory in a conflict: an operator then has to choose one timeline, or retire the other.
     """
     meant = resolve(catalog, target, running)
     if isinstance(meant, Conflict):
@@ -166,29 +178,31 @@ def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
 
 
 def resolve(catalog: Catalog, target: Target, running: str = "") -> Lineage | Conflict:
-    """Like `lineage_of`, but a conflict is returned. WrongHistory if every timeline has ended."""
+    """Return the target's lineage, or the conflict over it. Raises WrongHistory if all timelines are fenced."""
     sides = meanings(catalog, target, running)
     return _lineage(catalog, sides[0]) if len(sides) == 1 else _conflict(catalog, target, sides)
 
 
 def meanings(catalog: Catalog, target: Target, running: str = "") -> list[Timeline]:
-    """The timeline that the target means, or the sides of a conflict with the highest one last.
+    """Return the one timeline that the target refers to, or the sides of a conflict with the highest last.
 
-    Every restore numbers its timeline above all that it can see, so the highest timeline is the newest.
-
-    - `latest`, an index and a name mean the highest timeline that is neither fenced nor retired.
-    - A time means the highest timeline that existed then, and was not yet fenced. A retired timeline counts
-      only as the ancestor of another. For a time after the end of its log, see `next_run`.
-    - For a `running` cluster, every target means its own timeline or an ancestor, and nothing conflicts.
+    - `latest`, an index and a name refer to the highest live timeline.
+    - A time refers to the highest timeline that existed then, and was not yet fenced. A retired timeline
+      counts only as the ancestor of another. For a time after the end of its log, see `next_run`.
+    - `running` is the timeline of a running cluster, if any. Unless that is fenced, every target refers to it
+      or to an ancestor, and nothing conflicts.
     """
     records = _records_in(catalog)
     is_time = target.kind is TargetKind.TIME
     until_ns = _until_ns(target)
     own = next((one for one in records if str(one) == running and ended_ns(catalog, one) is None), None)
+
     kept = {own} if own else records.keys() - catalog.retired
     if own or is_time:
         kept = _with_ancestors(records, kept)
     eligible = [timeline for timeline in records if timeline in kept] or list(records)
+
+    # This is lazy, because it reads log. After `highest`, the iterator holds the lower candidates.
     candidates = (one for one in reversed(eligible) if _existed_at(catalog, records[one], until_ns))
     highest = next(candidates, None)
     if highest is None:
@@ -198,6 +212,7 @@ def meanings(catalog: Catalog, target: Target, running: str = "") -> list[Timeli
             remedy=_choose_one(eligible),
             detail={"timelines": list(map(str, eligible))},
         )
+
     history = catalog.histories[highest]
     if own or not (others := conflicts(catalog, history, until_ns)):
         return [highest]
@@ -207,30 +222,36 @@ def meanings(catalog: Catalog, target: Target, running: str = "") -> list[Timeli
 
 
 def current(catalog: Catalog, running: str = "") -> History | None:
-    """The timeline that `latest` means, for work that a conflict must not stop: then it is the highest side.
-    None if no timeline is live."""
+    """Return the history of `latest`, or None if no timeline is live.
+
+    This is for work that a conflict must not stop: it then returns the highest side.
+    """
     sides = latest_sides(catalog, running)
     return sides[-1] if sides else None
 
 
 def latest_sides(catalog: Catalog, running: str = "") -> list[History]:
-    """The `meanings` of `latest`. Empty if no timeline is live."""
+    """Return the history of `latest`, or of each side of a conflict over it, or [] if no timeline is live."""
     if not any(is_live(catalog, timeline) for timeline in sorted(catalog.histories, reverse=True)):
         return []
     return [catalog.histories[side] for side in meanings(catalog, LATEST, running)]
 
 
 def is_live(catalog: Catalog, timeline: Timeline) -> bool:
-    """Whether the timeline is neither retired nor fenced."""
+    """Return whether the timeline is neither retired nor fenced."""
     return timeline not in catalog.retired and ended_ns(catalog, timeline) is None
 
 
 def next_run(catalog: Catalog, timeline: Timeline, target: Target) -> History | None:
-    """If the target is a time after the log of this timeline: the child that was created after that time by a
-    restore of `latest`, and that has all of the timeline's writes. The store did not change in between, so
-    the target means the state at that child's fork."""
+    """Return the child that continues `timeline`, if the target is a time between the two.
+
+    For example, an application stops at 10:00, and restores `latest` when it starts again at 12:00. No log
+    covers 11:00, but the store did not change in between, so that target refers to the state at the child's
+    fork. The fork must be marked, and the child must have all of the timeline's writes.
+    """
     if target.kind is not TargetKind.TIME:
         return None
+
     time_ns = _until_ns(target)
     for history in catalog.histories.values():
         fork = history.records[-1]
@@ -245,6 +266,7 @@ def next_run(catalog: Catalog, timeline: Timeline, target: Target) -> History | 
 
 
 def _until_ns(target: Target) -> int:
+    """Return the last time that the target includes."""
     return target.time_ns - target.exclusive if target.kind is TargetKind.TIME else FOREVER_NS
 
 
@@ -257,6 +279,7 @@ def _with_ancestors(records: Mapping[Timeline, HistoryRecord], timelines: set[Ti
 
 
 def _existed_at(catalog: Catalog, record: HistoryRecord, time_ns: int) -> bool:
+    """Return whether the timeline had been created at this time, and was not yet fenced."""
     if _made_ns(record) > time_ns:
         return False
     ended = ended_ns(catalog, record.timeline)
@@ -266,14 +289,16 @@ def _existed_at(catalog: Catalog, record: HistoryRecord, time_ns: int) -> bool:
 def _yields_to(
     catalog: Catalog, highest: History, lower: Iterable[Timeline], until_ns: int
 ) -> Timeline | None:
-    """The lower branch that the target means instead of the `highest` timeline, or None.
+    """Return the branch among `lower`, which is in descending order, that takes the place of `highest`.
 
-    Timelines that only restored `latest` and took no write yield to a branch that has all writes. The history
-    of a run that was killed at its start may arrive after the next run has begun, and must not block it.
+    Timelines that only restored `latest` and took no write yield to a branch that has all writes. If an
+    application is killed at its start, its history file may arrive after the next start has created another
+    timeline, and must not block that one.
     """
     ancestors = {record.timeline for record in highest.records}
     above = highest
     for timeline in lower:
+        # Step down only past timelines that have added nothing.
         if not _is_idle_run(catalog, above.records[-1]):
             break
         above = catalog.histories[timeline]
@@ -284,7 +309,7 @@ def _yields_to(
 
 
 def _is_idle_run(catalog: Catalog, record: HistoryRecord) -> bool:
-    """Whether the archived log shows that the timeline has added nothing to a restore of `latest`."""
+    """Return whether the archived log shows that the timeline has added nothing to a restore of `latest`."""
     if not record.follows_latest or names.history_name(record.timeline) not in catalog.names:
         return False
     starts = catalog.first_indexes(record.timeline)
@@ -293,7 +318,7 @@ def _is_idle_run(catalog: Catalog, record: HistoryRecord) -> bool:
 
 
 def _last_choice(history: History) -> HistoryRecord:
-    """The last fork at which an operator may have discarded writes, or else the first timeline."""
+    """Return the last fork at which an operator may have discarded writes, or else the first record."""
     return next((one for one in reversed(history.records) if not one.follows_latest), history.records[0])
 
 
@@ -303,6 +328,8 @@ def last_rollbacks(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
     A rollback is any fork other than a restore of `latest`: an operator has chosen a point or a timeline.
     """
     rollbacks: dict[Timeline, HistoryRecord] = {}
+
+    # Parents come first, so that a child can inherit their rollback.
     for history in sorted(catalog.histories.values(), key=lambda one: len(one.records)):
         fork = history.records[-1]
         if fork.parent is not None and not fork.follows_latest:
@@ -313,16 +340,16 @@ def last_rollbacks(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
 
 
 def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) -> dict[Timeline, int]:
-    """The timelines that conflict with this lineage, each with the index after which the lineage lacks its
-    entries. A timeline that is neither fenced nor retired conflicts in three cases:
+    """Map each timeline that conflicts with this lineage to the index after which the lineage lacks its log.
 
-    - It is an ancestor with a write beyond its fork, although the restore was meant to keep all of its writes
-      (`HistoryRecord.is_marked`).
+    A live timeline conflicts in three cases:
+
+    - It is an ancestor with a write beyond its fork, although that fork is marked.
     - It is a branch with a write, and the last restore that chose a point or a timeline cannot have seen it.
       So no operator has decided to discard it. This happens when two instances restore concurrently.
-    - Any other timeline was left on purpose, or by an earlier release. It conflicts if it has a write from
-      after the lineage's newest timeline was created. Only this case depends on clocks: it compares that of a
-      leader with that of the restore.
+    - Any other timeline was abandoned on purpose, or by an earlier release. It conflicts if it has a write
+      from after the lineage's newest timeline was created. Only this case depends on clocks: it compares that
+      of a leader with that of the restore.
 
     Only writes up to `until_ns` count. Markers are not writes, and deletions of expired rows count only in
     the last case.
@@ -330,20 +357,26 @@ def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) ->
     forks = {record.parent: record for record in history.records}
     choice = _last_choice(history)
     made_ns = _made_ns(history.records[-1])
+
     found: dict[Timeline, int] = {}
     is_above_choice = False
     for timeline, record in _records_in(catalog).items():
         is_above_choice |= timeline == choice.timeline
         if timeline == history.timeline or timeline in catalog.retired:
             continue
+
         if (fork := forks.get(timeline)) is not None:
+            # An ancestor.
             after_index = fork.fork_index
             must_be_kept = fork.is_marked
         else:
+            # A branch. A restore numbers its timeline above all that it sees.
             after_index = record.base_index
             is_unseen = is_above_choice or (record.is_marked and timeline.counter == choice.timeline.counter)
             must_be_kept = is_unseen and _made_ns(record) <= until_ns
+
         if must_be_kept:
+            # Log that cannot be read counts too, because it may have a write.
             is_written = writes_in(catalog, Span(timeline, after_index, until_ns=until_ns)) is not Writes.NONE
         else:
             later = Span(timeline, after_ns=made_ns, until_ns=until_ns)
@@ -354,11 +387,14 @@ def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) ->
 
 
 def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
-    """The timelines to retire so that `latest` means this one: those that conflict with it, and higher ones
-    that do not yield to it."""
+    """Return the timelines to retire so that `latest` refers to this one.
+
+    They are those that conflict with it, and higher ones that do not yield to it (see `_yields_to`).
+    """
     ranked = [one for one in _records_in(catalog) if one not in catalog.retired]
     if timeline not in ranked:
         return []
+
     higher = [one for one in ranked[ranked.index(timeline) + 1 :] if ended_ns(catalog, one) is None]
     if higher:
         *between, highest = higher
@@ -366,24 +402,33 @@ def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
         lower = [*reversed(between), timeline]
         if conflicts(catalog, history) and _yields_to(catalog, history, lower, FOREVER_NS) == timeline:
             return []
+
     others = {*conflicts(catalog, catalog.histories[timeline]), *higher}
     return [one for one in ranked if one in others]
 
 
 def has_all_writes(catalog: Catalog, latest: History, other: History) -> bool:
-    """Whether `latest` has every archived write of the `other` lineage, and only restores of `latest` lie
-    between the two."""
+    """Return whether `latest` has every archived write of the `other` lineage.
+
+    Returns False unless only restores of `latest` lie between the two.
+    """
     if _last_choice(latest) != _last_choice(other):
         return False
+
     kept_through = {record.parent: record.fork_index for record in latest.records}
     kept_through[latest.timeline] = NO_FORK
+
+    # Walk up from `other` to the first timeline that both share. `other` has each one up to `last_index`.
     last_index = NO_FORK
     for record in reversed(other.records):
         if (kept := kept_through.get(record.timeline)) is not None:
+            # The shared timeline must have no write between the forks of the two lineages.
             starts = catalog.first_indexes(record.timeline)
             if last_index > kept and not (starts and starts[0] <= kept + 1):
                 return False  # the log that would tell has expired
             return writes_in(catalog, Span(record.timeline, kept, last_index)) is not Writes.SOME
+
+        # Only `other` has this timeline, so its log must show that it has added nothing.
         has_expired = record.base_index < last_index < NO_FORK and not catalog.first_indexes(record.timeline)
         if has_expired or not _is_idle_run(catalog, record):
             return False
@@ -392,7 +437,7 @@ def has_all_writes(catalog: Catalog, latest: History, other: History) -> bool:
 
 
 def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int | None:
-    """The time from which on `latest` lacks what clients wrote on this lineage. None if it lacks nothing."""
+    """Return the time from which `latest` lacks the writes of this lineage, or None if it lacks none."""
     if lineage.history == latest:
         return None
     after_index, since_ns = lineage.history.base.index, lineage.made_ns
@@ -404,17 +449,19 @@ def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int |
 
 
 def conflict_with(catalog: Catalog, cause: str, own: Timeline, others: list[Timeline]) -> Conflict:
-    """The conflict as the cluster on `own` reports it: its remedy keeps that side."""
+    """Build the conflict as the cluster on the timeline `own` reports it: its remedy keeps that side."""
     sides = [catalog.histories[side] for side in (own, *others)]
     return Conflict.between(catalog, cause, sides, {own: others})
 
 
 def _conflict(catalog: Catalog, target: Target, sides: list[Timeline]) -> Conflict:
+    """Build the conflict over a target, with a summary of what each side has written since they diverged."""
     histories = [catalog.histories[side] for side in sides]
     *others, highest = histories
     forks = {record.parent: record for record in highest.records}
     partings = [forks.get(one.timeline) or one.records[-1] for one in others]
     since_ns = min([_made_ns(highest.records[-1]), *(one.fork_time_ns for one in partings if one.is_marked)])
+
     cause = (
         f"{target.text} may mean either of {len(sides)} timelines: clients kept writing to an older one, "
         f"and the newest lacks those writes: {_summaries(catalog, sides, since_ns, _until_ns(target))}"
@@ -423,7 +470,7 @@ def _conflict(catalog: Catalog, target: Target, sides: list[Timeline]) -> Confli
 
 
 def options_for(catalog: Catalog) -> list[str]:
-    """The options with which a command opens the repository of this log; none if it is not in one."""
+    """Return the options with which a command opens this log's repository, or [] if it is not in one."""
     location, _, folder = catalog.directory.rpartition("/")
     return repository_options(location, key_file_of(catalog.disk, location)) if folder == names.WAL else []
 
@@ -442,13 +489,14 @@ def _choose_one(timelines: Iterable[Timeline]) -> str:
 
 
 def _summaries(catalog: Catalog, timelines: list[Timeline], after_ns: int, until_ns: int) -> str:
-    """What clients wrote on each of these timelines in that time."""
+    """Describe what clients wrote on each of these timelines between the two times."""
     lineages = [_lineage(catalog, timeline) for timeline in timelines]
     rows: Counter[Timeline] = Counter()
     last_ns: dict[Timeline, int] = {}
     for entry in search(catalog, Query(from_ns=after_ns + 1, to_ns=until_ns), []):
         rows[entry.timeline] += entry.rows
         last_ns[entry.timeline] = entry.time_ns
+
     since = f"since {time_text(after_ns)}" if after_ns else "in all"
     summaries = [
         f"{lineage.timeline}, created {time_text(lineage.history.records[-1].time_ns)}, "
@@ -460,10 +508,11 @@ def _summaries(catalog: Catalog, timelines: list[Timeline], after_ns: int, until
 
 
 def find_timeline(histories: Mapping[Timeline, History], text: str) -> History:
-    """The history of the timeline that an operator named, in full or by a prefix such as `3-51d0`."""
+    """Return the history of the timeline that an operator named, in full or by a prefix such as `3-51d0`."""
     matches = [h for timeline, h in histories.items() if str(timeline).startswith(text)]
     if text and len(matches) == 1:
         return matches[0]
+
     known = ", ".join(map(str, sorted(histories)))
     what = "names more than one timeline" if matches else "names no timeline"
     raise WrongHistory(f"{text!r} {what}", remedy=f"there are: {known}")

@@ -43,7 +43,7 @@ _SHORT_PAGE = 100
 
 
 class OtherBytes(Exception):
-    """A file with other bytes has the name, and must be kept. Each writer explains that in its own way."""
+    """The archive has a different file under this name, which must be kept. Callers word their own error."""
 
     def __init__(self, stored: bytes) -> None:
         super().__init__("the archive has other bytes under this name")
@@ -51,10 +51,11 @@ class OtherBytes(Exception):
 
 
 def put(backend: Backend, key: str, data: bytes, *, repairs: bool = False) -> str:
-    """Store a verified file durably. Returns "copied", "there" if it had the same bytes, or "replaced".
+    """Store a verified file durably. Return "copied", "replaced", or "there" if it was already stored.
 
-    A prefix of the file, as a killed `cp` leaves it, is replaced. With `repairs`, the file is a sealed
-    segment, which also replaces anything but an intact segment of its name. Any other file raises OtherBytes.
+    An existing prefix of the file, as a killed `cp` leaves it, is replaced. A leader passes `repairs` with a
+    sealed segment, which then also replaces anything that is not an intact segment of that name. Raises
+    OtherBytes for any other existing file.
     """
     old = None if repairs else backend.read(key)  # a leader's segment is nearly always new
     try:
@@ -65,10 +66,14 @@ def put(backend: Backend, key: str, data: bytes, *, repairs: bool = False) -> st
         if not repairs:  # another push of the same file was faster
             return put(backend, key, data)
         old = read_intact(backend, key)
+
+    # The name is taken. From here on, None means that the file is not an intact segment.
     if old is not None and old.data == data and backend.sync(key):
         return "there"
     if old is not None and not data.startswith(old.data):
         raise OtherBytes(old.data)
+
+    # The stored file is corrupt, incomplete, or could not be synced.
     if old is None or repairs:
         backend.write(key, data)
         return "replaced"
@@ -80,13 +85,14 @@ def put(backend: Backend, key: str, data: bytes, *, repairs: bool = False) -> st
 
 
 def read_intact(backend: Backend, key: str) -> Stored | None:
-    """A sealed segment; None if it is missing, corrupt, or another segment under this name."""
+    """Read a sealed segment. Return None if it is missing, corrupt, or another segment under this name."""
     name = posixpath.basename(key)
     try:
         stored = bad_sectors.checked(backend, key, partial(backend.read, key))
         scan = scan_segment(stored.data if stored else b"", name, bodies=True)
     except Corrupt:
         return None
+
     is_named = names.segment_name(scan.header.timeline, scan.header.first_index) == name
     return stored if is_named and scan.end is End.SEALED else None
 
@@ -94,7 +100,7 @@ def read_intact(backend: Backend, key: str) -> Stored | None:
 def second_writer(
     backend: Backend, timeline: Timeline, index: int, restore_options: Sequence[str] = ()
 ) -> WrongHistory:
-    """The error for a log that is not a prefix of this node's."""
+    """Build the error for an archived log that is not a prefix of this node's."""
     return WrongHistory(
         f"the log of timeline {timeline} in {backend.location} differs from this cluster's log at index "
         f"{index}: this cluster was rolled back to an image, or two copies of it use that repository",
@@ -107,8 +113,10 @@ def second_writer(
 
 
 def accepts_segment(archive: Backend, cluster_id: bytes, timeline: Timeline) -> bool:
-    """Whether the archive has the history file of the segment's timeline. WrongHistory if it is another
-    cluster's."""
+    """Return whether the archive has the history file of the segment's timeline.
+
+    Raises WrongHistory if the archive belongs to another cluster.
+    """
     name = names.history_name(timeline)
     stored = archive.read(name)
     if stored is not None and history_format.decode(stored.data, archive.path(name)).cluster_id == cluster_id:
@@ -118,13 +126,16 @@ def accepts_segment(archive: Backend, cluster_id: bytes, timeline: Timeline) -> 
 
 
 def accepts_history(archive: Backend, history: History, *, create: bool) -> bool:
-    """Whether this history file continues the archive, or may start one. WrongHistory if the archive is
-    another cluster's."""
+    """Return whether this history file continues the archive, or may start one.
+
+    Raises WrongHistory if the archive belongs to another cluster.
+    """
     owners = _require_own_archive(archive, history.cluster_id)
     return create or ownership.may_add(history, owners)
 
 
 def _require_own_archive(archive: Backend, cluster_id: bytes) -> set[bytes]:
+    """Return the archive's owners: this cluster or none. Raises WrongHistory if there is another."""
     owners = set(ownership.read_owners(archive, skip=FormatTooNew))  # that stops only its own timeline
     ownership.require_own(archive.location, owners, cluster_id)
     return owners
@@ -134,12 +145,12 @@ def _require_own_archive(archive: Backend, cluster_id: bytes) -> set[bytes]:
 
 
 def may_be_unmounted(backend: Backend, timeline: Timeline) -> bool:
-    """Whether the repository is a directory without the timeline's history file."""
+    """Return whether the repository is a directory without the timeline's history file."""
     return backend.capabilities.directories and not backend.exists(key_of(names.history_name(timeline)))
 
 
 def write_history(backend: Backend, history: History) -> None:
-    """Start or resume an archive in a repository, because an operator says so."""
+    """Start or resume an archive in a repository at an operator's request, without any check."""
     backend.write(key_of(names.history_name(history.timeline)), history_format.encode(history))
     backups_only.end(backend, names.WAL)
 
@@ -148,10 +159,11 @@ def write_history(backend: Backend, history: History) -> None:
 
 
 def ensure_history(backend: Backend, history: History, *, is_new: bool = False) -> bool:
-    """Make sure that the repository has the timeline's history file. True if it had to be written.
+    """Make sure that the repository has the timeline's history file. Return whether it had to be written.
 
-    A directory without that file may be a volume that is not mounted. There it is created only for a timeline
-    that `is_new`, and that is either the cluster's first or continues an archive.
+    A directory without that file may be a volume that is not mounted. There, the file is created only for a
+    timeline that `is_new` (it has never uploaded to this repository), and that is either the cluster's first
+    or continues an archive.
     """
     key, data = key_of(names.history_name(history.timeline)), history_format.encode(history)
     try:
@@ -184,7 +196,7 @@ def ensure_history(backend: Backend, history: History, *, is_new: bool = False) 
 
 
 def _start_archive(backend: Backend, history: History, *, is_new: bool) -> None:
-    """Claim a repository that has no history file. WrongHistory if another cluster came first."""
+    """Claim a repository without history files (claim.py). Raises WrongHistory if another cluster was first."""
     claimed = claim.read(backend)
     if claimed is None:
         if backend.capabilities.directories and not (is_new and ownership.may_add(history, ())):
@@ -193,6 +205,9 @@ def _start_archive(backend: Backend, history: History, *, is_new: bool) -> None:
         backend.probe(repair=True)
         claimed = claim.acquire(backend, history, is_new=is_new)
     ownership.require_own(backend.location, [claimed.history.cluster_id], history.cluster_id, OWN_REPOSITORY)
+
+    # The cluster's first start may have ended between its claim and its history file. A later timeline then
+    # continues it, and writes that file too.
     is_continuation = claimed.history != history and claimed.is_first_start and not claim.is_used(backend)
     may_start = is_new and (is_continuation or ownership.may_add(history, ()))
     if backend.capabilities.directories and not may_start:
@@ -202,8 +217,11 @@ def _start_archive(backend: Backend, history: History, *, is_new: bool) -> None:
 
 
 def _refuse_stale_fork(backend: Backend, history: History) -> None:
-    """WrongHistory if the parent or a sibling has continued since this restore, and some of that log has
-    expired. No conflict would show its writes, so this timeline could become `latest` without them."""
+    """Raise WrongHistory if this restored timeline may lack writes whose log has already expired.
+
+    That is so if its parent or a sibling has continued since the restore, and some of that log has expired.
+    No conflict would show those writes, so this timeline could become `latest` without them.
+    """
     fork = history.records[-1]
     assert fork.parent is not None
     listed = _list_starts(backend, fork.parent)
@@ -212,9 +230,12 @@ def _refuse_stale_fork(backend: Backend, history: History) -> None:
         starts.setdefault(timeline, first_index)
     if history.timeline in starts:  # it is not new here, and has only lost its history file
         return
+
     for timeline, first_index in starts.items():
         if names.retired_name(timeline) in listed:
             continue
+
+        # Find the index after which the parent, or a sibling with the same number, has entries of its own.
         key = key_of(names.history_name(timeline))
         if timeline == fork.parent:
             shared_index = fork.fork_index
@@ -222,6 +243,7 @@ def _refuse_stale_fork(backend: Backend, history: History) -> None:
             shared_index = history_format.decode(stored.data, backend.path(key)).base.index
         else:
             continue
+
         if first_index > shared_index + 1:
             raise WrongHistory(
                 f"timeline {timeline} in {backend.location} has continued since the restore that created "
@@ -231,7 +253,7 @@ def _refuse_stale_fork(backend: Backend, history: History) -> None:
 
 
 def _list_starts(backend: Backend, first: Timeline) -> set[str]:
-    """The names in wal/ from this timeline on, with only the start of each long log."""
+    """List wal/ from the timeline `first` on, but only the first names of each long log."""
     listed: set[str] = set()
     after = after_index(first, 0)
     while True:
@@ -239,6 +261,8 @@ def _list_starts(backend: Backend, first: Timeline) -> set[str]:
         listed.update(page)
         if len(page) < _SHORT_PAGE:
             return listed
+
+        # Skip the remaining log of the timeline in which this page ends.
         after = max(page)
         if (last := parse_name(after)) is not None:
             after = max(after, after_index(last.timeline, NO_END))

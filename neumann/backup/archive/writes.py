@@ -1,4 +1,8 @@
-"""Answers whether a range of a timeline's archived log has writes. Each caller decides what UNKNOWN means."""
+"""Finds out whether clients wrote in a range of a timeline's archived log.
+
+Callers use this to tell, for example, whether a restore would discard data, or whether two timelines
+conflict. Missing or corrupt log can make the result UNKNOWN, and each caller decides how to treat that.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ class Writes(Enum):
 
 
 class Span(NamedTuple):
-    """A range of one timeline's entries. The lower bounds are exclusive."""
+    """A range of one timeline's entries, by index and time. Lower bounds are exclusive, upper inclusive."""
 
     timeline: Timeline
     after_index: int = 0
@@ -38,34 +42,36 @@ class Span(NamedTuple):
 
 
 def writes_in(catalog: Catalog, span: Span, *, counts_expiry: bool = False) -> Writes:
-    """Whether clients wrote in this range. Markers are not writes.
+    """Return whether clients wrote in this range. Markers are not writes.
 
-    The deletion of an expired row is a write with `counts_expiry`, which needs only the frame headers. It
-    also counts if the entries that would tell it from a client's write cannot be read.
-
-    A range with `until_index` is known to exist, so any part of it that the archive lacks is UNKNOWN. Without
-    one, the range is whatever the archive still has, and only an unusable file is UNKNOWN. Such a file has no
-    time, so it lies outside every range of times.
+    With `counts_expiry`, the deletion of an expired row is a write too, so the frame headers are enough to
+    decide. Without it, such a deletion counts only if it cannot be read, and so may be a client's write.
     """
     if span.until_index <= span.after_index:
         return Writes.NONE
     if _has_changed_rows(catalog, span) and (counts_expiry or _has_client_entries(catalog, span)):
         return Writes.SOME
+
+    # No write was found, but one could be in log that cannot be read.
     if span.after_ns or span.until_ns < FOREVER_NS:
+        # An unusable file has no time, so it lies outside every range of times.
         return Writes.NONE
     if span.until_index < NO_END:
+        # The range is known to exist, so the archive must have all of it.
         return Writes.NONE if _is_complete(catalog, span) else Writes.UNKNOWN
+
+    # An open-ended range is whatever the archive still has.
     return Writes.UNKNOWN if _has_unusable_file(catalog, span) else Writes.NONE
 
 
 def last_index(catalog: Catalog, timeline: Timeline) -> int:
-    """Where the usable log of this timeline ends, or 0."""
+    """Return the index at which the usable log of this timeline ends, or 0."""
     segment = catalog.last_to_begin(timeline)
     return catalog.scan(segment, bodies=False).last.index if segment is not None else 0
 
 
 def last_time_ns(catalog: Catalog, timeline: Timeline) -> int:
-    """The time of the newest frame that the archive has of this timeline, or 0."""
+    """Return the time of the timeline's newest archived frame, or 0."""
     for segment in catalog.newest_first(timeline):
         if last_ns := catalog.scan(segment, bodies=False).last_time_ns:
             return last_ns
@@ -73,7 +79,7 @@ def last_time_ns(catalog: Catalog, timeline: Timeline) -> int:
 
 
 def _newest_first(catalog: Catalog, span: Span) -> Iterator[SegmentFile]:
-    """The usable segments that begin before the end of the range."""
+    """Iterate backwards over the usable segments that begin before the end of the range."""
     last = span.until_index
     if span.until_ns < FOREVER_NS:
         last = min(last, catalog.index_after(span.timeline, span.until_ns) - 1)
@@ -81,6 +87,7 @@ def _newest_first(catalog: Catalog, span: Span) -> Iterator[SegmentFile]:
 
 
 def _has_changed_rows(catalog: Catalog, span: Span) -> bool:
+    """Return whether the range has a data frame, from a client or from expiry, judging by frame headers."""
     _, after_index, until_index, after_ns, until_ns = span
     for segment in _newest_first(catalog, span):
         scan = catalog.scan(segment, bodies=False)
@@ -101,6 +108,7 @@ def _has_changed_rows(catalog: Catalog, span: Span) -> bool:
 
 
 def _has_client_entries(catalog: Catalog, span: Span) -> bool:
+    """Return whether the range has a client's entry, or one that cannot be read. Ignores `after_ns`."""
     _, after_index, until_index, _, until_ns = span
     try:
         for segment in _newest_first(catalog, span):
@@ -109,6 +117,7 @@ def _has_client_entries(catalog: Catalog, span: Span) -> bool:
                 break
             if not scan.entries:
                 continue
+
             if catalog.reader.is_corrupt(segment, catalog.scan(segment, bodies=True)):
                 return True
             if any(
@@ -122,6 +131,7 @@ def _has_client_entries(catalog: Catalog, span: Span) -> bool:
 
 
 def _is_complete(catalog: Catalog, span: Span) -> bool:
+    """Return whether usable segments cover all indexes of the range, without a gap."""
     wanted = span.until_index
     for segment in _newest_first(catalog, span):
         if catalog.scan(segment, bodies=False).last.index < wanted:
@@ -133,10 +143,12 @@ def _is_complete(catalog: Catalog, span: Span) -> bool:
 
 
 def _has_unusable_file(catalog: Catalog, span: Span) -> bool:
+    """Return whether a file that begins after `after_index` fails to load, or is corrupt."""
     starts = catalog.first_indexes(span.timeline)
     for first_index in starts[bisect_right(starts, span.after_index) :]:
         segment = catalog.last_to_begin(span.timeline, first_index)
         if segment is None or segment.first_index != first_index:
+            # The catalog has skipped the file that begins here.
             return True
         if catalog.reader.is_corrupt(segment, catalog.scan(segment, bodies=False)):
             return True
