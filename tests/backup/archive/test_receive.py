@@ -21,7 +21,8 @@ from neumann.backends.directory import DirectoryBackend
 from neumann.backends.router import Backends
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
-from neumann.backup.archive.receive import Closer, LogDescription, Parts, receive
+from neumann.backup.archive.receive import receive
+from neumann.backup.archive.receive_parts import Closer, LogDescription, PartWriter
 from neumann.backup.archive.receive_source import Source
 from neumann.backup.archive.sources import source
 from neumann.backup.restorable.survey import survey
@@ -284,7 +285,9 @@ async def test_sigkill_at_random_moments_under_load(tmp_path: Path) -> None:
 def test_parts_of_other_timelines_are_left_alone(tmp_path: Path) -> None:
     other = names.segment_name(HISTORY.timeline._replace(counter=9), 1) + names.PART
     (tmp_path / other).write_bytes(b"x")
-    parts = Parts(DirectoryBackend(DISK, str(tmp_path), b"12345678"), LogDescription(HISTORY, HISTORY.base))
+    parts = PartWriter(
+        DirectoryBackend(DISK, str(tmp_path), b"12345678"), LogDescription(HISTORY, HISTORY.base)
+    )
     parts.resume()
     assert (tmp_path / other).read_bytes() == b"x" and parts.last == HISTORY.base
 
@@ -300,8 +303,10 @@ def test_data_after_a_failed_fsync_is_written_again() -> None:
         frames.append(frame.encode(Kind.DATA, end.index + 1, 1, number + 1, end.chain, [row]))
         end = frames[-1].header.end
 
-    def resumed() -> Parts:
-        parts = Parts(DirectoryBackend(disk, "/archive", b"12345678"), LogDescription(HISTORY, HISTORY.base))
+    def resumed() -> PartWriter:
+        parts = PartWriter(
+            DirectoryBackend(disk, "/archive", b"12345678"), LogDescription(HISTORY, HISTORY.base)
+        )
         parts.resume()
         return parts
 
@@ -329,10 +334,10 @@ def test_a_store_gets_bounded_parts() -> None:
         frames.append(frame.encode(kind, end.index + 1, 1, number, end.chain, [body]))
         end = frames[-1].header.end
 
-    def resumed() -> Parts:
+    def resumed() -> PartWriter:
         target = DirectoryBackend(disk, "/archive", b"12345678")
         target.capabilities = target.capabilities._replace(append=False)
-        parts = Parts(target, LogDescription(HISTORY, HISTORY.base))
+        parts = PartWriter(target, LogDescription(HISTORY, HISTORY.base))
         parts.resume()
         return parts
 
@@ -394,8 +399,8 @@ def test_a_half_copied_segment_is_not_the_end_of_the_archive(
     frames = frames_of_log(sealed + 21)
     write_history(DISK, str(tmp_path), HISTORY)
 
-    def resumed() -> Parts:
-        parts = Parts(
+    def resumed() -> PartWriter:
+        parts = PartWriter(
             DirectoryBackend(DISK, str(tmp_path), b"12345678"), LogDescription(HISTORY, HISTORY.base)
         )
         parts.resume()
@@ -414,13 +419,13 @@ def interleave(files: Any, target: Backend, random: Random, count: int) -> None:
     """Two receivers write the same log to one place, each as fast as it likes, and are killed now and then.
     Whatever one of them has written is there from then on."""
     frames, written = frames_of_log(count), 0
-    receivers: list[Parts | None] = [None, None]
+    receivers: list[PartWriter | None] = [None, None]
     for _ in range(3000):
         number = random.randrange(2)
         try:
             parts = receivers[number]
             if parts is None or random.random() < 0.1:
-                parts = receivers[number] = Parts(target, LogDescription(HISTORY, HISTORY.base))
+                parts = receivers[number] = PartWriter(target, LogDescription(HISTORY, HISTORY.base))
                 parts.resume()
             begin = parts.last.index
             parts.accept(frames[begin : begin + random.randrange(1, 4)])
