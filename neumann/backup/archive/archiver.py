@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -28,6 +27,7 @@ from typing import Any, NamedTuple, Protocol
 
 from neumann.backup.archive.command import ArchiveCommand
 from neumann.backup.archive.sender import SEE_LOG, Failure, Sender, Settings, Upload
+from neumann.backup.archive.sent_files import SentFiles
 from neumann.env.files import read_file, write_durable
 from neumann.env.interfaces import Env
 from neumann.errors import NeumannError
@@ -36,12 +36,10 @@ from neumann.format import names
 from neumann.format.history import History
 from neumann.format.manifest import Archiving
 from neumann.format.names import Paths
-from neumann.format.node_files import decode_note, encode_note
 from neumann.format.special import Archived, Break
 from neumann.storage.wal.segment import SegmentInfo
 
 _log = logging.getLogger(__name__)
-_DIGEST = "sha256:"
 _RETRY_S = 1.0
 """No backoff: every second of it would add to the data loss after an outage."""
 _PROPOSE_RETRY_S = 1.0
@@ -162,11 +160,6 @@ def is_held(history: History, archiving: Archiving) -> bool:
     return archiving == Archiving() and history.records[0].base_index > 0
 
 
-def _digest(command: str) -> str:
-    """Identifies a command in raft/archived."""
-    return _DIGEST + hashlib.sha256(command.encode(errors="surrogatepass")).hexdigest()
-
-
 class Archiver:
     """Archives a node's log while that node is the leader.
 
@@ -179,23 +172,26 @@ class Archiver:
         self.has_history = False
         """Whether the archive has the history of this timeline, so that segments can follow."""
         self.given_up_through = 0
-        """The last entry that no archive will have (`_break`)."""
+        """The last index of the newest gap that this node has declared."""
 
         self._env = env
         self._paths = paths
         self._log = log
         self._command = ArchiveCommand(env, paths, log.run_blocking)
         self._upload = Upload(log.upload)
+        self._sent_files = SentFiles(env.disk, paths.archived)
 
         self._wakened = asyncio.Event()
         self._pushed_through = 0
         """The last index that this node has archived. Its `archived` entry may not be committed yet."""
-        self._is_released = False
+        self._is_confirmed = False
         """Whether an operator has allowed this cloned cluster to archive; see `begin`."""
         self._is_retry_due = False
         """Whether the next attempt skips the delay after a failure."""
         self._resumed_ns: int | None = None
-        self._hide_noted_command()
+        """The monotonic time at which archiving last recovered from failures, or skipped a gap."""
+
+        self._sent_files.hide_command()
 
     def has_resumed_within(self, seconds: float) -> bool:
         """Return whether archiving works, but recovered from failures or skipped a gap within `seconds`."""
@@ -206,14 +202,14 @@ class Archiver:
     @property
     def is_held(self) -> bool:
         """Whether nothing is archived here until `begin` is called."""
-        return not self._is_released and is_held(self._log.history(), self._log.archiving())
+        return not self._is_confirmed and is_held(self._log.history(), self._log.archiving())
 
     def begin(self) -> None:
         """Let a cloned cluster archive, because an operator has confirmed that the archive is its own.
 
         The confirmation becomes durable when the log records that archiving is on.
         """
-        self._is_released = True
+        self._is_confirmed = True
         self.wake()
 
     def wake(self) -> None:
@@ -238,7 +234,7 @@ class Archiver:
         through = self._log.archiving().through
         waiting = self._log.sealed_segments(through)
         if waiting:
-            await self._break(through + 1, waiting[-1].last_index, reason[:_REASON_CHARS_MAX])
+            await self._declare_gap(through + 1, waiting[-1].last_index, reason[:_REASON_CHARS_MAX])
             self.wake()
 
     async def run(self) -> None:
@@ -249,10 +245,10 @@ class Archiver:
         self.status.failures_in_a_row = 0
         is_history_due = self._is_history_due()
         if not is_history_due:
-            self._lay_out_history()
+            self._try_write_history()
 
         # The last entry that this node had already dropped when it switched archiving on.
-        dropped = 0
+        dropped_through = 0
         while True:
             self.has_history = not is_history_due
             self._wakened.clear()
@@ -262,12 +258,12 @@ class Archiver:
 
             # Each pass takes the first step that is due, so a step that failed is repeated.
             if not self._log.archiving().on:
-                dropped = self._log.first_retained_index() - 1
-                await self._begin(dropped)
+                dropped_through = self._log.first_retained_index() - 1
+                await self._switch_on(dropped_through)
             elif is_history_due:
                 is_history_due = not await self._push_history()
-            elif self._log.archiving().through < dropped:
-                await self._propose(dropped)
+            elif self._log.archiving().through < dropped_through:
+                await self._record_progress(dropped_through)
             elif not await self._push_oldest():
                 await self._wakened.wait()
 
@@ -289,7 +285,7 @@ class Archiver:
             self._count_failure(name, failure)
         return failure is None
 
-    async def _begin(self, dropped: int) -> None:
+    async def _switch_on(self, dropped_through: int) -> None:
         """Take the next step to switch archiving on, given the last entry that this node has dropped.
 
         Entries that were dropped while archiving was switched off are first recorded as a gap, so that they
@@ -298,11 +294,12 @@ class Archiver:
         Entries that were dropped before it was ever on are not a gap. `run` skips them only after it has sent
         the history file, because any recorded progress would make that file look archived too.
         """
-        through, base_index = self._log.archiving().through, self._log.history().base.index
-        if base_index < through < dropped:
-            await self._break(through + 1, dropped, "archiving was off, and the log is gone")
+        through = self._log.archiving().through
+        base_index = self._log.history().base.index
+        if base_index < through < dropped_through:
+            await self._declare_gap(through + 1, dropped_through, "archiving was off, and the log is gone")
         else:
-            await self._propose(max(through, base_index))
+            await self._record_progress(max(through, base_index))
 
     def _is_history_due(self) -> bool:
         """Return whether to send the history file: archiving is off, or has no segment of this timeline.
@@ -322,8 +319,8 @@ class Archiver:
             write_durable(self._env.disk, path, data)
         return path
 
-    def _lay_out_history(self) -> None:
-        """Write the history file for an operator, who may need it to start an archive. Failure is harmless."""
+    def _try_write_history(self) -> None:
+        """Write the history file, which an operator may need to start an archive. Nothing waits for it."""
         try:
             self._write_history()
         except (NeumannError, OSError) as error:
@@ -335,12 +332,12 @@ class Archiver:
         try:
             path = self._write_history()
         except (NeumannError, OSError) as error:
-            await self._failed(name, Failure("disk", str(error)))
+            await self._wait_after_failure(name, Failure("disk", str(error)))
             return False
 
         if not await self._push(path, name):
             return False
-        self._note(name)
+        self._note_if_needed(name)
         return True
 
     async def _push_oldest(self) -> bool:
@@ -348,60 +345,67 @@ class Archiver:
         through = self._log.archiving().through
         if self._pushed_through > through:
             # The file was sent, but its `Archived` entry was not committed.
-            await self._propose(self._pushed_through)
+            await self._record_progress(self._pushed_through)
             return True
 
         waiting = self._log.sealed_segments(through)
-        begin = waiting[0].first_index if waiting else self._log.first_retained_index()
-        if begin > through + 1:
-            await self._fill(through + 1, begin - 1)
+        first_available = waiting[0].first_index if waiting else self._log.first_retained_index()
+        if first_available > through + 1:
+            await self._fill_from_peers(through + 1, first_available - 1)
             return True
         if not waiting:
             return False
-        oldest = waiting[0]
+
+        await self._push_segment(waiting[0])
+        return True
+
+    async def _push_segment(self, segment: SegmentInfo) -> None:
+        """Verify and archive a segment, and record that. After a failure, wait for the next attempt."""
         try:
-            await self._log.verify_or_repair(oldest.path)
-            is_done = await self._push(oldest.path, oldest.name)
+            await self._log.verify_or_repair(segment.path)
+            is_done = await self._push(segment.path, segment.name)
             # If the segment is intact now, it was intact while the command read it. If not, the command must
             # read it again.
             if is_done and not self._sender().verifies_bytes:
-                is_done = await self._log.verify_or_repair(oldest.path)
+                is_done = await self._log.verify_or_repair(segment.path)
         except (NeumannError, OSError) as error:
-            await self._failed(oldest.name, Failure("damaged", str(error)))
-            return True
-        if is_done:
-            self._note(oldest.name)
-            self._pushed_through = oldest.last_index
-            await self._propose(oldest.last_index)
-        return True
+            await self._wait_after_failure(segment.name, Failure("damaged", str(error)))
+            return
 
-    async def _fill(self, first: int, last: int) -> None:
+        if is_done:
+            self._note_if_needed(segment.name)
+            self._pushed_through = segment.last_index
+            await self._record_progress(segment.last_index)
+
+    async def _fill_from_peers(self, first: int, last: int) -> None:
         """Handle entries that this log no longer has: archive them from a peer, or declare them lost."""
         name = names.segment_name(self._log.history().timeline, first)
         try:
             search = await self._log.search_peers(first, last)
         except (NeumannError, OSError) as error:
             text = f"a peer has it, and it could not be fetched: {error}"
-            await self._failed(name, Failure("missing", text))
+            await self._wait_after_failure(name, Failure("missing", text))
             return
 
         if search.path:
             if await self._push(search.path, search.name):
-                self._note(search.name)
+                self._note_if_needed(search.name)
                 self._pushed_through = search.last_index
                 self._env.disk.unlink(search.path)
-                await self._propose(search.last_index)
+                await self._record_progress(search.last_index)
         elif search.silent:
             where = f"and {', '.join(search.silent)} did not report whether they have them"
             text = f"entries {first}..{last} are neither archived nor in the log here, {where}"
-            await self._failed(name, Failure("missing", text))
+            await self._wait_after_failure(name, Failure("missing", text))
         else:
-            await self._break(first, search.gone_through, "no voter has them any more")
+            await self._declare_gap(first, search.gone_through, "no voter has them any more")
 
-    async def _break(self, first: int, last: int, reason: str) -> None:
+    async def _declare_gap(self, first: int, last: int, reason: str) -> None:
         """Commit that the entries first..last will never be archived, and take a snapshot after them."""
-        before, self.given_up_through = self.given_up_through, last  # a waiting caller sees this first
-        if await self._say(Break(first, last, reason)):
+        # Set before the commit, so that a caller that waits for these entries sees that they were given up.
+        before = self.given_up_through
+        self.given_up_through = last
+        if await self._try_commit(Break(first, last, reason)):
             self._resumed_ns = self._env.clock.monotonic_ns()
             self._log.force_snapshot()
         else:
@@ -410,7 +414,7 @@ class Archiver:
     async def _push(self, path: str, name: str) -> bool:
         """Archive one file. After a failure, wait for the next attempt and return False."""
         if (failure := await self._attempt(path, name)) is not None:
-            await self._failed(name, failure)
+            await self._wait_after_failure(name, failure)
         return failure is None
 
     def _sender(self) -> Sender:
@@ -419,77 +423,57 @@ class Archiver:
 
     async def _attempt(self, path: str, name: str) -> Failure | None:
         """Send a file once, unless it is noted as sent. Return the failure, or None if it is archived."""
-        settings, sender = self._log.settings(), self._sender()
-        if not sender.is_idempotent and name in self._read_note(settings.destination):
+        settings = self._log.settings()
+        sender = self._sender()
+        if not sender.is_idempotent and name in self._sent_files.read(settings.destination):
             return None
         if (failure := await sender.send(settings, path, name)) is not None:
             return failure
-        status = self.status
-        if status.failures_in_a_row:
-            _log.warning("archiving works again: %s, after %d failures", name, status.failures_in_a_row)
-            self._resumed_ns = self._env.clock.monotonic_ns()
-        status.failures_in_a_row = 0
-        status.files_total += 1
-        status.last_success_ns = self._env.clock.wall_ns()
-        status.last_file = name
-        status.last_error = status.remedy = ""
+        self._count_success(name)
         return None
 
-    def _read_note(self, command: str) -> list[str]:
-        """The files that this command has archived, but whose `archived` entry may not be committed yet."""
-        lines = self._note_lines()
-        return lines[1:] if lines and lines[0] in (_digest(command), command) else []
-
-    def _note_lines(self) -> list[str]:
-        try:
-            return decode_note(read_file(self._env.disk, self._paths.archived), self._paths.archived)
-        except (NeumannError, OSError):
-            return []
-
-    def _write_note(self, lines: list[str]) -> None:
-        """Without disk space for the note, archiving continues: it frees space."""
-        with contextlib.suppress(NeumannError, OSError):
-            write_durable(self._env.disk, self._paths.archived, encode_note(lines))
-
-    def _hide_noted_command(self) -> None:
-        """Earlier releases noted the command itself, which may contain a password."""
-        lines = self._note_lines()
-        if lines and not lines[0].startswith(_DIGEST):
-            self._write_note([_digest(lines[0]), *lines[1:]])
-
-    def _note(self, name: str) -> None:
+    def _note_if_needed(self, name: str) -> None:
         if not self._sender().is_idempotent:
             self.note(name, self._log.settings().destination)
 
     def note(self, name: str, destination: str) -> None:
         """Note in raft/archived that a file was sent to `destination`, a command or a repository."""
-        noted, history = self._read_note(destination), names.history_name(self._log.history().timeline)
-        if name not in noted:
-            self._write_note([_digest(destination), *(one for one in noted if one == history), name])
+        self._sent_files.add(name, destination, self._log.history().timeline)
 
     def may_have_archived(self, name: str, destination: str) -> bool:
         """Return whether raft/archived lists this file for `destination`, or cannot be read."""
-        is_unreadable = not self._note_lines() and self._env.disk.exists(self._paths.archived)
-        return is_unreadable or name in self._read_note(destination)
+        return self._sent_files.is_unreadable() or name in self._sent_files.read(destination)
+
+    def _count_success(self, name: str) -> None:
+        status = self.status
+        if status.failures_in_a_row:
+            _log.warning("archiving works again: %s, after %d failures", name, status.failures_in_a_row)
+            self._resumed_ns = self._env.clock.monotonic_ns()
+
+        status.failures_in_a_row = 0
+        status.files_total += 1
+        status.last_success_ns = self._env.clock.wall_ns()
+        status.last_file = name
+        status.last_error = status.remedy = ""
 
     def _count_failure(self, name: str, failure: Failure) -> None:
-        """Record a failure in the status. Log a new error at once, and a repeated one at doubling intervals."""
+        """Count a failure. Log a new error at once, and a repeated one at doubling intervals."""
         self.status.failures_in_a_row += 1
         self.status.failures[failure.reason] += 1
         self.status.last_failure_ns = self._env.clock.wall_ns()
         self.status.remedy = failure.remedy
-        before, self.status.last_error = (
-            self.status.last_error,
-            f"{name}: {failure.reason}: {failure.message}",
-        )
+        previous_error = self.status.last_error
+        self.status.last_error = f"{name}: {failure.reason}: {failure.message}"
+
         count = self.status.failures_in_a_row
-        if count & (count - 1) == 0 or before != self.status.last_error:
+        is_power_of_two = count & (count - 1) == 0
+        if is_power_of_two or previous_error != self.status.last_error:
             text = self.status.last_error.removesuffix(SEE_LOG)
             text += f": {failure.private}" if failure.private else ""
             text += f"; {failure.remedy}" if failure.remedy else ""
             _log.warning("archiving fails, and is tried again (failure %d): %s", count, text)
 
-    async def _failed(self, name: str, failure: Failure) -> None:
+    async def _wait_after_failure(self, name: str, failure: Failure) -> None:
         """Count a failure and wait. An operator's request or a change of the settings ends the wait."""
         self._count_failure(name, failure)
 
@@ -501,11 +485,11 @@ class Archiver:
                     await self._wakened.wait()
         self._is_retry_due = False
 
-    async def _propose(self, through: int) -> None:
+    async def _record_progress(self, through: int) -> None:
         """Try to commit that everything up to the index `through` is archived."""
-        await self._say(Archived(through))
+        await self._try_commit(Archived(through))
 
-    async def _say(self, entry: Archived | Break) -> bool:
+    async def _try_commit(self, entry: Archived | Break) -> bool:
         """Propose the entry, and return whether it was committed. After a failure, pause before the retry."""
         try:
             await self._log.propose(entry)

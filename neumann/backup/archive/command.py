@@ -36,6 +36,7 @@ from neumann.storage.wal.segment_file import intact_frames
 _log = logging.getLogger("neumann.backup.archive.archiver")  # one name for all messages about archiving
 _PLACEHOLDER = re.compile("%([pf%])")
 _FETCHED = f"{names.SCRATCH}/archived-copy"
+"""Where an archived file is copied for comparison, relative to the data directory."""
 
 
 class ArchiveCommand:
@@ -50,12 +51,12 @@ class ArchiveCommand:
         self._env = env
         self._paths = paths
         self._run_blocking = run_blocking
-        self._unchecked = ""
+        self._last_unchecked = ""
         """The last archived file that could not be fetched, so that retries do not repeat the warning."""
 
     async def send(self, settings: Settings, path: str, name: str) -> Failure | None:
         """Run the command for one file. Cancelling this kills the command's process group."""
-        path = self._one_word(path)
+        path = self._shell_safe_path(path)
         if names.parse_history(name) is None:
             for destination in copy_command.destinations(settings.command):
                 archived = substitute(destination, path, name)
@@ -67,17 +68,16 @@ class ArchiveCommand:
         if end.reason == "ok":
             return None
 
-        other = await self._find_other(settings, path, name)
-        if other is not None:
-            problem = "the archive has a different file with this name: move it away"
-            return Failure(end.reason, problem + SEE_LOG, other) if other else None
-        if end.reason == "timeout":
-            return _timed_out(end)
-        problem = f"exit status {end.status}"
-        private = end.stderr_tail.splitlines()[-1] if end.stderr_tail else ""
-        if private in ("", problem):
-            return Failure(end.reason, problem)
-        return Failure(end.reason, problem + SEE_LOG, private)
+        # The command may have refused to overwrite a file, which is fine if that has the same bytes.
+        guarded = copy_command.guarded_destination(settings.command)
+        if guarded is not None:
+            destination = substitute(guarded, path, name)
+            if await self._succeeds(f"test -f {destination} && cmp -s {path} {destination}", settings):
+                return None
+            if await self._succeeds(f"test -f {destination}", settings):
+                problem = "the archive has a different file with this name: move it away"
+                return Failure(end.reason, problem + SEE_LOG, private=destination)
+        return _failure_of(end)
 
     async def _check_overwrite(self, archived: str, path: str, timeout_s: float) -> Failure | None:
         """Return why the segment at `path` must not replace the file `archived` now, or None if it may.
@@ -85,7 +85,8 @@ class ArchiveCommand:
         A file that cannot be fetched may be replaced: it may be a damaged copy, or this disk may be full, and
         then only archiving frees space.
         """
-        disk, fetched = self._env.disk, f"{self._paths.root}/{_FETCHED}"
+        disk = self._env.disk
+        fetched = f"{self._paths.root}/{_FETCHED}"
         try:
             end = await self._fetch(archived, timeout_s)
             if end.reason == "timeout":  # on a mount that hangs, the command would hang too
@@ -93,19 +94,21 @@ class ArchiveCommand:
             if end.reason == "ok" and await self._run_blocking(partial(self._contradicts, fetched, path)):
                 problem = "the archive has a different log under this name, which is not overwritten"
                 remedy = rollback_remedy(["--wal-dir", "ARCHIVE"], OWN_ARCHIVE)
-                return Failure("exit", problem + SEE_LOG, archived, remedy)
-            why = "" if end.reason == "ok" else end.stderr_tail  # it is empty if there is no such file
+                return Failure("exit", problem + SEE_LOG, private=archived, remedy=remedy)
+            fetch_error = "" if end.reason == "ok" else end.stderr_tail  # empty if there is no such file
         except Corrupt as error:
             return Failure("damaged", str(error))
         except (NeumannError, OSError) as error:
-            why = str(error)
+            fetch_error = str(error)
         finally:
             with contextlib.suppress(NeumannError, OSError):  # the next fetch replaces a leftover
                 disk.unlink(fetched)
 
-        if why and archived != self._unchecked:
-            self._unchecked = archived
-            _log.warning("%s cannot be checked, and archive_command may overwrite it: %s", archived, why)
+        if fetch_error and archived != self._last_unchecked:
+            self._last_unchecked = archived
+            _log.warning(
+                "%s cannot be checked, and archive_command may overwrite it: %s", archived, fetch_error
+            )
         return None
 
     async def _fetch(self, archived: str, timeout_s: float) -> CommandEnd:
@@ -131,7 +134,7 @@ class ArchiveCommand:
             raise Corrupt(f"{path} has become corrupt since it was verified")
         return True
 
-    def _one_word(self, path: str) -> str:
+    def _shell_safe_path(self, path: str) -> str:
         """Return a form of `path` that can replace %p without quotes.
 
         A shell would split a path with a space, or interpret special characters in it. Such a path is made
@@ -139,19 +142,9 @@ class ArchiveCommand:
         """
         return path if PLAIN_PATH.fullmatch(path) else path.removeprefix(f"{self._paths.root}/")
 
-    async def _find_other(self, settings: Settings, path: str, name: str) -> str | None:
-        """The file that made the command refuse this one; "" if it has the same bytes. None if there is none,
-        or if the command does not say where it would be."""
-        guarded = copy_command.guarded_destination(settings.command)
-        if guarded is None:
-            return None
-        destination = substitute(guarded, path, name)
-        compare = f"test -f {destination} && cmp -s {path} {destination}"
-        for command, conflict in ((compare, ""), (f"test -f {destination}", destination)):
-            end = await self._env.run_command(command, self._paths.root, settings.timeout_s)
-            if end.reason == "ok":
-                return conflict
-        return None
+    async def _succeeds(self, command: str, settings: Settings) -> bool:
+        end = await self._env.run_command(command, self._paths.root, settings.timeout_s)
+        return end.reason == "ok"
 
 
 def substitute(command: str, path: str, name: str) -> str:
@@ -161,6 +154,18 @@ def substitute(command: str, path: str, name: str) -> str:
     """
     values = {"p": path, "f": name, "%": "%"}
     return _PLACEHOLDER.sub(lambda match: values[match[1]], command)
+
+
+def _failure_of(end: CommandEnd) -> Failure:
+    """Describe a failed command. Its last line of stderr is only logged, because it may quote the command."""
+    if end.reason == "timeout":
+        return _timed_out(end)
+
+    problem = f"exit status {end.status}"
+    last_line = end.stderr_tail.splitlines()[-1] if end.stderr_tail else ""
+    if last_line in ("", problem):
+        return Failure(end.reason, problem)
+    return Failure(end.reason, problem + SEE_LOG, private=last_line)
 
 
 def _timed_out(end: CommandEnd) -> Failure:

@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol
 from neumann.errors import NeumannError
 
 SEE_LOG = "; see the leader's log"
+"""Ends the message of a `Failure` whose details are only logged."""
 
 
 class Settings(NamedTuple):
