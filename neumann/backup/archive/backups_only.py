@@ -26,7 +26,7 @@ def is_on(listed: Collection[str]) -> bool:
 def has_archive(listed: Collection[str]) -> bool:
     """Return whether these names in wal/ include a log file or a history file."""
     return any(
-        names.parse_history(one) or names.parse_segment(one) or names.parse_part(one) for one in listed
+        names.parse_history(name) or names.parse_segment(name) or names.parse_part(name) for name in listed
     )
 
 
@@ -38,5 +38,6 @@ def start(repository: Backend, history: History) -> None:
 
 def end(backend: Backend, folder: str = "") -> None:
     """Remove the marker after a history file was written, so that losing the log cannot revive the mode."""
-    if MARKER in backend.list(folder, after=MARKER[:-1], limit=1):  # an archiver may be unable to delete
+    # Look first, because an archiver may be unable to delete. The listing starts just before the name.
+    if MARKER in backend.list(folder, after=MARKER[:-1], limit=1):
         backend.remove(posixpath.join(folder, MARKER))

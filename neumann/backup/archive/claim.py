@@ -32,7 +32,7 @@ from neumann.storage.wal.segment_file import intact_frames
 _OWNER = f"{names.CLAIM}/{names.CLAIM_OWNER}"
 _USED = f"{names.CLAIM}/{names.CLAIM_USED}"
 _TRACES_OF_BACKUPS = (names.SNAPSHOTS, names.TABLES, "records/backup")
-"""A backup that an operator takes or copies does not create `used`."""
+"""The folders that show a backup. One that an operator takes or copies does not create `used`."""
 
 
 def read(backend: Backend) -> Claim | None:

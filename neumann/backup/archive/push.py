@@ -49,7 +49,7 @@ class PushResult(NamedTuple):
     did: str
 
 
-class _File(NamedTuple):
+class _VerifiedFile(NamedTuple):
     """A verified file that is to be archived.
 
     Attributes:
@@ -66,7 +66,6 @@ class _File(NamedTuple):
     history: History | None
     history_path: str = ""
     scan: SegmentScan | None = None
-    """Only a sealed segment has one."""
 
 
 def push(
@@ -89,8 +88,8 @@ def push(
         WrongHistory: `target` belongs to another cluster.
         Unavailable: The copy failed, and may be retried.
     """
-    file = _read(source, path)
-    result = _archive(file, target, create)
+    file = _read_verified(source, path)
+    result = _archive(file, target, create=create)
     if on_segment is not None and file.scan is not None:
         on_segment(file.scan)
     return result
@@ -108,9 +107,9 @@ def push_to(
     target = backends.archive(location, key_file, is_new=is_history)
 
     if (begin or create) and target.capabilities.directories and not target.exists(""):
-        file = _read(backends.disk, path)
+        file = _read_verified(backends.disk, path)
         if file.history is None or not (create or ownership.may_add(file.history, ())):
-            raise _missing_history(location, file)
+            raise _missing_history_error(location, file)
         target.make_directory()
 
     target.probe(repair=True)
@@ -121,10 +120,10 @@ def push_to(
 
 def push_bytes(name: str, data: bytes, target: Backend) -> PushResult:
     """Archive `data` under `name`, with the same checks as `push`."""
-    return _archive(_examine(name, data, name), target, False)
+    return _archive(_verify(name, data, path=name), target, create=False)
 
 
-def _archive(file: _File, target: Backend, create: bool) -> PushResult:
+def _archive(file: _VerifiedFile, target: Backend, *, create: bool) -> PushResult:
     """Store a verified file if `target` accepts it, and translate the writer's errors for the operator."""
     if create and file.history is None:
         raise BadInput(
@@ -139,19 +138,19 @@ def _archive(file: _File, target: Backend, create: bool) -> PushResult:
         else:
             is_accepted = writer.accepts_history(target, file.history, create=create)
         if not is_accepted:
-            raise _missing_history(target.location, file)
+            raise _missing_history_error(target.location, file)
 
         did = writer.put(target, file.name, file.data)
         if file.history is not None:
             backups_only.end(target)
     except writer.OtherBytes as other:
-        raise _other_bytes(target.location, file, other.stored) from None
+        raise _other_bytes_error(target.location, file, other.stored) from None
     except OSError as error:
-        raise _failed(f"{target.location}/{file.name}", error) from error
+        raise _copy_error(f"{target.location}/{file.name}", error) from error
     return PushResult(file.name, len(file.data), did)
 
 
-def _read(disk: Files, path: str) -> _File:
+def _read_verified(disk: Files, path: str) -> _VerifiedFile:
     name = posixpath.basename(path)
     if not (names.parse_segment(name) or names.parse_history(name) or names.is_tail_name(name)):
         raise BadInput(
@@ -163,11 +162,11 @@ def _read(disk: Files, path: str) -> _File:
     except FileNotFoundError as error:
         raise NotFound(f"{path} does not exist") from error
 
-    file = _examine(name, data, path)
+    file = _verify(name, data, path)
     return file._replace(history_path=_find_history(disk, file))
 
 
-def _find_history(disk: Files, file: _File) -> str:
+def _find_history(disk: Files, file: _VerifiedFile) -> str:
     """Return the local path of the history file of this file's timeline, or "" if there is none."""
     if file.history is not None:
         return file.path
@@ -180,47 +179,60 @@ def _find_history(disk: Files, file: _File) -> str:
     return next((path for path in candidates if disk.exists(path)), "")
 
 
-def _examine(name: str, data: bytes, path: str) -> _File:
+def _verify(name: str, data: bytes, path: str) -> _VerifiedFile:
     """Verify every byte of a file that is to be archived as `name`. Errors refer to it as `path`."""
-    segment, timeline = names.parse_segment(name), names.parse_history(name)
-    if timeline is not None:
-        history = history_format.decode(data, path)
-        if history.timeline != timeline or history_format.encode(history) != data:
-            raise Corrupt(f"{path}: is the history of {history.timeline}, or has trailing bytes")
-        return _File(path, name, data, history.cluster_id, timeline, history)
+    if names.parse_history(name) is not None:
+        return _verify_history(name, data, path)
     if names.is_tail_name(name):
-        intact = intact_frames(data, path)
-        header = intact.header
-        if intact.bytes != len(data) or name != names.tail_name(
-            header.timeline, header.first_index, intact.last.index
-        ):
-            raise Corrupt(f"{path}: does not hold exactly the entries that its name says")
-        return _File(path, name, data, header.cluster_id, header.timeline, None)
-    read = scan_segment(data, path, bodies=True)
-    if read.end is End.OPEN:
+        return _verify_part(name, data, path)
+    return _verify_segment(name, data, path)
+
+
+def _verify_history(name: str, data: bytes, path: str) -> _VerifiedFile:
+    history = history_format.decode(data, path)
+    if history.timeline != names.parse_history(name) or history_format.encode(history) != data:
+        raise Corrupt(f"{path}: is the history of {history.timeline}, or has trailing bytes")
+    return _VerifiedFile(path, name, data, history.cluster_id, history.timeline, history)
+
+
+def _verify_part(name: str, data: bytes, path: str) -> _VerifiedFile:
+    """Verify the part that a node archives at shutdown, whose name has its first and last index."""
+    intact = intact_frames(data, path)
+    header = intact.header
+    expected_name = names.tail_name(header.timeline, header.first_index, intact.last.index)
+    if intact.bytes != len(data) or name != expected_name:
+        raise Corrupt(f"{path}: does not hold exactly the entries that its name says")
+    return _VerifiedFile(path, name, data, header.cluster_id, header.timeline, history=None)
+
+
+def _verify_segment(name: str, data: bytes, path: str) -> _VerifiedFile:
+    scan = scan_segment(data, path, bodies=True)
+    if scan.end is End.OPEN:
         raise RefusedByState(
-            f"{read.corruption}; its entries may not be committed",
+            f"{scan.corruption}; its entries may not be committed",
             remedy="push only sealed segments",
             detail={"reason": "open"},
         )
-    if read.end is End.BROKEN:
-        raise Corrupt(read.corruption, remedy="neumann-admin verify-checksums on that node")
-    if (read.header.timeline, read.header.first_index) != segment:
+    if scan.end is End.BROKEN:
+        raise Corrupt(scan.corruption, remedy="neumann-admin verify-checksums on that node")
+    if (scan.header.timeline, scan.header.first_index) != names.parse_segment(name):
         raise Corrupt(f"{path}: is a segment of another name", detail={"reason": "name"})
-    return _File(path, name, data, read.header.cluster_id, read.header.timeline, None, scan=read)
+    return _VerifiedFile(
+        path, name, data, scan.header.cluster_id, scan.header.timeline, history=None, scan=scan
+    )
 
 
-def _missing_history(directory: str, file: _File) -> RefusedByState:
+# --- errors --------------------------------------------------------------------------------------
+
+
+def _missing_history_error(directory: str, file: _VerifiedFile) -> RefusedByState:
     path = file.history_path or f"DATA_DIR/raft/{names.history_name(file.timeline)}"
     hint = "" if file.history_path else ", with the data directory of the node that leads"
     command = admin_command("wal-push", "--create", path, directory)
     return ownership.not_mounted(directory, file.timeline, command + hint)
 
 
-# --- refusals ------------------------------------------------------------------------------------
-
-
-def _other_bytes(archive: str, file: _File, old: bytes) -> NeumannError:
+def _other_bytes_error(archive: str, file: _VerifiedFile, old: bytes) -> NeumannError:
     """Build the error for an archived file that has the name of `file`, but the content `old`.
 
     It is either corrupt, or from a second log of the timeline. Raises WrongHistory if it is another
@@ -228,36 +240,39 @@ def _other_bytes(archive: str, file: _File, old: bytes) -> NeumannError:
     """
     path = f"{archive}/{file.name}"
     remedy = "verify-checksums on each node tells which one is right; nothing is overwritten"
-    what = f"{path} is there with other bytes ({len(old)}, and {len(file.data)} are to be archived)"
+    mismatch = f"{path} is there with other bytes ({len(old)}, and {len(file.data)} are to be archived)"
 
     if file.history is None:
         try:
-            read = scan_segment(old, path, bodies=True)
+            scan = scan_segment(old, path, bodies=True)
         except (Corrupt, FormatTooNew) as error:
-            return _corrupt_file(what, error.message)
-        ownership.require_own(path, [read.header.cluster_id], file.cluster_id)
-        if read.end is not End.SEALED and not has_other_log(old, file.data):
-            return _corrupt_file(what, read.corruption)
+            return _corrupt_file_error(mismatch, error.message)
+        ownership.require_own(path, [scan.header.cluster_id], file.cluster_id)
+        if scan.end is not End.SEALED and not has_other_log(old, file.data):
+            return _corrupt_file_error(mismatch, scan.corruption)
         remedy = rollback_remedy(["--wal-dir", archive], OWN_ARCHIVE)
 
     return RefusedByState(
-        f"{what}; they differ from byte {_first_difference(old, file.data)} on: two logs of one timeline",
+        f"{mismatch}; they differ from byte {_first_difference(old, file.data)} on: two logs of one timeline",
         remedy=remedy,
         detail={"reason": "two_logs"},
     )
 
 
-def _corrupt_file(what: str, corruption: str) -> RefusedByState:
+def _corrupt_file_error(mismatch: str, corruption: str) -> RefusedByState:
     remedy = "move it away, and the next attempt archives the file"
-    return RefusedByState(f"{what}; it is corrupt: {corruption}", remedy=remedy, detail={"reason": "corrupt"})
+    return RefusedByState(
+        f"{mismatch}; it is corrupt: {corruption}", remedy=remedy, detail={"reason": "corrupt"}
+    )
 
 
 def _first_difference(one: bytes, other: bytes) -> int:
     """Return the length of the common prefix, by binary search."""
-    return bisect_left(range(min(len(one), len(other))), True, key=lambda n: one[: n + 1] != other[: n + 1])
+    offsets = range(min(len(one), len(other)))
+    return bisect_left(offsets, x=True, key=lambda offset: one[: offset + 1] != other[: offset + 1])
 
 
-def _failed(path: str, error: OSError) -> NeumannError:
+def _copy_error(path: str, error: OSError) -> NeumannError:
     text = f"{path} could not be archived: {error.strerror or error}"
     if error.errno in FULL:
         return repository_full(text)

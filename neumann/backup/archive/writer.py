@@ -57,29 +57,29 @@ def put(backend: Backend, key: str, data: bytes, *, repairs: bool = False) -> st
     sealed segment, which then also replaces anything that is not an intact segment of that name. Raises
     OtherBytes for any other existing file.
     """
-    old = None if repairs else backend.read(key)  # a leader's segment is nearly always new
+    existing = None if repairs else backend.read(key)  # a leader's segment is nearly always new
     try:
-        if old is None:
+        if existing is None:
             backend.create(key, data)
             return "copied"
     except FileExistsError:
         if not repairs:  # another push of the same file was faster
             return put(backend, key, data)
-        old = read_intact(backend, key)
+        existing = read_intact(backend, key)
 
     # The name is taken. From here on, None means that the file is not an intact segment.
-    if old is not None and old.data == data and backend.sync(key):
+    if existing is not None and existing.data == data and backend.sync(key):
         return "there"
-    if old is not None and not data.startswith(old.data):
-        raise OtherBytes(old.data)
+    if existing is not None and not data.startswith(existing.data):
+        raise OtherBytes(existing.data)
 
     # The stored file is corrupt, incomplete, or could not be synced.
-    if old is None or repairs:
+    if existing is None or repairs:
         backend.write(key, data)
         return "replaced"
     try:
-        backend.replace(key, data, old)
-    except FileExistsError:
+        backend.replace(key, data, existing)
+    except FileExistsError:  # it has changed since it was read
         return put(backend, key, data)
     return "replaced"
 
@@ -93,8 +93,8 @@ def read_intact(backend: Backend, key: str) -> Stored | None:
     except Corrupt:
         return None
 
-    is_named = names.segment_name(scan.header.timeline, scan.header.first_index) == name
-    return stored if is_named and scan.end is End.SEALED else None
+    matches_name = names.segment_name(scan.header.timeline, scan.header.first_index) == name
+    return stored if matches_name and scan.end is End.SEALED else None
 
 
 def second_writer(
@@ -136,7 +136,8 @@ def accepts_history(archive: Backend, history: History, *, create: bool) -> bool
 
 def _require_own_archive(archive: Backend, cluster_id: bytes) -> set[bytes]:
     """Return the archive's owners: this cluster or none. Raises WrongHistory if there is another."""
-    owners = set(ownership.read_owners(archive, skip=FormatTooNew))  # that stops only its own timeline
+    # A file in a newer format blocks only its own timeline.
+    owners = set(ownership.read_owners(archive, skip=FormatTooNew))
     ownership.require_own(archive.location, owners, cluster_id)
     return owners
 
@@ -146,12 +147,12 @@ def _require_own_archive(archive: Backend, cluster_id: bytes) -> set[bytes]:
 
 def may_be_unmounted(backend: Backend, timeline: Timeline) -> bool:
     """Return whether the repository is a directory without the timeline's history file."""
-    return backend.capabilities.directories and not backend.exists(key_of(names.history_name(timeline)))
+    return backend.capabilities.directories and not backend.exists(_history_key(timeline))
 
 
 def write_history(backend: Backend, history: History) -> None:
     """Start or resume an archive in a repository at an operator's request, without any check."""
-    backend.write(key_of(names.history_name(history.timeline)), history_format.encode(history))
+    backend.write(_history_key(history.timeline), history_format.encode(history))
     backups_only.end(backend, names.WAL)
 
 
@@ -165,7 +166,8 @@ def ensure_history(backend: Backend, history: History, *, is_new: bool = False) 
     timeline that `is_new` (it has never uploaded to this repository), and that is either the cluster's first
     or continues an archive.
     """
-    key, data = key_of(names.history_name(history.timeline)), history_format.encode(history)
+    key = _history_key(history.timeline)
+    data = history_format.encode(history)
     try:
         stored = backend.read(key)
         if stored is not None and stored.data == data:
@@ -175,28 +177,42 @@ def ensure_history(backend: Backend, history: History, *, is_new: bool = False) 
             ownership.require_own(backend.location, [owner], history.cluster_id, OWN_REPOSITORY)
             raise second_writer(backend, history.timeline, history.base.index)
     except Corrupt:
-        try:  # `backup --init` may have made a new data key. Nobody could read what the old one seals.
-            backend.probe(repair=True)
-        except Corrupt as error:  # the next attempt has the new key
-            raise Unavailable(error.message, remedy=error.remedy) from error
-        backend.write(key, data)
+        _replace_corrupt_history(backend, key, data)
         return True
-    owners = set(islice(ownership.read_owners(backend, names.WAL, _OWNER_CANDIDATES), 1))
+
+    _add_missing_history(backend, history, is_new=is_new)
+    return True
+
+
+def _replace_corrupt_history(backend: Backend, key: str, data: bytes) -> None:
+    # Check the encryption first. `backup --init` may have created a new data key, and then a file that is
+    # encrypted with the old one would be unreadable.
+    try:
+        backend.probe(repair=True)
+    except Corrupt as error:  # the next attempt has the new key
+        raise Unavailable(error.message, remedy=error.remedy) from error
+    backend.write(key, data)
+
+
+def _add_missing_history(backend: Backend, history: History, *, is_new: bool) -> None:
+    """Create the history file, after checking that this timeline may archive to the repository."""
+    # The first readable file identifies the owner.
+    owners = set(islice(ownership.read_owners(backend, names.WAL, limit=_OWNER_CANDIDATES), 1))
     ownership.require_own(backend.location, owners, history.cluster_id, OWN_REPOSITORY)
     if not owners:
         _start_archive(backend, history, is_new=is_new)
     elif backend.capabilities.directories and not is_new:
         raise ownership.not_mounted(backend.location, history.timeline)
-    elif history.records[-1].is_marked:
+    elif history.records[-1].is_marked:  # its restore was meant to keep every write of the parent
         _refuse_stale_fork(backend, history)
+
     backend.probe(repair=True)
     _create_history(backend, history)
     backups_only.end(backend, names.WAL)
-    return True
 
 
 def _start_archive(backend: Backend, history: History, *, is_new: bool) -> None:
-    """Claim a repository without history files (claim.py). Raises WrongHistory if another cluster was first."""
+    """Claim a repository without history files (claim.py), or raise WrongHistory if another cluster has."""
     claimed = claim.read(backend)
     if claimed is None:
         if backend.capabilities.directories and not (is_new and ownership.may_add(history, ())):
@@ -212,7 +228,7 @@ def _start_archive(backend: Backend, history: History, *, is_new: bool) -> None:
     may_start = is_new and (is_continuation or ownership.may_add(history, ()))
     if backend.capabilities.directories and not may_start:
         raise ownership.not_mounted(backend.location, history.timeline)
-    if is_continuation:  # the first start ended before it had written its own
+    if is_continuation:
         _create_history(backend, claimed.history)
 
 
@@ -236,7 +252,7 @@ def _refuse_stale_fork(backend: Backend, history: History) -> None:
             continue
 
         # Find the index after which the parent, or a sibling with the same number, has entries of its own.
-        key = key_of(names.history_name(timeline))
+        key = _history_key(timeline)
         if timeline == fork.parent:
             shared_index = fork.fork_index
         elif timeline.counter == history.timeline.counter and (stored := backend.read(key)) is not None:
@@ -270,4 +286,8 @@ def _list_starts(backend: Backend, first: Timeline) -> set[str]:
 
 def _create_history(backend: Backend, history: History) -> None:
     with contextlib.suppress(FileExistsError):
-        backend.create(key_of(names.history_name(history.timeline)), history_format.encode(history))
+        backend.create(_history_key(history.timeline), history_format.encode(history))
+
+
+def _history_key(timeline: Timeline) -> str:
+    return key_of(names.history_name(timeline))
