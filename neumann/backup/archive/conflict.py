@@ -48,15 +48,17 @@ class Conflict(NamedTuple):
 
         retire = {}
         for kept, others in rivals.items():
-            # `timeline-retire` refuses to drop the writes of a retired timeline that it does not name.
-            sharing = [
-                one.timeline
-                for one in retired
+            # `timeline-retire` refuses to drop the writes of a retired timeline that it does not name. So add
+            # each retired timeline that shares more log with a discarded side than with the kept one.
+            also_dropped = [
+                history.timeline
+                for history in retired
                 if any(
-                    one.shared_index(histories[other]) > one.shared_index(histories[kept]) for other in others
+                    history.shared_index(histories[other]) > history.shared_index(histories[kept])
+                    for other in others
                 )
             ]
-            retire[kept] = list(dict.fromkeys([*others, *sharing]))
+            retire[kept] = list(dict.fromkeys([*others, *also_dropped]))
         return cls(cause, forks, retire)
 
     @property

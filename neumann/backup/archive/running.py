@@ -39,20 +39,24 @@ class Running:
 
     def checked_timeline(self, catalog: Catalog) -> str:
         """Return the timeline that checks and listings follow, or "" if the repository alone decides."""
-        is_a_side = (own := self._unconfirmed(catalog)) is not None and own in timelines.latest_sides(catalog)
-        return self.timeline if is_a_side else self.serving_timeline
+        node_history = self._unconfirmed_history(catalog)
+        if node_history is not None and node_history in timelines.latest_sides(catalog):
+            return self.timeline
+        return self.serving_timeline
 
     def is_disputed(self, catalog: Catalog) -> bool:
         """Return whether the node does not serve, and the repository disagrees with it about `latest`."""
-        own = self._unconfirmed(catalog)
-        return self._is_missing(catalog) if own is None else timelines.latest_sides(catalog) != [own]
+        node_history = self._unconfirmed_history(catalog)
+        if node_history is None:
+            return self._is_unknown_to(catalog)
+        return timelines.latest_sides(catalog) != [node_history]
 
     def warnings(self, catalog: Catalog, followed: History, target: Target = LATEST) -> list[str]:
         """Return a warning if a read has `followed` a timeline outside a non-serving node's lineage."""
-        own = self._unconfirmed(catalog)
-        if own is not None and followed.records[-1] not in own.records:
+        node_history = self._unconfirmed_history(catalog)
+        if node_history is not None and followed.records[-1] not in node_history.records:
             advice = f"unless the node has missed a restore, read and restore with --timeline {self.timeline}"
-        elif self._is_missing(catalog):
+        elif self._is_unknown_to(catalog):
             advice = "the repository has nothing of that timeline"
         else:
             return []
@@ -72,19 +76,21 @@ class Running:
             "which does not serve and may have missed a restore"
         ]
 
-    def _is_missing(self, catalog: Catalog) -> bool:
+    def _is_unknown_to(self, catalog: Catalog) -> bool:
         """Return whether the node does not serve, and its cluster's repository does not know its timeline."""
         if self.is_serving or not self.cluster_id:
             return False
         known = map(str, [*catalog.histories, *catalog.retired])
         return self.timeline not in known and self.cluster_id in catalog.cluster_ids()
 
-    def _unconfirmed(self, catalog: Catalog) -> History | None:
+    def _unconfirmed_history(self, catalog: Catalog) -> History | None:
         """Return the node's history if it does not serve, and its timeline is neither fenced nor retired."""
         if self.is_serving:
             return None
-        own = next((timeline for timeline in catalog.histories if str(timeline) == self.timeline), None)
-        return catalog.histories[own] if own is not None and timelines.is_live(catalog, own) else None
+        for timeline, history in catalog.histories.items():
+            if str(timeline) == self.timeline:
+                return history if timelines.is_live(catalog, timeline) else None
+        return None
 
 
 NOT_RUNNING = Running("", is_serving=False)

@@ -21,17 +21,23 @@ from neumann.errors import BadInput
 from neumann.format.names import parse_snapshot
 from neumann.format.times import NS_PER_S, time_text
 
-_TIME = re.compile(
-    r"(\d{4})-?(\d\d)-?(\d\d)(?:[Tt]| +)(\d\d):?(\d\d)(?::?(\d\d)(?:[.,](\d{1,9}))?)?"
-    r" *(?:([Zz]|UTC|GMT)|([+-]\d\d):?(\d\d)?(?: [A-Z]+)?|(?P<zone>[A-Za-z][\w/+-]*))?"
+_ISO_TIME = re.compile(
+    r"(\d{4})-?(\d\d)-?(\d\d)(?:[Tt]| +)"  # year, month, day
+    r"(\d\d):?(\d\d)(?::?(\d\d)(?:[.,](\d{1,9}))?)?"  # hour, minute, second, fraction
+    r" *(?:([Zz]|UTC|GMT)|([+-]\d\d):?(\d\d)?(?: [A-Z]+)?"  # UTC, or an offset
+    r"|(?P<zone>[A-Za-z][\w/+-]*))?"  # a named zone, which matches only to get a helpful error
 )
 _EPOCH = re.compile(r"@?(\d{9,10})(?:[.,](\d{1,9}))?")
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _MONTH = rf"(?ai:({'|'.join(_MONTHS)})[a-z]*)"
 _WITH_WEEKDAY = re.compile(
-    rf"[A-Z][a-z][a-z],? (?:(\d\d?)[ -]{_MONTH}|{_MONTH} (\d\d?)),?(?:[ -](\d\d|\d\d\d\d),?)?"
-    r" (\d\d?)(:\d\d(?::\d\d)?)(?: ([AP]M))?(?: (\d{4}))?"
-    r" (?:UTC|GMT|(?:UTC|GMT)?([+-]\d\d:?\d\d)(?: [A-Z]{3,5})?)(?: (\d{4}))?(?: \(.*\))?"
+    r"[A-Z][a-z][a-z],? "  # weekday
+    rf"(?:(\d\d?)[ -]{_MONTH}|{_MONTH} (\d\d?)),?"  # 15 Jan, or Jan 15
+    r"(?:[ -](\d\d|\d\d\d\d),?)?"  # year
+    r" (\d\d?)(:\d\d(?::\d\d)?)(?: ([AP]M))?"  # time of day
+    r"(?: (\d{4}))?"  # year
+    r" (?:UTC|GMT|(?:UTC|GMT)?([+-]\d\d:?\d\d)(?: [A-Z]{3,5})?)"  # zone
+    r"(?: (\d{4}))?(?: \(.*\))?"  # year, and a remark in parentheses
 )
 """As `date -u`, `date -R`, `git log` and JavaScript print it. The year has one of three positions."""
 _AGO = re.compile(
@@ -43,7 +49,7 @@ _NAME = re.compile(r"[A-Za-z][\w.-]*")
 """No time has this form, but most names of backups and restore points do."""
 _UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 _LATEST = "latest"
-_LIKE = "write it like 2024-01-15T10:30:00Z"
+_FORMAT_HINT = "write it like 2024-01-15T10:30:00Z"
 
 
 class TargetKind(Enum):
@@ -91,7 +97,8 @@ def parse_target(
 
     `until` is "latest" or a time. With `now_ns`, it may be relative, like "10 minutes ago".
     """
-    if [until, until_index, until_name, backup].count(None) != 3:
+    given = [option for option in (until, until_index, until_name, backup) if option is not None]
+    if len(given) != 1:
         raise BadInput(
             "name one recovery target",
             remedy="--until 2024-01-15T10:30:00Z, --until latest, --until-index N or --until-name NAME",
@@ -106,6 +113,10 @@ def parse_target(
     if until_name is not None:
         return Target(TargetKind.NAME, f"restore point {until_name!r}", name=until_name, exclusive=exclusive)
     assert until is not None
+    return _parse_until(until, now_ns, exclusive=exclusive)
+
+
+def _parse_until(until: str, now_ns: int, *, exclusive: bool) -> Target:
     if until == _LATEST:
         if exclusive:
             raise BadInput("--exclusive needs a target that is a specific point; latest is not")
@@ -117,7 +128,7 @@ def parse_target(
     if _NAME.fullmatch(until) or parse_snapshot(until) is not None:
         raise BadInput(
             f"invalid time {until!r}",
-            remedy=f"{_LIKE} or '1 day ago', or use latest; "
+            remedy=f"{_FORMAT_HINT} or '1 day ago', or use latest; "
             f"if it names a backup or a restore point, use --until-name {until}",
         )
 
@@ -131,17 +142,23 @@ def parse_time(text: str, now_ns: int = 0) -> int:
     """Convert a time in one of the module's forms to nanoseconds since 1970, or raise BadInput."""
     text = text.strip()
     if now_ns and (ago := _AGO.fullmatch(text)) is not None:
-        return max(0, now_ns - int(ago[1]) * _UNIT_S[ago[2][0].lower()] * NS_PER_S)
+        count, unit = ago.groups()
+        return max(0, now_ns - int(count) * _UNIT_S[unit[0].lower()] * NS_PER_S)
     if (epoch := _EPOCH.fullmatch(text)) is not None:
-        return int(epoch[1]) * NS_PER_S + _fraction_ns(epoch[2])
-    match = _TIME.fullmatch(_as_iso(text) or text)
+        seconds, fraction = epoch.groups()
+        return int(seconds) * NS_PER_S + _fraction_ns(fraction)
+    return _parse_date_and_time(text)
+
+
+def _parse_date_and_time(text: str) -> int:
+    match = _ISO_TIME.fullmatch(_as_iso(text) or text)
     if (match is None or match["zone"]) and _SHIFTED_CLOCK.search(text):
         raise BadInput(
             f"invalid time {text!r}",
             remedy="write it as YYYY-MM-DDTHH:MM:SS+HH:MM, with the 24-hour clock and your offset from UTC",
         )
     if match is None:
-        raise BadInput(f"invalid time {text!r}", remedy=_LIKE)
+        raise BadInput(f"invalid time {text!r}", remedy=_FORMAT_HINT)
 
     year, month, day, hour, minute, second, fraction, utc, offset_h, offset_min, zone = match.groups()
     written = f"{year}-{month}-{day}T{hour}:{minute}:{second or '00'}"
@@ -156,17 +173,17 @@ def parse_time(text: str, now_ns: int = 0) -> int:
     try:
         parsed = datetime.fromisoformat(f"{written}{offset_h or '+00'}:{offset_min or '00'}")
     except ValueError as error:
-        raise BadInput(f"invalid time {text!r}: {error}", remedy=_LIKE) from error
+        raise BadInput(f"invalid time {text!r}: {error}", remedy=_FORMAT_HINT) from error
     seconds = int(parsed.timestamp())
     if seconds < 0:
-        raise BadInput(f"{text!r} is before 1970", remedy=_LIKE)
+        raise BadInput(f"{text!r} is before 1970", remedy=_FORMAT_HINT)
     return seconds * NS_PER_S + _fraction_ns(fraction)
 
 
 def is_time(text: str) -> bool:
     """Return whether the text looks like a time. `parse_time` may still refuse it, as for a missing zone."""
     text = text.strip()
-    return any(form.fullmatch(_as_iso(text) or text) for form in (_AGO, _EPOCH, _TIME))
+    return any(form.fullmatch(_as_iso(text) or text) for form in (_AGO, _EPOCH, _ISO_TIME))
 
 
 def datetime_text(time: object) -> str:
@@ -181,17 +198,22 @@ def _as_iso(text: str) -> str:
     """Rewrite a time that starts with a weekday as ISO 8601. Return "" for any other text."""
     if (match := _WITH_WEEKDAY.fullmatch(" ".join(text.split()))) is None:
         return ""
-    day, month, month_first, day_second, year, hour, rest, half, year_second, offset, year_last = (
+
+    # Of the groups for one field, such as `day_1` and `day_2`, a valid time fills exactly one.
+    day_1, month_1, month_2, day_2, year_1, hour_text, after_hour, am_pm, year_2, offset, year_3 = (
         match.groups()
     )
-    years, hours = [one for one in (year, year_second, year_last) if one], int(hour)
-    if len(years) != 1 or (half and not 1 <= hours <= 12):
+    years = [year for year in (year_1, year_2, year_3) if year]
+    hour = int(hour_text)
+    if len(years) != 1 or (am_pm and not 1 <= hour <= 12):
         return ""
-    if half:
-        hours = hours % 12 + (12 if half == "PM" else 0)
+
     year = years[0] if len(years[0]) == 4 else f"20{years[0]}"
-    month_number = _MONTHS.index((month or month_first).lower()) + 1
-    return f"{year}-{month_number:02}-{int(day or day_second):02}T{hours:02}{rest}{offset or 'Z'}"
+    month = _MONTHS.index((month_1 or month_2).lower()) + 1
+    day = int(day_1 or day_2)
+    if am_pm:
+        hour = hour % 12 + (12 if am_pm == "PM" else 0)
+    return f"{year}-{month:02}-{day:02}T{hour:02}{after_hour}{offset or 'Z'}"
 
 
 def _fraction_ns(digits: str | None) -> int:

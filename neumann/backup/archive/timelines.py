@@ -49,8 +49,12 @@ from neumann.format.times import time_text
 from neumann.remedy import repository_options
 
 NO_FORK = 1 << 64
+"""The `fork_index` of a lineage's newest timeline, which is above every index."""
 Position = tuple[int, int]
-"""(number of the stretch, index)."""
+"""A place in a lineage: the position of a stretch in `stretches`, and a log index."""
+
+
+# --- lineages ------------------------------------------------------------------------------------
 
 
 class Stretch(NamedTuple):
@@ -68,9 +72,9 @@ class Stretch(NamedTuple):
 
 def stretches(history: History) -> list[Stretch]:
     """Split the lineage of this history into its stretches, oldest first."""
-    parts = [history.prefix(count) for count in range(1, len(history.records) + 1)]
+    prefixes = [history.prefix(count) for count in range(1, len(history.records) + 1)]
     forks = [*(record.fork_index for record in history.records[1:]), NO_FORK]
-    return [Stretch(part, part.base, fork) for part, fork in zip(parts, forks, strict=True)]
+    return [Stretch(prefix, prefix.base, fork) for prefix, fork in zip(prefixes, forks, strict=True)]
 
 
 def last_indexes(history: History) -> dict[Timeline, int]:
@@ -113,23 +117,23 @@ class Lineage(NamedTuple):
 
         This is never earlier than the log that the restore saw.
         """
-        return _made_ns(self.history.records[-1])
+        return _created_ns(self.history.records[-1])
 
 
-def _made_ns(record: HistoryRecord) -> int:
+def _created_ns(record: HistoryRecord) -> int:
     return record.time_ns if record.parent is not None else 0
 
 
 def lineages_in(catalog: Catalog) -> list[Lineage]:
     """Return the lineage of every timeline that the archive knows, the highest one last."""
-    return [_lineage(catalog, timeline) for timeline in _records_in(catalog)]
+    return [_lineage(catalog, timeline) for timeline in _ranked_records(catalog)]
 
 
 def _lineage(catalog: Catalog, timeline: Timeline) -> Lineage:
     return Lineage(catalog.histories[timeline], ended_ns(catalog, timeline))
 
 
-def _records_in(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
+def _ranked_records(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
     """Return the record of how each timeline began, ranked with the highest timeline last.
 
     From the first marked fork on, timelines rank by number. Among equal numbers, an operator's choice ranks
@@ -146,11 +150,14 @@ def _records_in(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
             if record.timeline in records:
                 break
             records[record.timeline] = record
-    first_marked = min((one.timeline.counter for one in records.values() if one.is_marked), default=NO_FORK)
+
+    marked_numbers = (record.timeline.counter for record in records.values() if record.is_marked)
+    first_marked = min(marked_numbers, default=NO_FORK)
 
     def rank(record: HistoryRecord) -> tuple[int, int, Timeline]:
         number = record.timeline.counter if record.timeline.counter >= first_marked else 0
-        return number, 0 if record.follows_latest else _made_ns(record), record.timeline
+        chosen_ns = 0 if record.follows_latest else _created_ns(record)
+        return number, chosen_ns, record.timeline
 
     return {record.timeline: record for record in sorted(records.values(), key=rank)}
 
@@ -166,19 +173,22 @@ def ended_ns(catalog: Catalog, timeline: Timeline) -> int | None:
     return None
 
 
+# --- resolving a target --------------------------------------------------------------------------
+
+
 def lineage_of(catalog: Catalog, target: Target, running: str = "") -> Lineage:
     """Return the lineage that the target refers to, by the rules of `meanings`.
 
     Raises WrongHistory in a conflict: an operator then has to choose one timeline, or retire the other.
     """
-    meant = resolve(catalog, target, running)
-    if isinstance(meant, Conflict):
-        raise _refusal(catalog, meant)
-    return meant
+    resolved = resolve(catalog, target, running)
+    if isinstance(resolved, Conflict):
+        raise _conflict_error(catalog, resolved)
+    return resolved
 
 
 def resolve(catalog: Catalog, target: Target, running: str = "") -> Lineage | Conflict:
-    """Return the target's lineage, or the conflict over it. Raises WrongHistory if all timelines are fenced."""
+    """Return the target's lineage, or the conflict over it. Raises WrongHistory if all are fenced."""
     sides = meanings(catalog, target, running)
     return _lineage(catalog, sides[0]) if len(sides) == 1 else _conflict(catalog, target, sides)
 
@@ -192,33 +202,39 @@ def meanings(catalog: Catalog, target: Target, running: str = "") -> list[Timeli
     - `running` is the timeline of a running cluster, if any. Unless that is fenced, every target refers to it
       or to an ancestor, and nothing conflicts.
     """
-    records = _records_in(catalog)
+    records = _ranked_records(catalog)
     is_time = target.kind is TargetKind.TIME
     until_ns = _until_ns(target)
-    own = next((one for one in records if str(one) == running and ended_ns(catalog, one) is None), None)
+    named = (timeline for timeline in records if str(timeline) == running)
+    running_timeline = next((timeline for timeline in named if ended_ns(catalog, timeline) is None), None)
 
-    kept = {own} if own else records.keys() - catalog.retired
-    if own or is_time:
-        kept = _with_ancestors(records, kept)
-    eligible = [timeline for timeline in records if timeline in kept] or list(records)
+    allowed = {running_timeline} if running_timeline else records.keys() - catalog.retired
+    if running_timeline or is_time:
+        allowed = _with_ancestors(records, allowed)
+    eligible = [timeline for timeline in records if timeline in allowed] or list(records)
 
     # This is lazy, because it reads log. After `highest`, the iterator holds the lower candidates.
-    candidates = (one for one in reversed(eligible) if _existed_at(catalog, records[one], until_ns))
+    candidates = (
+        timeline for timeline in reversed(eligible) if _existed_at(catalog, records[timeline], until_ns)
+    )
     highest = next(candidates, None)
     if highest is None:
         what = f"every timeline of the archive has ended before {target.text}"
         raise WrongHistory(
-            f"{what}: {_summaries(catalog, eligible, 0, until_ns)}",
+            f"{what}: {_describe_writes(catalog, eligible, 0, until_ns)}",
             remedy=_choose_one(eligible),
             detail={"timelines": list(map(str, eligible))},
         )
 
+    if running_timeline:
+        return [highest]
     history = catalog.histories[highest]
-    if own or not (others := conflicts(catalog, history, until_ns)):
+    conflicting = conflicts(catalog, history, until_ns)
+    if not conflicting:
         return [highest]
     if (branch := _yields_to(catalog, history, candidates, until_ns)) is not None:
         return [branch]
-    return [*others, highest]
+    return [*conflicting, highest]
 
 
 def current(catalog: Catalog, running: str = "") -> History | None:
@@ -267,20 +283,22 @@ def next_run(catalog: Catalog, timeline: Timeline, target: Target) -> History | 
 
 def _until_ns(target: Target) -> int:
     """Return the last time that the target includes."""
-    return target.time_ns - target.exclusive if target.kind is TargetKind.TIME else FOREVER_NS
+    if target.kind is not TargetKind.TIME:
+        return FOREVER_NS
+    return target.time_ns - 1 if target.exclusive else target.time_ns
 
 
 def _with_ancestors(records: Mapping[Timeline, HistoryRecord], timelines: set[Timeline]) -> set[Timeline]:
-    found = set(timelines)
+    included = set(timelines)
     for timeline in sorted(records, reverse=True):
-        if timeline in found and (parent := records[timeline].parent) is not None:
-            found.add(parent)
-    return found
+        if timeline in included and (parent := records[timeline].parent) is not None:
+            included.add(parent)
+    return included
 
 
 def _existed_at(catalog: Catalog, record: HistoryRecord, time_ns: int) -> bool:
     """Return whether the timeline had been created at this time, and was not yet fenced."""
-    if _made_ns(record) > time_ns:
+    if _created_ns(record) > time_ns:
         return False
     ended = ended_ns(catalog, record.timeline)
     return ended is None or ended >= time_ns
@@ -296,19 +314,19 @@ def _yields_to(
     timeline, and must not block that one.
     """
     ancestors = {record.timeline for record in highest.records}
-    above = highest
+    history = highest
     for timeline in lower:
         # Step down only past timelines that have added nothing.
-        if not _is_idle_run(catalog, above.records[-1]):
+        if not _has_added_nothing(catalog, history.records[-1]):
             break
-        above = catalog.histories[timeline]
-        is_equivalent = timeline not in ancestors and has_all_writes(catalog, above, highest)
-        if is_equivalent and not conflicts(catalog, above, until_ns):
+        history = catalog.histories[timeline]
+        is_equivalent = timeline not in ancestors and has_all_writes(catalog, history, highest)
+        if is_equivalent and not conflicts(catalog, history, until_ns):
             return timeline
     return None
 
 
-def _is_idle_run(catalog: Catalog, record: HistoryRecord) -> bool:
+def _has_added_nothing(catalog: Catalog, record: HistoryRecord) -> bool:
     """Return whether the archived log shows that the timeline has added nothing to a restore of `latest`."""
     if not record.follows_latest or names.history_name(record.timeline) not in catalog.names:
         return False
@@ -317,9 +335,14 @@ def _is_idle_run(catalog: Catalog, record: HistoryRecord) -> bool:
     return not has_expired and writes_in(catalog, Span(record.timeline, record.base_index)) is Writes.NONE
 
 
+# --- comparing timelines -------------------------------------------------------------------------
+
+
 def _last_choice(history: History) -> HistoryRecord:
     """Return the last fork at which an operator may have discarded writes, or else the first record."""
-    return next((one for one in reversed(history.records) if not one.follows_latest), history.records[0])
+    return next(
+        (record for record in reversed(history.records) if not record.follows_latest), history.records[0]
+    )
 
 
 def last_rollbacks(catalog: Catalog) -> dict[Timeline, HistoryRecord]:
@@ -354,18 +377,18 @@ def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) ->
     Only writes up to `until_ns` count. Markers are not writes, and deletions of expired rows count only in
     the last case.
     """
-    forks = {record.parent: record for record in history.records}
+    fork_by_parent = {record.parent: record for record in history.records}
     choice = _last_choice(history)
-    made_ns = _made_ns(history.records[-1])
+    made_ns = _created_ns(history.records[-1])
 
-    found: dict[Timeline, int] = {}
+    conflicting: dict[Timeline, int] = {}
     is_above_choice = False
-    for timeline, record in _records_in(catalog).items():
+    for timeline, record in _ranked_records(catalog).items():
         is_above_choice |= timeline == choice.timeline
         if timeline == history.timeline or timeline in catalog.retired:
             continue
 
-        if (fork := forks.get(timeline)) is not None:
+        if (fork := fork_by_parent.get(timeline)) is not None:
             # An ancestor.
             after_index = fork.fork_index
             must_be_kept = fork.is_marked
@@ -373,7 +396,7 @@ def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) ->
             # A branch. A restore numbers its timeline above all that it sees.
             after_index = record.base_index
             is_unseen = is_above_choice or (record.is_marked and timeline.counter == choice.timeline.counter)
-            must_be_kept = is_unseen and _made_ns(record) <= until_ns
+            must_be_kept = is_unseen and _created_ns(record) <= until_ns
 
         if must_be_kept:
             # Log that cannot be read counts too, because it may have a write.
@@ -382,8 +405,8 @@ def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) ->
             later = Span(timeline, after_ns=made_ns, until_ns=until_ns)
             is_written = writes_in(catalog, later, counts_expiry=True) is Writes.SOME
         if is_written and ended_ns(catalog, timeline) is None:
-            found[timeline] = after_index
-    return found
+            conflicting[timeline] = after_index
+    return conflicting
 
 
 def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
@@ -391,11 +414,11 @@ def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
 
     They are those that conflict with it, and higher ones that do not yield to it (see `_yields_to`).
     """
-    ranked = [one for one in _records_in(catalog) if one not in catalog.retired]
+    ranked = [other for other in _ranked_records(catalog) if other not in catalog.retired]
     if timeline not in ranked:
         return []
 
-    higher = [one for one in ranked[ranked.index(timeline) + 1 :] if ended_ns(catalog, one) is None]
+    higher = [other for other in ranked[ranked.index(timeline) + 1 :] if ended_ns(catalog, other) is None]
     if higher:
         *between, highest = higher
         history = catalog.histories[highest]
@@ -403,8 +426,8 @@ def competitors(catalog: Catalog, timeline: Timeline) -> list[Timeline]:
         if conflicts(catalog, history) and _yields_to(catalog, history, lower, FOREVER_NS) == timeline:
             return []
 
-    others = {*conflicts(catalog, catalog.histories[timeline]), *higher}
-    return [one for one in ranked if one in others]
+    to_retire = {*conflicts(catalog, catalog.histories[timeline]), *higher}
+    return [other for other in ranked if other in to_retire]
 
 
 def has_all_writes(catalog: Catalog, latest: History, other: History) -> bool:
@@ -430,7 +453,7 @@ def has_all_writes(catalog: Catalog, latest: History, other: History) -> bool:
 
         # Only `other` has this timeline, so its log must show that it has added nothing.
         has_expired = record.base_index < last_index < NO_FORK and not catalog.first_indexes(record.timeline)
-        if has_expired or not _is_idle_run(catalog, record):
+        if has_expired or not _has_added_nothing(catalog, record):
             return False
         last_index = record.fork_index
     return False
@@ -440,12 +463,19 @@ def left_out_since(catalog: Catalog, latest: History, lineage: Lineage) -> int |
     """Return the time from which `latest` lacks the writes of this lineage, or None if it lacks none."""
     if lineage.history == latest:
         return None
-    after_index, since_ns = lineage.history.base.index, lineage.made_ns
+
     depth = len(lineage.history.records)
     if depth < len(latest.records) and (child := latest.records[depth]).parent == lineage.timeline:
+        # It is an ancestor of `latest`, which has its entries up to the fork.
         after_index, since_ns = child.fork_index, child.fork_time_ns
+    else:
+        after_index, since_ns = lineage.history.base.index, lineage.made_ns
+
     left_out = writes_in(catalog, Span(lineage.timeline, after_index), counts_expiry=True)
     return since_ns if left_out is Writes.SOME else None
+
+
+# --- messages and options for the operator -------------------------------------------------------
 
 
 def conflict_with(catalog: Catalog, cause: str, own: Timeline, others: list[Timeline]) -> Conflict:
@@ -459,12 +489,13 @@ def _conflict(catalog: Catalog, target: Target, sides: list[Timeline]) -> Confli
     histories = [catalog.histories[side] for side in sides]
     *others, highest = histories
     forks = {record.parent: record for record in highest.records}
-    partings = [forks.get(one.timeline) or one.records[-1] for one in others]
-    since_ns = min([_made_ns(highest.records[-1]), *(one.fork_time_ns for one in partings if one.is_marked)])
+    side_forks = [forks.get(other.timeline) or other.records[-1] for other in others]
+    marked_times = [fork.fork_time_ns for fork in side_forks if fork.is_marked]
+    since_ns = min([_created_ns(highest.records[-1]), *marked_times])
 
     cause = (
         f"{target.text} may mean either of {len(sides)} timelines: clients kept writing to an older one, "
-        f"and the newest lacks those writes: {_summaries(catalog, sides, since_ns, _until_ns(target))}"
+        f"and the newest lacks those writes: {_describe_writes(catalog, sides, since_ns, _until_ns(target))}"
     )
     return Conflict.between(catalog, cause, histories, {side: competitors(catalog, side) for side in sides})
 
@@ -475,7 +506,7 @@ def options_for(catalog: Catalog) -> list[str]:
     return repository_options(location, key_file_of(catalog.disk, location)) if folder == names.WAL else []
 
 
-def _refusal(catalog: Catalog, conflict: Conflict) -> WrongHistory:
+def _conflict_error(catalog: Catalog, conflict: Conflict) -> WrongHistory:
     options = options_for(catalog)
     return WrongHistory(
         conflict.cause,
@@ -488,28 +519,30 @@ def _choose_one(timelines: Iterable[Timeline]) -> str:
     return "choose one: " + " or ".join(f"--timeline {timeline}" for timeline in timelines)
 
 
-def _summaries(catalog: Catalog, timelines: list[Timeline], after_ns: int, until_ns: int) -> str:
+def _describe_writes(catalog: Catalog, timelines: list[Timeline], after_ns: int, until_ns: int) -> str:
     """Describe what clients wrote on each of these timelines between the two times."""
     lineages = [_lineage(catalog, timeline) for timeline in timelines]
     rows: Counter[Timeline] = Counter()
     last_ns: dict[Timeline, int] = {}
-    for entry in search(catalog, Query(from_ns=after_ns + 1, to_ns=until_ns), []):
+    for entry in search(catalog, Query(from_ns=after_ns + 1, to_ns=until_ns), problems=[]):
         rows[entry.timeline] += entry.rows
         last_ns[entry.timeline] = entry.time_ns
 
     since = f"since {time_text(after_ns)}" if after_ns else "in all"
-    summaries = [
-        f"{lineage.timeline}, created {time_text(lineage.history.records[-1].time_ns)}, "
-        + (f"{row_count(rows[lineage.timeline])} {since}, the last {time_text(last)}" if last else "no rows")
-        for lineage in lineages
-        for last in [last_ns.get(lineage.timeline, 0)]
-    ]
+    summaries = []
+    for lineage in lineages:
+        created = time_text(lineage.history.records[-1].time_ns)
+        if last := last_ns.get(lineage.timeline):
+            written = f"{row_count(rows[lineage.timeline])} {since}, the last {time_text(last)}"
+        else:
+            written = "no rows"
+        summaries.append(f"{lineage.timeline}, created {created}, {written}")
     return "; ".join(summaries)
 
 
 def find_timeline(histories: Mapping[Timeline, History], text: str) -> History:
     """Return the history of the timeline that an operator named, in full or by a prefix such as `3-51d0`."""
-    matches = [h for timeline, h in histories.items() if str(timeline).startswith(text)]
+    matches = [history for timeline, history in histories.items() if str(timeline).startswith(text)]
     if text and len(matches) == 1:
         return matches[0]
 

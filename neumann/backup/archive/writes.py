@@ -49,7 +49,7 @@ def writes_in(catalog: Catalog, span: Span, *, counts_expiry: bool = False) -> W
     """
     if span.until_index <= span.after_index:
         return Writes.NONE
-    if _has_changed_rows(catalog, span) and (counts_expiry or _has_client_entries(catalog, span)):
+    if _has_data_frames(catalog, span) and (counts_expiry or _may_have_client_entries(catalog, span)):
         return Writes.SOME
 
     # No write was found, but one could be in log that cannot be read.
@@ -86,34 +86,38 @@ def _newest_first(catalog: Catalog, span: Span) -> Iterator[SegmentFile]:
     return catalog.newest_first(span.timeline, last)
 
 
-def _has_changed_rows(catalog: Catalog, span: Span) -> bool:
+def _has_data_frames(catalog: Catalog, span: Span) -> bool:
     """Return whether the range has a data frame, from a client or from expiry, judging by frame headers."""
-    _, after_index, until_index, after_ns, until_ns = span
     for segment in _newest_first(catalog, span):
         scan = catalog.scan(segment, bodies=False)
-        if scan.last_time_ns and (scan.last.index <= after_index or scan.last_time_ns <= after_ns):
+        ends_before_span = scan.last.index <= span.after_index or scan.last_time_ns <= span.after_ns
+        if scan.last_time_ns and ends_before_span:  # a segment without frames has no time
             return False
-        is_within = after_index < segment.first_index and scan.last.index <= until_index
-        if scan.entries and is_within and after_ns < scan.first_time_ns <= scan.last_time_ns <= until_ns:
+        if not scan.entries:
+            continue
+
+        within_indexes = span.after_index < segment.first_index and scan.last.index <= span.until_index
+        within_times = span.after_ns < scan.first_time_ns <= scan.last_time_ns <= span.until_ns
+        if within_indexes and within_times:
             return True  # without a read, which a segment in cold storage would refuse
-        if scan.entries and any(
+
+        if any(
             header.kind is Kind.DATA
-            and header.last_index > after_index
-            and header.first_index <= until_index
-            and after_ns < header.time_ns <= until_ns
+            and header.last_index > span.after_index
+            and header.first_index <= span.until_index
+            and span.after_ns < header.time_ns <= span.until_ns
             for header in catalog.reader.headers(segment)
         ):
             return True
     return False
 
 
-def _has_client_entries(catalog: Catalog, span: Span) -> bool:
+def _may_have_client_entries(catalog: Catalog, span: Span) -> bool:
     """Return whether the range has a client's entry, or one that cannot be read. Ignores `after_ns`."""
-    _, after_index, until_index, _, until_ns = span
     try:
         for segment in _newest_first(catalog, span):
             scan = catalog.scan(segment, bodies=False)
-            if scan.last.index <= after_index:
+            if scan.last.index <= span.after_index:
                 break
             if not scan.entries:
                 continue
@@ -121,8 +125,10 @@ def _has_client_entries(catalog: Catalog, span: Span) -> bool:
             if catalog.reader.is_corrupt(segment, catalog.scan(segment, bodies=True)):
                 return True
             if any(
-                one.last_index > after_index and one.first_index <= until_index and one.time_ns <= until_ns
-                for one in client_writes(catalog, segment)
+                header.last_index > span.after_index
+                and header.first_index <= span.until_index
+                and header.time_ns <= span.until_ns
+                for header in client_writes(catalog, segment)
             ):
                 return True
     except (ColdObject, Corrupt):  # entries that cannot be read may be a client's
@@ -132,12 +138,12 @@ def _has_client_entries(catalog: Catalog, span: Span) -> bool:
 
 def _is_complete(catalog: Catalog, span: Span) -> bool:
     """Return whether usable segments cover all indexes of the range, without a gap."""
-    wanted = span.until_index
+    needed_index = span.until_index
     for segment in _newest_first(catalog, span):
-        if catalog.scan(segment, bodies=False).last.index < wanted:
+        if catalog.scan(segment, bodies=False).last.index < needed_index:
             return False
-        wanted = segment.first_index - 1
-        if wanted <= span.after_index:
+        needed_index = segment.first_index - 1
+        if needed_index <= span.after_index:
             return True
     return False
 
