@@ -128,46 +128,44 @@ class Catalog:
         )
         self.names: Collection[str] = dict.fromkeys(self.reader.names)  # sorted, with fast lookups
 
-        self._paths: dict[SegmentKey, list[str]] = {}  # the files that may hold a segment, best first
+        self._paths: dict[SegmentKey, list[str]] = {}
+        """The files that may hold each segment, in this order: the archive's, the tail's, and a part."""
         self._indexes: dict[Timeline, list[int]] = {}
+        """The sorted first indexes of each timeline's segments."""
         self._loaded: dict[SegmentKey, SegmentFile | None] = {}
-        self._unread: set[SegmentKey] = set()  # loaded from `known`
+        """The result of each load so far. None means that the segment is not usable."""
+        self._from_cache: set[SegmentKey] = set()
+        """The segments that were loaded from the header cache, without reading their files."""
         self._unread_histories: set[Timeline] = set()
 
         for name in self.names:
             self._add_name(name)
-        for timeline in sorted(self._unread_histories, reverse=True):
-            if timeline not in self.histories:
-                self._add_history_file(timeline)
-        self.histories = dict(sorted(self.histories.items()))
+        self._read_newest_histories()
         self.is_empty = not self._paths and not self.reader.parts.data
         self._cold = {
             key for key, paths in self._paths.items() if self.reader.is_remote and is_cold(disk, paths[0])
         }
-        for name in disk.list(tail) if tail else ():
-            if (key := names.parse_segment(name)) is not None:
-                self._paths.setdefault(key, []).append(f"{tail}/{name}")
-        self._index()
-        parts = [path for path in self.reader.parts.data if not self._is_superseded(path)]
-        for path in self._reconcile_tail(parts) if tail else parts:
-            self._add_part(path)
-        self._index()
+
+        self._add_tail()
+        self._rebuild_indexes()  # `_add_parts` looks up the segments that replace parts
+        self._add_parts()
+        self._rebuild_indexes()
 
     def add_history(self, history: History) -> None:
         """Add a timeline and all its ancestors. Raises WrongHistory if one is known with another history."""
         new: list[History] = []
         for count in range(len(history.records), 0, -1):
-            part = history.prefix(count)
-            known = self.histories.get(part.timeline)
-            if known == part:  # so are its ancestors
+            prefix = history.prefix(count)
+            known = self.histories.get(prefix.timeline)
+            if known == prefix:  # then its ancestors are known too
                 break
             if known is not None:
                 raise WrongHistory(
-                    f"two different histories of timeline {part.timeline}",
+                    f"two different histories of timeline {prefix.timeline}",
                     remedy="keep the files of one cluster",
                 )
-            new.append(part)
-        self.histories.update((part.timeline, part) for part in reversed(new))
+            new.append(prefix)
+        self.histories.update((prefix.timeline, prefix) for prefix in reversed(new))
 
     def read_histories(self) -> None:
         """Read the history files of ancestors too, so that `problems` has the corrupt ones."""
@@ -176,12 +174,18 @@ class Catalog:
 
     def keep_only(self, cluster_id: bytes) -> None:
         """Forget the files of all other clusters."""
-        foreign = {timeline for timeline, h in self.histories.items() if h.cluster_id != cluster_id}
+        foreign = {
+            timeline for timeline, history in self.histories.items() if history.cluster_id != cluster_id
+        }
         foreign |= {segment.timeline for segment in self.newest() if segment.cluster_id != cluster_id}
 
-        self.histories = {t: h for t, h in self.histories.items() if t not in foreign}
+        self.histories = {
+            timeline: history for timeline, history in self.histories.items() if timeline not in foreign
+        }
         self.problems = [problem for problem in self.problems if problem.timeline not in foreign]
-        self._indexes = {t: indexes for t, indexes in self._indexes.items() if t not in foreign}
+        self._indexes = {
+            timeline: indexes for timeline, indexes in self._indexes.items() if timeline not in foreign
+        }
 
     # --- finding segments ------------------------------------------------------------------------
 
@@ -244,7 +248,7 @@ class Catalog:
             dated = (one.first_time_ns for one in self.newest_first(timeline, index) if one.first_time_ns)
             return next(dated, 0)
 
-        position = bisect_right(indexes, time_ns, bisect_right(indexes, first), key=begins_ns)
+        position = bisect_right(indexes, time_ns, lo=bisect_right(indexes, first), key=begins_ns)
         return indexes[position] if position < len(indexes) else NO_END
 
     def index_at(self, timeline: Timeline, time_ns: int) -> int:
@@ -252,30 +256,38 @@ class Catalog:
         if not time_ns:
             return 0
         before = self.newest_first(timeline, self.index_after(timeline, time_ns) - 1)
-        return next((one.first_index for one in before if one.first_time_ns), 0)
+        return next((segment.first_index for segment in before if segment.first_time_ns), 0)
 
     def cluster_ids(self) -> set[bytes]:
         """Return the ids of the clusters that have histories or segments here."""
-        segments = [self.last_to_begin(one) for one in self._indexes if one not in self.histories]
-        segments += [one for one in self._loaded.values() if one and one.timeline in self._indexes]
-        return {one.cluster_id for one in segments if one} | {h.cluster_id for h in self.histories.values()}
+        # No two clusters share a timeline, so one segment identifies a timeline that has no history.
+        segments = [
+            self.last_to_begin(timeline) for timeline in self._indexes if timeline not in self.histories
+        ]
+        segments += [
+            segment for segment in self._loaded.values() if segment and segment.timeline in self._indexes
+        ]
+        segment_ids = {segment.cluster_id for segment in segments if segment}
+        return segment_ids | {history.cluster_id for history in self.histories.values()}
 
     def problem_at(self, timeline: Timeline, index: int) -> UnusableFile | None:
         """Return the corrupt file that explains why the timeline's log does not continue at `index`.
 
         That is a file whose name has this first index, or a part that is the last file before it.
         """
-        for key in self.keys(timeline, index, index):
-            if key[1] < index and self._paths[key][-1] in self.reader.parts.data:
-                index = key[1]
+        for _, first_index in self.keys(timeline, index, index):
+            if first_index < index and self._part_path((timeline, first_index)) is not None:
+                index = first_index
 
         if (timeline, index) in self._paths:
-            self._load((timeline, index), False)
-        return next((p for p in self.problems if p.timeline == timeline and p.first_index == index), None)
+            self._load((timeline, index), bodies=False)  # this adds a corrupt file to `problems`
+        return next(
+            (file for file in self.problems if file.timeline == timeline and file.first_index == index), None
+        )
 
     def cold(self) -> list[SegmentKey]:
         """Return the segments that failed to load because they are in cold storage."""
-        return sorted(key for key in self._cold if self._loaded.get(key, True) is None)
+        return sorted(filter(self._has_failed_to_load, self._cold))
 
     def require_warm(self, keys: Iterable[SegmentKey], others: Sequence[str] = ()) -> None:
         """Raise one ColdObject for all of these segments, and `others` paths, that must be thawed first."""
@@ -285,14 +297,15 @@ class Catalog:
         # They are readable after all, so forget any failure to load them.
         for key in cold:
             self._cold.remove(key)
-            if self._loaded.get(key, True) is None:
+            if self._has_failed_to_load(key):
                 del self._loaded[key]
 
     def keys(self, timeline: Timeline, first: int, last: int) -> list[SegmentKey]:
         """Return the keys of the segments that may have the entries first..last, judging by their names."""
         indexes = self.first_indexes(timeline)
-        wanted = indexes[max(0, bisect_right(indexes, first) - 1) : bisect_right(indexes, last)]
-        return [(timeline, index) for index in wanted]
+        start = max(0, bisect_right(indexes, first) - 1)
+        end = bisect_right(indexes, last)
+        return [(timeline, index) for index in indexes[start:end]]
 
     # --- reading segments ------------------------------------------------------------------------
 
@@ -329,31 +342,43 @@ class Catalog:
         Reads only the ends of the files, and only of those that were not scanned.
         """
         indexes = self.first_indexes(timeline)
-        keys = [(timeline, first) for first in indexes[max(0, bisect_right(indexes, index) - 2) :]]
-        loaded = {key: self._load(key, False) for key in keys if key in self._loaded or self._is_known(key)}
+        start = max(0, bisect_right(indexes, index) - 2)  # the segment before the one that has `index`
+        keys = [(timeline, first) for first in indexes[start:]]
+
+        loaded = {
+            key: self._load(key, bodies=False) for key in keys if key in self._loaded or self._is_cached(key)
+        }
         seals = {key: self.reader.seal(segment) for key, segment in loaded.items() if segment is not None}
+
         unread = [key for key in keys if key not in loaded and key not in self._cold]
-        seals.update(
-            zip(unread, self.reader.read_seals([self._paths[key][0] for key in unread]), strict=True)
-        )
+        unread_paths = [self._paths[key][0] for key in unread]
+        seals.update(zip(unread, self.reader.read_seals(unread_paths), strict=True))
         return filter(None, map(seals.get, keys))
 
     # --- loading ---------------------------------------------------------------------------------
 
     def _load(self, key: SegmentKey, bodies: bool) -> SegmentFile | None:
         """Load a segment from the header cache, or from its first usable file. Return None if it has none."""
-        paths, parts = self._paths[key], self.reader.parts
-        is_part = paths[-1] in parts.data
-        needs_bytes = bodies or (is_part and paths[-1] not in parts.unread)  # they overrule the cache
-        if key in self._loaded and not (needs_bytes and key in self._unread):
+        part = self._part_path(key)
+        # The bytes of a part that has been read overrule the cache.
+        needs_bytes = bodies or (part is not None and part not in self.reader.parts.unread)
+        must_reload = needs_bytes and key in self._from_cache
+        if key in self._loaded and not must_reload:
             return self._loaded[key]
-        if not needs_bytes and self._is_known(key):
+
+        paths = self._paths[key]
+        if not needs_bytes and self._is_cached(key):
             self._loaded[key] = self.reader.load_known(paths[0], key)
-            self._unread.add(key)
-        else:
-            candidates = paths[-1:] if is_part and key in self._unread else paths[key in self._cold :]
-            self._loaded[key] = next(filter(None, (self._load_file(path, key) for path in candidates)), None)
-            self._unread.discard(key)
+            self._from_cache.add(key)
+            return self._loaded[key]
+
+        if part is not None and key in self._from_cache:
+            paths = [part]
+        elif key in self._cold:
+            paths = paths[1:]  # skip the archive's file
+        attempts = (self._load_file(path, key) for path in paths)
+        self._loaded[key] = next(filter(None, attempts), None)
+        self._from_cache.discard(key)
         return self._loaded[key]
 
     def _load_file(self, path: str, key: SegmentKey) -> SegmentFile | None:
@@ -363,26 +388,36 @@ class Catalog:
         except (Corrupt, FormatTooNew) as error:
             self.problems.append(UnusableFile(path, *key, error))
             return None
-        except ColdObject:  # the listing did not show it
-            keys = {paths[0]: one for one, paths in self._paths.items()}
-            self._cold.update(keys[cold] for cold in find_cold(self.disk, [*keys]))
+        except ColdObject:
+            # The listing did not show that this file is cold, so others may be too.
+            key_by_path = {paths[0]: listed_key for listed_key, paths in self._paths.items()}
+            self._cold.update(key_by_path[cold] for cold in find_cold(self.disk, [*key_by_path]))
             if key not in self._cold:
                 raise
             return None
 
-    def _is_known(self, key: SegmentKey) -> bool:
+    def _part_path(self, key: SegmentKey) -> str | None:
+        """Return the path of the part with this key, if there is one."""
+        path = self._paths[key][-1]
+        return path if path in self.reader.parts.data else None
+
+    def _has_failed_to_load(self, key: SegmentKey) -> bool:
+        return key in self._loaded and self._loaded[key] is None
+
+    def _is_cached(self, key: SegmentKey) -> bool:
         """Return whether the header cache has a valid entry for this sealed segment."""
         path = self._paths[key][0]
         return path.endswith(names.SEGMENT) and self.reader.is_known(path)
 
     def _needs_file(self, key: SegmentKey, bodies: bool) -> bool:
         """Return whether loading and scanning this segment would have to read its file."""
-        if (path := self._paths[key][-1]) in self.reader.parts.data and self._loaded.get(key):
-            return bodies and path in self.reader.parts.unread
-        if key in self._unread:
+        part = self._part_path(key)
+        if part is not None and self._loaded.get(key):
+            return bodies and part in self.reader.parts.unread
+        if key in self._from_cache:
             return bodies
         if key not in self._loaded:
-            return bodies or not self._is_known(key)
+            return bodies or not self._is_cached(key)
         if (segment := self._loaded[key]) is None:
             return key in self._cold
         return self.reader.scanned(segment.path, bodies) is None
@@ -400,6 +435,13 @@ class Catalog:
         elif names.parse_part(name) is None and name != backups_only.MARKER:
             self.unknown.append(name)
 
+    def _read_newest_histories(self) -> None:
+        """Read the history files, except those of ancestors, which a descendant's history includes."""
+        for timeline in sorted(self._unread_histories, reverse=True):
+            if timeline not in self.histories:
+                self._add_history_file(timeline)
+        self.histories = dict(sorted(self.histories.items()))
+
     def _add_history_file(self, timeline: Timeline) -> None:
         path = f"{self.directory}/{names.history_name(timeline)}"
         self._unread_histories.remove(timeline)
@@ -415,28 +457,44 @@ class Catalog:
         else:
             self.add_history(history)
 
-    def _index(self) -> None:
+    def _rebuild_indexes(self) -> None:
         self._indexes = {}
         for timeline, first_index in sorted(self._paths):
             self._indexes.setdefault(timeline, []).append(first_index)
 
+    def _add_tail(self) -> None:
+        if not self.tail:
+            return
+        for name in self.disk.list(self.tail):
+            if (key := names.parse_segment(name)) is not None:
+                self._paths.setdefault(key, []).append(f"{self.tail}/{name}")
+
+    def _add_parts(self) -> None:
+        """Add the parts that neither a segment of the archive nor the tail replaces."""
+        parts = [path for path in self.reader.parts.data if not self._is_superseded(path)]
+        if self.tail:
+            parts = self._reconcile_tail(parts)
+        for path in parts:
+            self._add_part(path)
+
     def _is_superseded(self, part: str) -> bool:
         """Return whether a complete segment of the archive has the first entry of this part."""
         timeline, index = part_key(part)
-        segment = next(
-            (one for one in self.newest_first(timeline, index) if not self.reader.is_tail(one)), None
-        )
-        if segment is None or segment.first_index == index:
-            return segment is not None
+        archived = (file for file in self.newest_first(timeline, index) if not self.reader.is_tail(file))
+        segment = next(archived, None)
+        if segment is None:
+            return False
+        if segment.first_index == index:
+            return True
         seal = self.reader.seal(segment)
         return seal is not None and seal.index >= index
 
     def _reconcile_tail(self, parts: list[str]) -> list[str]:
         """Drop the segments of the tail that parts replace, and return the parts that are still needed."""
         for timeline in sorted({part_key(part)[0] for part in parts}):
-            first = min(index for own, index in map(part_key, parts) if own == timeline)
-            loaded = (self._load(key, False) for key in self.keys(timeline, first, NO_END))
-            segments = [one for one in loaded if one is not None and self.reader.is_tail(one)]
+            first = min(index for part_timeline, index in map(part_key, parts) if part_timeline == timeline)
+            loaded = (self._load(key, bodies=False) for key in self.keys(timeline, first, NO_END))
+            segments = [file for file in loaded if file is not None and self.reader.is_tail(file)]
             parts, unused = reconcile(self.reader, segments, parts)
 
             for segment, why in unused.items():
@@ -453,7 +511,7 @@ class Catalog:
         key, data = part_key(path), parts.data[path]
         if path in parts.unread:
             self._loaded[key] = self.reader.load_known(path, key)
-            self._unread.add(key)
+            self._from_cache.add(key)
         elif path in parts.unreadable or (len(data) >= SEGMENT_HEADER_BYTES and any(data)):
             self._loaded[key] = self._load_file(path, key)
         else:

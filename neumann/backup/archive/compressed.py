@@ -20,6 +20,7 @@ MISSING_LOG = (ArchiveGap, BeyondArchive, NotFound)
 
 class _Format(NamedTuple):
     """The first bytes of a compressed file, and the shell command that unpacks it."""
+
     magic: bytes
     unpack: str
 
@@ -36,13 +37,14 @@ _FORMATS = {
 def compressed_files(listed: Collection[str]) -> dict[str, str]:
     """Map the original name of each log file that exists only in compressed form to its suffix."""
     present = set(listed)
-    return {
-        name: suffix
-        for name, _, suffix in (one.rpartition(".") for one in listed)
-        if suffix in _FORMATS
-        and name not in present
-        and (names.parse_segment(name) or names.parse_part(name) or names.parse_history(name))
-    }
+    suffixes = {}
+    for listed_name in listed:
+        name, _, suffix = listed_name.rpartition(".")
+        if suffix not in _FORMATS or name in present:
+            continue
+        if names.parse_segment(name) or names.parse_part(name) or names.parse_history(name):
+            suffixes[name] = suffix
+    return suffixes
 
 
 def compressed_error(directory: str, listed: Collection[str]) -> NotFound | None:
@@ -51,9 +53,12 @@ def compressed_error(directory: str, listed: Collection[str]) -> NotFound | None
         return None
 
     name, suffix = min(files.items())
-    how, where = "unpack them", shlex.quote(f"{directory}/")
-    if not directory.startswith("/"):
-        how, where = "copy the archive to a local directory, and use that after running this in it", "."
+    if directory.startswith("/"):
+        how = "unpack them"
+        where = shlex.quote(f"{directory}/")
+    else:
+        how = "copy the archive to a local directory, and use that after running this in it"
+        where = "."
 
     error = NotFound(
         f"{directory} has compressed log files, which neumann does not read, such as {name}.{suffix}",
@@ -68,9 +73,9 @@ def explain(directory: str, listed: Collection[str], problems: list[NeumannError
     While files are compressed, a check cannot tell whether any log is really missing.
     """
     error = compressed_error(directory, listed)
-    return (
-        problems if error is None else [error, *(one for one in problems if not isinstance(one, MISSING_LOG))]
-    )
+    if error is None:
+        return problems
+    return [error, *(problem for problem in problems if not isinstance(problem, MISSING_LOG))]
 
 
 def refuse_compressed_content(data: bytes, path: str) -> None:

@@ -25,6 +25,7 @@ from neumann.errors import (
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.progress import Progress
+from neumann.storage.wal.segment_file import SegmentScan
 
 
 class LogRange(NamedTuple):
@@ -63,57 +64,70 @@ def check_log(
     """
     ranges: list[LogRange] = []
     problems: list[NeumannError] = []
-    last: LogPoint | None = None
+    previous_end: LogPoint | None = None
     files_read = 0
 
     catalog.read_histories()
-    for segment, is_read in _to_check(catalog, bodies, since_ns, progress):
-        files_read += is_read
-        read = catalog.scan(segment, bodies=is_read)
-        if catalog.reader.is_corrupt(segment, read):
-            detail = {"path": segment.path, "first_index": read.last.index + 1}
-            problems.append(Corrupt(read.corruption, detail=detail))
+    for segment, reads_bodies in _segments_to_check(catalog, bodies, since_ns, progress):
+        files_read += reads_bodies
+        scan = catalog.scan(segment, bodies=reads_bodies)
+        if catalog.reader.is_corrupt(segment, scan):
+            detail = {"path": segment.path, "first_index": scan.last.index + 1}
+            problems.append(Corrupt(scan.corruption, detail=detail))
 
-        times = read.first_time_ns, read.last_time_ns
-        run = LogRange(
-            segment.timeline, segment.first_index, read.last.index, *times, 1, segment.bytes, read.entries
-        )
+        segment_range = _range_of(segment, scan)
         before = ranges[-1] if ranges and ranges[-1].timeline == segment.timeline else None
         # During a change of leader, the old one may write a few frames that the new one's part repeats.
         overlaps = (
-            last is not None and segment.path.endswith(names.PART) and segment.first_index <= last.index
+            previous_end is not None
+            and segment.path.endswith(names.PART)
+            and segment.first_index <= previous_end.index
         )
-        if before is not None and (last == segment.previous or overlaps):
-            ranges[-1] = _join(before, run)
+        if before is not None and (previous_end == segment.previous or overlaps):
+            ranges[-1] = _join(before, segment_range)
         else:
+            # A segment in cold storage is skipped, but is not missing.
             if before is not None and (segment.timeline, before.last_index + 1) not in catalog.cold():
                 problems.append(gap(segment.timeline, before.last_index + 1, segment.first_index - 1))
-            ranges.append(run)
-        last = read.last
+            ranges.append(segment_range)
+        previous_end = scan.last
 
     for problem in catalog.problems:
         problem.error.detail["path"] = problem.path
     unusable = [problem.error for problem in catalog.problems]
-    return LogCheck(ranges, [*unusable, *_foreign_files(catalog), *problems], files_read)
+    return LogCheck(ranges, [*unusable, *_ownership_problems(catalog), *problems], files_read)
 
 
-def _to_check(
+def _segments_to_check(
     catalog: Catalog, bodies: bool, since_ns: int, progress: Progress | None
 ) -> Iterator[tuple[SegmentFile, bool]]:
     """Yield every usable segment with whether to read all its bytes, and report the progress."""
     done = total = 0
     if progress is not None:
         total = sum(
-            catalog.listed_bytes(t, index) for t in catalog.timelines for index in catalog.first_indexes(t)
+            catalog.listed_bytes(timeline, index)
+            for timeline in catalog.timelines
+            for index in catalog.first_indexes(timeline)
         )
+
     for timeline in catalog.timelines:
-        first = catalog.index_at(timeline, since_ns) if bodies else NO_END
-        for is_read, bounds in ((False, (0, first - 1)), (True, (first, NO_END))):
-            for segment in catalog.walk(timeline, *bounds, bodies=is_read) if bodies or not is_read else ():
-                yield segment, is_read
-                if progress is not None:
-                    done += catalog.listed_bytes(timeline, segment.first_index)
-                    progress(done, total)
+        for segment, reads_bodies in _walk_timeline(catalog, timeline, bodies, since_ns):
+            yield segment, reads_bodies
+            if progress is not None:
+                done += catalog.listed_bytes(timeline, segment.first_index)
+                progress(done, total)
+
+
+def _walk_timeline(
+    catalog: Catalog, timeline: Timeline, bodies: bool, since_ns: int
+) -> Iterator[tuple[SegmentFile, bool]]:
+    """Yield (segment, False) while only headers are to be checked, and then (segment, True)."""
+    bodies_from = catalog.index_at(timeline, since_ns) if bodies else NO_END
+    for segment in catalog.walk(timeline, 0, bodies_from - 1, bodies=False):
+        yield segment, False
+    if bodies:
+        for segment in catalog.walk(timeline, bodies_from, NO_END, bodies=True):
+            yield segment, True
 
 
 def exit_code_of(problems: Sequence[NeumannError]) -> int:
@@ -127,7 +141,7 @@ def exit_code_of(problems: Sequence[NeumannError]) -> int:
     return problems[0].exit_code if problems else 0
 
 
-def _foreign_files(catalog: Catalog) -> list[NeumannError]:
+def _ownership_problems(catalog: Catalog) -> list[NeumannError]:
     """Return errors for files of more than one cluster, and for timelines without a history file."""
     problems: list[NeumannError] = []
     clusters = sorted(cluster_id.hex() for cluster_id in catalog.cluster_ids())
@@ -136,15 +150,27 @@ def _foreign_files(catalog: Catalog) -> list[NeumannError]:
 
     # A history file has no first index. An unusable one is already among the catalog's problems.
     corrupt = {problem.timeline for problem in catalog.problems if not problem.first_index}
-    for timeline in sorted(
-        {segment.timeline for segment in catalog.newest()} - catalog.histories.keys() - corrupt
-    ):
+    with_log = {segment.timeline for segment in catalog.newest()}
+    for timeline in sorted(with_log - catalog.histories.keys() - corrupt):
         missing = ArchiveGap(
             f"timeline {timeline}: its history file is missing from the archive",
             remedy=f"copy raft/{names.history_name(timeline)} there, from the leader's data directory",
         )
         problems.append(mark_repairable(missing, "history"))
     return problems
+
+
+def _range_of(segment: SegmentFile, scan: SegmentScan) -> LogRange:
+    return LogRange(
+        timeline=segment.timeline,
+        first_index=segment.first_index,
+        last_index=scan.last.index,
+        first_time_ns=scan.first_time_ns,
+        last_time_ns=scan.last_time_ns,
+        files=1,
+        bytes=segment.bytes,
+        entries=scan.entries,
+    )
 
 
 def _join(before: LogRange, after: LogRange) -> LogRange:

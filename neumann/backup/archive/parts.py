@@ -25,9 +25,10 @@ from neumann.errors import (
 from neumann.format import names
 from neumann.format.ids import Timeline
 
-_LISTINGS = 3
+_ATTEMPTS_MAX = 3
 _SKIPPED_NAMES_MIN = 1000
-"""Skipping less than a page saves nothing, and on S3 the first listing that skips takes extra requests."""
+"""A repeated listing skips the old log only if that has this many names. Skipping less than a page saves
+nothing, and on S3 the first listing that skips takes extra requests."""
 
 
 class PartBytes(Mapping[str, bytes]):
@@ -67,7 +68,7 @@ class PartBytes(Mapping[str, bytes]):
         the longest, so it wins, and is kept without content.
         """
         by_size = sorted(self._sizes, key=self._sizes.__getitem__)
-        longest = {part_key(path): path for path in (*by_size, *vanished)}
+        longest = {part_key(path): path for path in (*by_size, *vanished)}  # the last path of a key wins
         self._sizes = {path: self._sizes.get(path, 0) for path in sorted(longest.values())}
 
 
@@ -78,7 +79,7 @@ class Parts(NamedTuple):
     unread: set[str]
     """Their headers are known from a cache, so they are read only when their entries are needed."""
     unreadable: dict[str, NeumannError]
-    """For example those that fail authentication."""
+    """The error of each part that could not be read, for example because it fails authentication."""
 
 
 class _Listing:
@@ -106,34 +107,48 @@ def list_with_parts(
     """
     listing = _Listing(disk, directory)
     listed = listing.refresh() if directory else []
-    read = PartBytes()
-    parts = Parts(read, set(), {})
+    parts = Parts(data=PartBytes(), unread=set(), unreadable={})
+
     vanished: list[str] = []
-    for _ in range(_LISTINGS):
+    for _ in range(_ATTEMPTS_MAX):
         paths = [f"{directory}/{name}" for name in listed if names.parse_part(name)]
-        counts = Counter(map(part_key, paths))
-        for path in paths:
-            # A part that overlaps another one must be compared with it.
-            if path not in read and is_known(path) and counts[part_key(path)] == 1:
-                parts.unread.add(path)
-                read[path] = b""
-        wanted, vanished = [path for path in paths if path not in read], []
+        _defer_cached(parts, paths, is_known)
+        wanted = [path for path in paths if path not in parts.data]
         prefetcher.announce((path, _listed_bytes(disk, path)) for path in wanted)
-        for path in wanted:
-            try:
-                read[path] = prefetcher.read(path)
-            except FileNotFoundError:  # Usually it has become a segment since the listing.
-                vanished.append(path)
-            except Corrupt as error:
-                parts.unreadable[path], read[path] = error, b""
+        vanished = _read_into(parts, wanted, prefetcher)
         if wanted:
             timeline, _ = part_key(wanted[0])
             listed = listing.refresh("" if vanished else _end_of_old_log(listed, timeline))
         if not vanished:
             break
-    read.keep_longest(vanished)
+
+    parts.data.keep_longest(vanished)
     parts.unreadable.update((path, vanished_error(path)) for path in vanished)
     return listed, parts
+
+
+def _defer_cached(parts: Parts, paths: list[str], is_known: Callable[[str], bool]) -> None:
+    """Add the new paths whose headers are cached to `parts`, as unread."""
+    counts = Counter(map(part_key, paths))
+    for path in paths:
+        # A part that overlaps another one must be read, to be compared with it.
+        if path not in parts.data and is_known(path) and counts[part_key(path)] == 1:
+            parts.unread.add(path)
+            parts.data[path] = b""
+
+
+def _read_into(parts: Parts, paths: list[str], prefetcher: Prefetcher) -> list[str]:
+    """Read these files into `parts`, and return the paths of those that have vanished."""
+    vanished = []
+    for path in paths:
+        try:
+            parts.data[path] = prefetcher.read(path)
+        except FileNotFoundError:  # Usually it has become a segment since the listing.
+            vanished.append(path)
+        except Corrupt as error:
+            parts.unreadable[path] = error
+            parts.data[path] = b""
+    return vanished
 
 
 def _end_of_old_log(listed: list[str], timeline: Timeline) -> str:

@@ -106,17 +106,16 @@ class LogReader:
 
         self._spool = downloads or Spool(spills=for_replay)
         """The bytes of remote files. It may drop them, and they are then downloaded again."""
-        self._known = {f"{directory}/{name}": one for name, one in known.items()}
-        """Header scans from the repository's header cache, which an earlier command wrote. One is valid while
-        the file has the same size. It takes effect when `load_known` copies it to `_scans`."""
+        self._header_cache = {f"{directory}/{name}": entry for name, entry in known.items()}
+        """The header cache. An entry takes effect when `load_known` copies it to `_header_scans`."""
         self._sizes: dict[str, int] = {}
-        """The first size seen of each file. It validates `_known`, and goes into the next header cache."""
-        self._scans: dict[tuple[str, bool], SegmentScan] = {}
-        """By (path, bodies): a scan of every byte if `bodies` is true, otherwise of the frame headers. The
-        latter may come from `_known`, so it is dropped when the file itself is loaded."""
-        self._downloaded: dict[str, SegmentScan] = {}
-        """The scan of every byte that `load` makes while it has a remote file. It serves as a header scan
-        only if it found the segment sealed, so that a corrupt body has the same effect as in a local file."""
+        """The first size seen of each file. It validates the header cache, and goes into the next one."""
+
+        self._full_scans: dict[str, SegmentScan] = {}
+        self._header_scans: dict[str, SegmentScan] = {}
+        """These may come from the header cache, so one is dropped when its file is loaded."""
+        self._download_scans: dict[str, SegmentScan] = {}
+        """The full scans that `load` makes while it has the bytes of a remote file."""
 
         self.names, self.parts = list_with_parts(disk, directory, prefetcher, self._is_known_part)
 
@@ -166,23 +165,36 @@ class LogReader:
         """Return a full scan with `bodies`, and otherwise at least a header scan. Reuses earlier scans."""
         scan = self.scanned(segment.path, bodies)
         if scan is None and segment.path in self.parts.data:
-            scan, bodies = scan_part(self.read(segment), segment.path), True
+            scan = scan_part(self.read(segment), segment.path)
+            bodies = True  # a part is always checked in full
         elif scan is None:
             scan = self._scan_file(segment, bodies)
-        if bodies or (segment.path, True) not in self._scans:
-            self._scans[segment.path, bodies] = scan
+
+        if bodies:
+            self._full_scans[segment.path] = scan
+        elif segment.path not in self._full_scans:
+            self._header_scans[segment.path] = scan
         return scan
 
     def scanned(self, path: str, bodies: bool) -> SegmentScan | None:
         """Return what `scan` would, or None if the file has yet to be scanned."""
-        scan = self._scans.get((path, True)) or self._scans.get((path, bodies))
-        downloaded = self._downloaded.get(path)
-        return scan or (downloaded if downloaded and (bodies or downloaded.end is End.SEALED) else None)
+        if path in self._full_scans:
+            return self._full_scans[path]
+        if not bodies and path in self._header_scans:
+            return self._header_scans[path]
+
+        # The scan of a download serves as a header scan only if it found the segment sealed, so that a
+        # corrupt body has the same effect as in a local file.
+        scan = self._download_scans.get(path)
+        if scan is not None and (bodies or scan.end is End.SEALED):
+            return scan
+        return None
 
     def _scan_file(self, segment: SegmentFile, bodies: bool) -> SegmentScan:
         try:
             data = self.read(segment)
-        except Corrupt as error:  # a bad sector after its header, which is all that was loaded
+        except Corrupt as error:
+            # A bad sector lies after the first bytes, which are all that `load` read. No frame is usable.
             head, _ = self._access(_read_head, segment.path)
             empty = scan_segment(head[:SEGMENT_HEADER_BYTES], segment.path, bodies=bodies)
             return empty._replace(end=End.BROKEN, corruption=error.message)
@@ -192,12 +204,16 @@ class LogReader:
         """Return the headers of a segment's intact frames."""
         if segment.path not in self.parts.data:
             return list(headers_of(self.read(segment), segment.path))
-        last = self.scan(segment, bodies=True).last.index
-        return [one for one in headers_of(self.read(segment), segment.path) if one.last_index <= last]
+        last_index = self.scan(segment, bodies=True).last.index
+        return [
+            header
+            for header in headers_of(self.read(segment), segment.path)
+            if header.last_index <= last_index
+        ]
 
     def seal(self, segment: SegmentFile) -> Seal | None:
         """Return the marker that ends a segment, if it has one. Reads at most the end of the file."""
-        scan = self.scanned(segment.path, False)
+        scan = self.scanned(segment.path, bodies=False)
         if scan is not None and (scan.seal is not None or segment.path in self.parts.unread):
             return scan.seal
 
@@ -229,20 +245,21 @@ class LogReader:
             data = self._read_part(path)
             return _decode_head(data, len(data), path, key)
 
-        self._scans.pop((path, False), None)  # the header scan may be from `_known`
+        self._header_scans.pop(path, None)  # it may be from the header cache
         if not self.is_remote or not path.startswith(f"{self._directory}/"):
-            return _decode_head(*self._access(_read_head, path), path, key)
+            head, size = self._access(_read_head, path)
+            return _decode_head(head, size, path, key)
 
         data = self.read_path(path)
         segment = _decode_head(data, len(data), path, key)
-        self._downloaded[path] = scan_segment(data, path, bodies=True)  # the spool may drop the bytes
+        self._download_scans[path] = scan_segment(data, path, bodies=True)  # the spool may drop the bytes
         return segment
 
     def read(self, segment: SegmentFile) -> bytes:
         """Return all bytes of a segment or part."""
-        return (
-            self._read_part(segment.path) if segment.path in self.parts.data else self.read_path(segment.path)
-        )
+        if segment.path in self.parts.data:
+            return self._read_part(segment.path)
+        return self.read_path(segment.path)
 
     def _read_part(self, path: str) -> bytes:
         """Return the bytes of a part, and fetch them first if the header cache has stood in for them."""
@@ -254,7 +271,7 @@ class LogReader:
             except Corrupt as error:
                 self.parts.unreadable[path] = error
             self.parts.unread.remove(path)
-            del self._scans[path, False]  # the header scan from `_known`
+            del self._header_scans[path]  # it is from the header cache
 
         if path in self.parts.unreadable:
             raise self.parts.unreadable[path]
@@ -278,9 +295,11 @@ class LogReader:
 
     def prefetch(self, segments: Iterable[SegmentFile]) -> None:
         """Start fetching these segments, which the caller will probably read next."""
-        wanted = (one for one in segments if one.path not in self.parts.data and one.path not in self._spool)
+        wanted = (
+            file for file in segments if file.path not in self.parts.data and file.path not in self._spool
+        )
         if self._time_limit is None:
-            self._prefetcher.announce((one.path, one.bytes) for one in wanted)
+            self._prefetcher.announce((file.path, file.bytes) for file in wanted)
 
     def prefetch_paths(self, paths: Iterable[str]) -> None:
         """Start fetching these files, which need not have been loaded yet."""
@@ -304,12 +323,13 @@ class LogReader:
 
     def is_known(self, path: str) -> bool:
         """Return whether the header cache has this file, with its present size."""
-        return path in self._known and self._known[path].bytes == self._size(path)
+        return path in self._header_cache and self._header_cache[path].bytes == self._size(path)
 
     def _is_known_part(self, path: str) -> bool:
         """Return whether the header cache can stand in for this part."""
         try:
-            # Before the read: with a later size, a part that has grown since would seem to be known.
+            # Record the size before the part is read. If it grew in between, the next cache would pair the
+            # new size with the old content.
             self._size(path)
         except FileNotFoundError:  # the attempt to read it will tell
             return False
@@ -317,8 +337,8 @@ class LogReader:
 
     def load_known(self, path: str, key: SegmentKey) -> SegmentFile:
         """Load a segment from the header cache, without reading its file."""
-        size, scan = self._known[path]
-        self._scans[path, False] = scan
+        size, scan = self._header_cache[path]
+        self._header_scans[path] = scan
         return SegmentFile(path, scan.header.cluster_id, *key, scan.header.previous, scan.first_time_ns, size)
 
     def known_files(
@@ -332,21 +352,25 @@ class LogReader:
         for name in self.names:
             path = f"{self._directory}/{name}"
             if path in self.parts.data and path not in self.parts.unread:
-                scan = (
-                    _scan_complete_part(self.parts.data[path], path) if part_key(path)[0] in parents else None
-                )
+                # The part was read. It is about to change, unless its timeline has a child.
+                timeline, _ = part_key(path)
+                scan = _scan_complete_part(self.parts.data[path], path) if timeline in parents else None
                 if scan is not None and path in self._sizes:
                     known[name] = KnownSegment(self._size(path), scan)
-            elif path in self.parts.unread or (scan := self.scanned(path, False)) is None:
-                if path in self._known and _key_of(self._known[path].scan) not in unusable:
-                    known[name] = self._known[path]
+                continue
+
+            scan = None if path in self.parts.unread else self.scanned(path, bodies=False)
+            if scan is None:
+                # Without a new scan, the old entry stays.
+                if path in self._header_cache and _key_of(self._header_cache[path].scan) not in unusable:
+                    known[name] = self._header_cache[path]
             elif scan.seal is not None:
                 known[name] = KnownSegment(self._size(path), scan)
         return known
 
     def known_scans(self) -> dict[str, SegmentScan]:
         """Return the scans in the header cache, by path, including those of files that no longer exist."""
-        return {path: one.scan for path, one in self._known.items()}
+        return {path: entry.scan for path, entry in self._header_cache.items()}
 
 
 def _key_of(scan: SegmentScan) -> SegmentKey:

@@ -21,7 +21,7 @@ from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 
 OPERATIONS = {"put": PUT, "delete": DELETE}
-_NAMES = {number: name for name, number in OPERATIONS.items()}
+_OPERATION_NAMES = {number: name for name, number in OPERATIONS.items()}
 
 
 class Query(NamedTuple):
@@ -57,10 +57,17 @@ class Entry(NamedTuple):
 def search(catalog: Catalog, query: Query, problems: list[NeumannError]) -> Iterator[Entry]:
     """Yield the matching entries, oldest first in each timeline. Add unreadable log to `problems`."""
     assert query.op is None or query.op in OPERATIONS
-    problems += filter(None, [compressed_error(catalog.directory, catalog.names)])
+    if (error := compressed_error(catalog.directory, catalog.names)) is not None:
+        problems.append(error)
+
     for timeline in catalog.timelines:
         yield from _in_timeline(catalog, timeline, query, problems)
-    problems += [problem.error for problem in catalog.problems if problem.error not in problems]
+    _add_unusable_files(catalog, problems)
+
+
+def _add_unusable_files(catalog: Catalog, problems: list[NeumannError]) -> None:
+    """Add the errors of the files that the catalog has skipped so far, each only once."""
+    problems.extend([file.error for file in catalog.problems if file.error not in problems])
 
 
 def _in_timeline(
@@ -74,21 +81,25 @@ def _in_timeline(
     except ColdObject as error:
         problems.append(error)
 
-    last: LogPoint | None = None
+    previous_end: LogPoint | None = None
     for segment in catalog.walk(timeline, first, end - 1, bodies=True):
-        problems += [problem.error for problem in catalog.problems if problem.error not in problems]
+        _add_unusable_files(catalog, problems)
         if 0 < query.to_ns < segment.first_time_ns:
             return
 
-        read = catalog.scan(segment, bodies=True)
+        scan = catalog.scan(segment, bodies=True)
 
         # Log in cold storage was reported above, and is not a gap.
-        if last is not None and last != segment.previous and (timeline, last.index + 1) not in catalog.cold():
-            problems.append(gap(timeline, last.index + 1, segment.first_index - 1))
-        if catalog.reader.is_corrupt(segment, read):
-            problems.append(Corrupt(read.corruption))
-        last = read.last
-        yield from _in_segment(catalog, segment, read.last.index, query)
+        if (
+            previous_end is not None
+            and previous_end != segment.previous
+            and (timeline, previous_end.index + 1) not in catalog.cold()
+        ):
+            problems.append(gap(timeline, previous_end.index + 1, segment.first_index - 1))
+        if catalog.reader.is_corrupt(segment, scan):
+            problems.append(Corrupt(scan.corruption))
+        previous_end = scan.last
+        yield from _in_segment(catalog, segment, scan.last.index, query)
 
 
 def _in_segment(catalog: Catalog, segment: SegmentFile, last_index: int, query: Query) -> Iterator[Entry]:
@@ -130,20 +141,28 @@ def _in_frame(
             rows = operations_of(command)
             matching = [row for row in rows if _matches(row, query)]
         except (ValueError, TypeError, IndexError):
-            continue  # it can't be decoded, so it changed nothing (R3)
+            continue  # an entry that cannot be decoded is a no-op on every node
 
         if matching:
             op, table, key, *_ = matching[0]
             conditional = any(condition is not None for _, _, _, condition, *_ in rows)
             yield Entry(
-                timeline, index, header.time_ns, _NAMES[op], table, key, len(matching), len(rows), conditional
+                timeline,
+                index,
+                header.time_ns,
+                _OPERATION_NAMES[op],
+                table,
+                key,
+                matches=len(matching),
+                rows=len(rows),
+                conditional=conditional,
             )
 
 
 def _matches(row: Operation, query: Query) -> bool:
     op, table, key, _condition, *_ = row
     return (
-        op in _NAMES
+        op in _OPERATION_NAMES
         and query.table in (None, table)
         and query.key in (None, key)
         and (query.op is None or OPERATIONS[query.op] == op)

@@ -48,8 +48,8 @@ def tail(files: Files, name: str) -> str:
         return ""
 
     root = directory(files, name, "--include-tail")
-    below = f"{root}/{names.RAFT}/{names.WAL}"
-    wal = below if files.exists(below) else root
+    nested_wal = f"{root}/{names.RAFT}/{names.WAL}"
+    wal = nested_wal if files.exists(nested_wal) else root
     if not any(map(names.parse_segment, files.list(wal))):
         raise NotFound(
             f"--include-tail {wal} has no log segments",
@@ -66,16 +66,16 @@ def source(files: Files, *, repo: str = "", wal_dir: str = "", snapshot_dir: str
     if bool(repo) == bool(wal_dir):
         raise BadInput("name one source", remedy="--repo R, or --wal-dir W with --snapshot-dir S if any")
 
-    if repo:
-        if snapshot_dir:
-            raise BadInput("--repo and --snapshot-dir exclude each other")
-        root = directory(files, repo, "--repo")
-        wal, snapshots = (path if files.exists(path) else "" for path in (f"{root}/wal", f"{root}/snapshots"))
-        if not wal and not snapshots:
-            raise NotFound(f"--repo {root} has neither wal/ nor snapshots/")
-
+    if wal_dir:
+        wal = directory(files, wal_dir, "--wal-dir")
+        snapshots = directory(files, snapshot_dir, "--snapshot-dir") if snapshot_dir else ""
         return Source(wal, snapshots)
-    return Source(
-        directory(files, wal_dir, "--wal-dir"),
-        directory(files, snapshot_dir, "--snapshot-dir") if snapshot_dir else "",
-    )
+
+    if snapshot_dir:
+        raise BadInput("--repo and --snapshot-dir exclude each other")
+    root = directory(files, repo, "--repo")
+    wal = f"{root}/wal" if files.exists(f"{root}/wal") else ""
+    snapshots = f"{root}/snapshots" if files.exists(f"{root}/snapshots") else ""
+    if not wal and not snapshots:
+        raise NotFound(f"--repo {root} has neither wal/ nor snapshots/")
+    return Source(wal, snapshots)

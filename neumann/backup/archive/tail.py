@@ -45,27 +45,36 @@ def reconcile(
 
 def _covered_parts(reader: LogReader, segment: SegmentFile, parts: list[str]) -> set[str] | None:
     """Return the parts whose entries are all in this segment of the tail, or None if it contradicts one."""
-    own, covered = reader.scan(segment, bodies=True), set[str]()
-    frames = [one for one in reader.headers(segment) if one.last_index <= own.last.index]
-    points = {segment.previous, *(one.end for one in frames)}
+    tail_scan = reader.scan(segment, bodies=True)
+    is_sealed = tail_scan.end is End.SEALED
+    frames = [frame for frame in reader.headers(segment) if frame.last_index <= tail_scan.last.index]
+    tail_points = {segment.previous, *(frame.end for frame in frames)}
+    # A part that begins right after the last entry still belongs to the segment, unless that is sealed.
+    last_start = tail_scan.last.index if is_sealed else tail_scan.last.index + 1
+
+    covered: set[str] = set()
     for part in parts:
-        timeline, first = part_key(part)
-        if timeline != segment.timeline or not segment.first_index <= first <= own.last.index + 1:
+        timeline, first_index = part_key(part)
+        if timeline != segment.timeline or not segment.first_index <= first_index <= last_start:
             continue
-        if own.end is End.SEALED and first > own.last.index:
-            continue
+
         data = reader.parts.data[part]
         try:
-            scan = scan_part(data, part)
+            part_scan = scan_part(data, part)
         except (Corrupt, FormatTooNew):
-            scan = None
-        if scan is not None and scan.last not in points:
-            if own.last not in {scan.header.previous, *(one.end for one in headers_of(data, part))}:
+            part_scan = None
+
+        if part_scan is not None and part_scan.last not in tail_points:
+            # The part does not end within the tail. If both are one log, the tail ends within the part.
+            part_points = {part_scan.header.previous, *(frame.end for frame in headers_of(data, part))}
+            if tail_scan.last not in part_points:
                 return None
-        elif own.end is End.SEALED or (scan is not None and scan.end is not End.BROKEN):
+        elif is_sealed or (part_scan is not None and part_scan.end is not End.BROKEN):
+            # The tail has the complete segment, or the part is intact and ends within the tail.
             covered.add(part)
-        elif part not in reader.parts.unreadable:  # only its size tells how far a corrupt part reaches
-            size = sum(one.frame_bytes for one in frames if one.first_index >= first)
-            if SEGMENT_HEADER_BYTES + size >= len(data) or not any(data):
+        elif part not in reader.parts.unreadable:
+            # Only its size tells how far a corrupt part reaches. One that is all zeros has no entries.
+            tail_bytes = sum(frame.frame_bytes for frame in frames if frame.first_index >= first_index)
+            if SEGMENT_HEADER_BYTES + tail_bytes >= len(data) or not any(data):
                 covered.add(part)
     return covered
