@@ -6,7 +6,8 @@ Terms, in addition to those of docs/concepts.md:
     lineage      a timeline with its ancestors; a `History` has one record for each of them
     fork         the last entry of its parent that a new timeline includes
     marked fork  a fork whose restore was meant to keep every write of the parent
-    base index   the index after which a timeline's own entries begin
+    base index   the index after which a timeline's own entries begin; the lineage has no entry between
+                 the fork and this index
     stretch      the range of a lineage's log that one of its timelines contributes
     live         neither fenced nor retired, whether or not a cluster still runs on the timeline
     side         one of the timelines in a conflict

@@ -304,8 +304,9 @@ class Archiver:
     def _is_history_due(self) -> bool:
         """Return whether to send the history file: archiving is off, or has no segment of this timeline.
 
-        Until then, each new leader sends it, unless raft/archived lists it. Later leaders do not, because
-        they could write it into the empty mount point of a missing volume. Each manifest has the history too.
+        Each new leader sends it until the first segment is archived, unless raft/archived lists it. Later
+        leaders do not, because they could write it into the empty mount point of a missing volume. Each
+        manifest has the history too.
         """
         archiving = self._log.archiving()
         return not archiving.on or archiving.through <= self._log.history().base.index

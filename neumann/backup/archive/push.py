@@ -101,7 +101,8 @@ def push_to(
     """Open the archive at `location`, and `push` a local file to it.
 
     A missing directory is created only for a history file: with `create` for any, and with `begin` for that
-    of a cluster's first timeline. `key_file` opens an encrypted repository.
+    of a cluster's first timeline. The exception is an encrypted repository, which `key_file` opens: its
+    directory for the log is also created without those options.
     """
     is_history = names.parse_history(posixpath.basename(path)) is not None
     target = backends.archive(location, key_file, is_new=is_history)

@@ -1,8 +1,8 @@
 """Chooses between two sources of the newest log: the archive's parts, and the log of a stopped node.
 
 The node's log is the *tail*, which `--include-tail` adds to a restore. Where the two overlap, the catalog
-uses the one that reaches further. Parts hold only committed entries, while the tail may not. So if a segment
-of the tail contradicts a part, the tail is used only up to the segment before it.
+uses the one that reaches further. Parts hold only committed entries, while the tail may have uncommitted
+ones. So if a segment of the tail contradicts a part, the tail is used only up to the segment before it.
 """
 
 from __future__ import annotations

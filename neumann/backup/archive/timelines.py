@@ -307,7 +307,7 @@ def _existed_at(catalog: Catalog, record: HistoryRecord, time_ns: int) -> bool:
 def _yields_to(
     catalog: Catalog, highest: History, lower: Iterable[Timeline], until_ns: int
 ) -> Timeline | None:
-    """Return the branch among `lower`, which is in descending order, that takes the place of `highest`.
+    """Return the branch among `lower`, which is in descending order, that replaces `highest`, if any.
 
     Timelines that only restored `latest` and took no write yield to a branch that has all writes. If an
     application is killed at its start, its history file may arrive after the next start has created another
@@ -399,7 +399,7 @@ def conflicts(catalog: Catalog, history: History, until_ns: int = FOREVER_NS) ->
             must_be_kept = is_unseen and _created_ns(record) <= until_ns
 
         if must_be_kept:
-            # Log that cannot be read counts too, because it may have a write.
+            # UNKNOWN counts too, because an unusable file may have a write.
             is_written = writes_in(catalog, Span(timeline, after_index, until_ns=until_ns)) is not Writes.NONE
         else:
             later = Span(timeline, after_ns=made_ns, until_ns=until_ns)

@@ -1,5 +1,7 @@
 """Finds out what a repository can restore. Restores, checks, listings, expiry and copies all ask here.
 
+backup/restore/__init__.py defines the terms, such as recovery path, cut and survey.
+
 The path to one target:
 
 path.py             defines a recovery path, and lists the snapshots from which one can start
