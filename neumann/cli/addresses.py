@@ -10,5 +10,5 @@ from neumann.node.discovery.address_check import address_problems, warning_text
 
 
 def address_warnings(config: Config) -> list[str]:
-    """Warnings about addresses at which the nodes would not reach each other, one line each."""
+    """Return one-line warnings about addresses at which the nodes would not reach each other."""
     return [warning_text(problem) for _, problem in asyncio.run(address_problems(config.node, locate))]

@@ -1,4 +1,4 @@
-"""`neumann-admin`: the entry point. commands.py, which lists the commands, needs the extra `cli`."""
+"""The entry point of `neumann-admin`. It tunes the interpreter, and hands over to commands.py."""
 
 from __future__ import annotations
 
@@ -8,17 +8,20 @@ from neumann.cli import extras, termination
 from neumann.env import allocator
 
 _YOUNG_OBJECTS_MAX = 100_000
-"""Imports make that many objects, and no garbage. By default Python would search them a hundred times."""
+"""The garbage collector's threshold. Imports create that many objects and no garbage, so with the default
+threshold it would run a hundred times in vain."""
 
 
 def main() -> None:
-    """The program."""
+    """Run the command in `sys.argv`, and exit with its exit code."""
     gc.set_threshold(_YOUNG_OBJECTS_MAX)
     allocator.share_one_heap()
+
     with extras.needed("neumann-admin", "cli"):
         from neumann.cli import commands
+
     try:
         with termination.unwinding():
             commands.run()
     finally:
-        gc.freeze()  # before it ends, Python would search all modules for cycles
+        gc.freeze()  # Otherwise Python would search all modules for cycles before it exits.

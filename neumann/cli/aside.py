@@ -1,4 +1,8 @@
-"""Commands for state that was set aside: aside-list, aside-return, aside-delete. They need no server."""
+"""The commands aside-list, aside-return and aside-delete. They need no server.
+
+A restore, a rejoin or a repair does not delete the state that it replaces. It moves that state to aside/ in
+the data directory, where these commands find it by its id.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +70,7 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
         replaced = report.adopted.aside_id if report.adopted else ""
         text += f" as timeline {report.base.history.timeline}"
         steps = report_lines(call, report, config)
+
     if replaced:
         text += f"; set aside as {replaced}"
     call.show({"returned": aside_id, "aside": replaced}, lambda: "\n".join([text, *steps]))
@@ -80,6 +85,7 @@ def aside_delete(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
     disk, root = RealDisk(), call.data_dir(data_dir)
     aside = swap.find_aside(disk, root, aside_id)
     call.confirm(f"Delete {aside.path} ({output.size(aside.bytes)}) permanently?", yes)
+
     with changing(root):
         freed = swap.delete_aside(disk, root, aside_id)
     call.show({"deleted": aside_id, "bytes": freed}, lambda: f"deleted {aside_id}, {output.size(freed)}")

@@ -1,7 +1,15 @@
-"""`Call`: the common options of every command of `neumann-admin`. `subcommand` declares one.
+"""What every command of `neumann-admin` is built on: the decorator `subcommand`, and the `Call` it passes.
 
-A command is a function of its Call and its own options. It prints through cli/output.py, and fails by raising
-a NeumannError; commands.py turns that into one line and an exit code.
+    @subcommand("member-promote")
+    @click.argument("node_id")
+    def member_promote(call: Call, node_id: str) -> None:
+        reply = call.node.post(...).body
+        call.show(reply, lambda: "the same result as text")
+
+A command fails by raising a NeumannError, which commands.py turns into one line and an exit code.
+
+The node that a command calls is either a server, on its HTTP port, or the node process of an embedded store
+that is open with shared=True, on a Unix socket that --data-dir selects.
 """
 
 from __future__ import annotations
@@ -23,7 +31,8 @@ from neumann.cli import option_groups, output, settings
 from neumann.config import BackupConfig, Config, SecurityConfig, decode
 from neumann.errors import BadInput, ConfigError, NeumannError, Unavailable
 
-if TYPE_CHECKING:  # loaded by the commands that need a node; wal-push runs for each segment and needs none
+# These are imported where they are used: wal-push starts for each segment, and needs none of them.
+if TYPE_CHECKING:
     import ssl
 
     from neumann.cli.http_client import Endpoint
@@ -36,7 +45,16 @@ DEFAULT_TIMEOUT_S = 60.0
 
 @dataclass(frozen=True)
 class Call:
-    """The common options of one invocation, and the node and configuration that they name."""
+    """The common options of one invocation, and the node and configuration that they name.
+
+    The properties are lazy, so a command reads only the files and sends only the requests that it needs.
+
+    Attributes:
+        admin: The node's URL, from --admin or NEUMANN_ADMIN.
+        key_option: --encryption-key-file as given, on the commands that have it. None selects the default
+            (see `key_file`), and "" requests no encryption.
+        node_dir: --data-dir, where it selects the store to connect to (see `subcommand`).
+    """
 
     admin: str | None
     config_path: str | None
@@ -46,7 +64,6 @@ class Call:
     timeout_s: float
     quiet: bool
     key_option: str | None = None
-    """--encryption-key-file, on the commands that have it."""
     node_dir: str | None = None
 
     @property
@@ -64,7 +81,7 @@ class Call:
 
     @cached_property
     def _config_warnings(self) -> list[str]:
-        """The warnings about empty variables, once `config` has been read."""
+        """The list in which `config` collects warnings about empty environment variables, for `key_file`."""
         return []
 
     @cached_property
@@ -117,8 +134,11 @@ class Call:
 
     @cached_property
     def _here(self) -> tuple[str, str]:
-        """(admin_listen, token_file) of the node on this machine. An invalid configuration is tolerated if
-        possible, because the node may have started before the file was edited."""
+        """The settings `admin_listen` and `token_file` of the node on this machine.
+
+        An invalid configuration is tolerated if possible: the node may have started before the file was
+        edited.
+        """
         try:
             config = self.config or Config()
         except ConfigError as error:
@@ -131,10 +151,13 @@ class Call:
 
     @cached_property
     def key_file(self) -> str:
-        """The repository's key file: --encryption-key-file, else that of the embedded store in --data-dir,
-        else the configured one, or ""."""
+        """The path of the repository's encryption key, or "" if there is none.
+
+        --encryption-key-file comes first, then the embedded store in --data-dir, then the configuration.
+        """
         if self.key_option is not None:
             return self.key_option and settings.absolute(self.key_option)
+
         configured = self.config.backup.encryption_key_file if self.config is not None else ""
         key_file = self._embedded_key_file() or configured
 
@@ -145,7 +168,7 @@ class Call:
 
     @property
     def lacks_key(self) -> bool:
-        """Whether there is no key, although clear text was not requested."""
+        """Whether there is no encryption key, although the user has not requested clear text."""
         return self.key_option is None and not self.key_file
 
     @property
@@ -155,14 +178,20 @@ class Call:
 
     @cached_property
     def backup(self) -> BackupConfig:
-        """The default repository and its retention: those of --config, else those of the embedded store that
-        runs in --data-dir, else the configured ones."""
+        """The default repository and its retention settings.
+
+        A repository in --config comes first, then that of the embedded store that runs in --data-dir, then
+        the rest of the configuration.
+        """
         configured = self.config.backup if self.config is not None else BackupConfig()
         if not self.is_local or (self.config_path and configured.repo):
             return configured
+
         reported = self._first_status.backup_settings  # releases up to 0.4.0 report none
         if reported is None or not reported.get("repo"):
             return configured
+
+        # A node of another release may report settings that this one does not know.
         known = {field.name for field in fields(BackupConfig)}
         known_settings = {name: value for name, value in reported.items() if name in known}
         return BackupConfig(**cast("BackupSettingsJson", known_settings))
@@ -181,11 +210,15 @@ class Call:
         return self.status()
 
     def _embedded_key_file(self) -> str:
-        """The key file that the embedded store in --data-dir reports, or "". If the node does not respond,
-        this only prints a note, so that a command can still read the repository. Commands that write rows
-        there call `refuse_clear_text`, so they do not store them unencrypted by mistake."""
+        """Return the key file that the embedded store in --data-dir reports, or "".
+
+        If the node does not respond, this only prints a note, so that a command can still read the
+        repository. Commands that write rows there call `refuse_clear_text`, so they do not store them
+        unencrypted by mistake.
+        """
         if not self.is_local:
             return ""
+
         try:
             key_file = self._first_status.encryption_key_file
         except NeumannError:
@@ -195,7 +228,7 @@ class Call:
         return key_file or ""
 
     def data_dir(self, given: str | None) -> str:
-        """The absolute data directory: --data-dir, else the configured one."""
+        """Return the absolute path of the `given` data directory, or else of the configured one."""
         if given is not None:
             return settings.absolute(given)
         config = self.config
@@ -220,7 +253,7 @@ class Call:
             sys.stderr.write(f"{output.printable(text)}\n")
 
     def confirm(self, question: str, yes: bool) -> None:
-        """Prompt before a step that is hard to undo, unless `yes`. click.Abort if the user declines."""
+        """Prompt before a step that is hard to undo, unless `yes`. Raise click.Abort if the user declines."""
         if yes:
             return
         if not sys.stdin.isatty():
@@ -229,7 +262,7 @@ class Call:
 
 
 def _is_shared(data_dir: str) -> bool:
-    """Whether the node process of a shared embedded store has its socket in this directory."""
+    """Return whether the node process of a shared embedded store runs in this directory."""
     from neumann.env import local
 
     return bool(local.socket_address(settings.absolute(data_dir)))
@@ -289,15 +322,18 @@ _NODE_DIR = click.option(
 
 
 _PATHS = frozenset({"DIR", "FILE", "PATH", "DEST", "SRC", "D", "R", "R2", "S", "W"})
-"""The metavars of paths and locations."""
+"""The metavars of paths and locations. The letters are those of options such as --repo R and --wal-dir W."""
 
 _OPTION_SYNONYMS = {"--since": "--from", "--from": "--since", "--until": "--to"}
 """The bounds of a range have different names in Python and in some commands."""
 
 
 def _refuse_empty(ctx: click.Context, param: click.Parameter) -> None:
-    """An empty path is usually an unset shell variable, and must not select the default. For an option such
-    as --token-file it means none."""
+    """Raise BadInput if the command line gives this parameter an empty path.
+
+    That is usually an unset shell variable, and must not select the default. Options such as --token-file
+    are exempt, because an empty value means "none" for them.
+    """
     name = param.opts[0] if isinstance(param, click.Option) else param.human_readable_name
     is_path = (param.metavar in _PATHS or name == "--snapshot") and not name.endswith("file")
     is_given = ctx.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE
@@ -348,7 +384,11 @@ class _Command(click.Command):
 
 
 def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list[click.Command]]:
-    """Make a function of (Call, own options) a command with the common options, under one or more names."""
+    """Declare a command: add the common options, and pass them to the function as its first argument.
+
+    The decorated name becomes a list of click commands, one for `name` and one for each alias. commands.py
+    looks for such lists in the module. The function's docstring is the help text.
+    """
 
     def make(function: Callable[..., None]) -> list[click.Command]:
         has_data_dir = any(one.name == "data_dir" for one in getattr(function, "__click_params__", ()))
@@ -360,7 +400,8 @@ def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list
                 options["node_dir"] = given if given and _is_shared(given) else None
             source = click.get_current_context().get_parameter_source("admin")
             if options["node_dir"] is not None and source is ParameterSource.ENVIRONMENT:
-                options["admin"] = None  # a flag wins over the environment
+                options["admin"] = None  # The flag --data-dir overrides NEUMANN_ADMIN.
+
             common = {field.name: options.pop(field.name, None) for field in fields(Call)}
             function(Call(**common), **options)
 

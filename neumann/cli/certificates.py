@@ -1,4 +1,8 @@
-"""Issues node certificates from a small certificate authority in a directory. Needs the extra `certs`."""
+"""Issues the TLS certificates of nodes, for the command cert-create. Needs the extra `certs`.
+
+One directory holds a small certificate authority (ca.pem and ca.key), and ID.pem and ID.key for each node.
+A later run reuses the authority, so nodes with old and new certificates trust each other.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ from neumann.errors import BadInput, StorageFailed
 _HOST = re.compile(r"\w([\w.-]*\w)?\.?", re.ASCII)
 _AUTHORITY_DAYS = 3650
 _CLOCKS_MAY_DIFFER = timedelta(hours=1)
+"""Certificates are backdated by this much, so that a machine with a slow clock accepts a new one."""
 _NODE_LIFETIME = timedelta(days=825) - 2 * _CLOCKS_MAY_DIFFER
 """macOS and iOS reject a certificate that is valid for more than 825 days, including the backdating."""
 _LOCAL = ("localhost", "127.0.0.1", "::1")
@@ -36,7 +41,8 @@ _SIGNS_CERTIFICATES = x509.KeyUsage(
     encipher_only=False,
     decipher_only=False,
 )
-"""Strict clients, such as Python from 3.13 on, want this of an authority, and key identifiers of all."""
+"""Strict clients, such as Python from 3.13 on, require this extension in an authority's certificate. They
+also require key identifiers in all certificates."""
 
 
 class Issued(NamedTuple):
@@ -74,6 +80,7 @@ def create_certificates(path: str, nodes: Sequence[str]) -> Issued:
 
 
 def _node(text: str) -> tuple[str, list[str]]:
+    """Split "ID=HOST,HOST" into the node's id and its hosts, or raise BadInput."""
     node_id, _, hosts = text.partition("=")
     listed = hosts.split(",")
     if not NODE_ID.fullmatch(node_id) or not all(_is_ip(host) or _HOST.fullmatch(host) for host in listed):
@@ -82,6 +89,7 @@ def _node(text: str) -> tuple[str, list[str]]:
         raise BadInput(
             "the files of a node named ca would replace ca.key and ca.pem", remedy="rename the node"
         )
+
     # A certificate has an absolute name without its final dot.
     return node_id, [host.removesuffix(".") for host in listed]
 
@@ -95,9 +103,10 @@ def _is_ip(host: str) -> bool:
 
 
 def _authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
-    """The authority in this directory; a new one if there is none."""
+    """Return the key and the certificate of the authority in `path`. Create them if neither exists."""
     if exists(f"{path}/ca.key") or exists(f"{path}/ca.pem"):
         return _read_authority(path)
+
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "neumann authority")])
     certificate = (
@@ -106,21 +115,23 @@ def _authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]
         .add_extension(_SIGNS_CERTIFICATES, critical=True)
         .sign(key, hashes.SHA256())
     )
+
     _write(f"{path}/ca.pem", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
     _write(f"{path}/ca.key", _private(key), 0o600)
     return key, certificate
 
 
 def _read_authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
-    """BadInput unless both files are there, and belong together."""
+    """Read the authority. Raise BadInput if a file is unreadable, the two do not match, or it has expired."""
     remedy = f"copy the cluster's ca.key and ca.pem to {path}; for a new authority, name an empty --dir"
     try:
         with open(f"{path}/ca.key", "rb") as file:
             key: Any = serialization.load_pem_private_key(file.read(), None)
         with open(f"{path}/ca.pem", "rb") as file:
             authority = x509.load_pem_x509_certificate(file.read())
-    except (OSError, ValueError, TypeError) as error:  # the last one for a key with a password
+    except (OSError, ValueError, TypeError) as error:  # A key with a password raises TypeError.
         raise BadInput(f"the authority in {path} can't be read: {error}", remedy=remedy) from error
+
     if key.public_key() != authority.public_key():
         raise BadInput(f"{path}/ca.key is not the key of ca.pem", remedy=remedy)
     if authority.not_valid_after_utc <= datetime.now(UTC):
@@ -131,6 +142,7 @@ def _read_authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certifi
 def _begin(
     name: str, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, until: datetime
 ) -> x509.CertificateBuilder:
+    """Start a certificate with the fields that those of nodes and of the authority share."""
     return (
         x509.CertificateBuilder()
         .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
@@ -171,6 +183,7 @@ def _write(path: str, data: bytes, mode: int) -> None:
     part = f"{path}.part"
     if exists(part):
         os.unlink(part)
+
     with open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(data)
         file.flush()

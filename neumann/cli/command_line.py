@@ -1,4 +1,4 @@
-"""Builds commands from the options of the running one, for the user to paste."""
+"""Builds commands for the user to paste, from the options of the command that is running."""
 
 from collections.abc import Collection, Iterable, Mapping
 
@@ -13,7 +13,7 @@ STORE_OPTIONS = (*NODE_OPTIONS, "--repo", "--encryption-key-file")
 
 
 def command_text(words: Iterable[str]) -> str:
-    """Return a call of neumann-admin whose words may come from rows."""
+    """Return a command line of neumann-admin. The words are quoted, so they may come from stored rows."""
     return " ".join(map(shell_word, ["neumann-admin", *words]))
 
 
@@ -25,7 +25,7 @@ def this_command(**replaced: object) -> str:
     for param in command.params:
         (arguments if isinstance(param, click.Argument) else words).extend(_words_of(param, replaced))
     if any(argument.startswith("-") for argument in arguments):
-        words.append("--")
+        words.append("--")  # Otherwise that argument would be parsed as an option.
     return command_text([command.name or "", *words, *arguments])
 
 
@@ -36,10 +36,12 @@ def given_options(options: Collection[str]) -> list[str]:
 
 
 def _words_of(param: click.Parameter, replaced: Mapping[str, object]) -> list[str]:
+    """Return the words that set this parameter, or none if it was neither given nor `replaced`."""
     context = click.get_current_context()
     name = param.name or ""
     is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
     value = replaced.get(name, context.params[name] if is_given else None)
+
     if value is None:
         return []
     if isinstance(param, click.Argument):

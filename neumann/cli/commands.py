@@ -26,6 +26,7 @@ PROGRAM = "neumann-admin"
 COMPLETION_VARIABLE = "_NEUMANN_ADMIN_COMPLETE"
 """If it is set, click prints completions for a shell and does nothing else."""
 _HELP_ALL = "neumann.help_all"
+"""The key in click's `ctx.meta` that selects the long help."""
 
 COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
     "Cluster": {
@@ -135,6 +136,7 @@ CHECKS = {
     "Is one backup, or the log, intact?": "backup-verify, wal-verify",
     "Are a node's own files intact?": "verify-checksums, after a fault of its disk",
 }
+"""A question -> the command that answers it. `neumann-admin --help-all` ends with this guide."""
 
 COMMON = {
     "status": "Show the cluster, its members and its protection.",
@@ -151,7 +153,7 @@ COMMON = {
     "import": "Read rows from a file.",
     "reload": "Apply a changed configuration.",
 }
-"""What `neumann-admin --help` lists."""
+"""The commands that the short `neumann-admin --help` lists, with their summaries."""
 
 _RUNBOOK = """\
 The runbook also uses cluster-status, cluster-info, stats, pause-writes,
@@ -165,19 +167,19 @@ _SYNONYMS = {
     "members": "member-list",
     "snapshots": "snapshot-list",
 }
-"""Words that users try, and that resemble no command, or the wrong one."""
+"""Suggestions for words that users try, where a search by spelling finds no command, or the wrong one."""
 
 _CONFIRMATIONS = {"--yes": "--confirm", "--confirm": "--yes"}
-"""A command that prompts takes --yes, and one that shows a preview takes --confirm."""
+"""Options that users confuse: a command that prompts takes --yes, and one with a preview takes --confirm."""
 
 
 def example_of(name: str) -> str:
-    """A command line that shows how to use this command."""
+    """Return a command line that shows how to use this command."""
     return _BY_NAME[name][1].replace("$0", f"{PROGRAM} {name}")
 
 
 class _Commands(Mapping[str, click.Command]):
-    """Name -> command, loaded from its module."""
+    """The commands by name. Looking one up imports its module."""
 
     def __getitem__(self, name: str) -> click.Command:
         module = importlib.import_module(_BY_NAME[name][0])
@@ -194,7 +196,7 @@ class _Commands(Mapping[str, click.Command]):
 
 
 class _Group(click.Group):
-    """Lists its commands, and shows their examples. The common options may also precede the command."""
+    """A click group with a short and a long help, examples, and suggestions for mistyped commands."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not args and not ctx.resilient_parsing:  # click's own handling differs between 8.1 and 8.2
@@ -214,14 +216,16 @@ class _Group(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         command = super().get_command(ctx, cmd_name)
         if command is not None:
-            command.epilog = f"\b\nExample:\n  {example_of(cmd_name)}"
+            command.epilog = f"\b\nExample:\n  {example_of(cmd_name)}"  # \b keeps click from rewrapping it.
         return command
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The short help fits one screen, so it names the two help options only in its last line."""
+        """Write the short help, or with --help-all the long one, which includes `format_commands`."""
         if ctx.meta.get(_HELP_ALL):
             super().format_options(ctx, formatter)
             return
+
+        # The short help must fit one screen, so it names the two help options only in its last line.
         with formatter.section("Options"):
             formatter.write_dl([("--version", "Show the version and exit.")])
         with formatter.section("Common commands"):
@@ -300,10 +304,12 @@ def run() -> None:
     except click.UsageError as error:
         _end(_usage_error(error))
     except click.Abort as error:
-        # click makes this of Ctrl-C too. Prompts come before any change, other work may have done some.
+        # click raises Abort for a declined prompt and for Ctrl-C. Prompts come before any change, whereas
+        # interrupted work may have made some.
         was_prompted = not isinstance(error.__cause__, KeyboardInterrupt)
         _end(NeumannError("not confirmed; nothing was changed" if was_prompted else "interrupted"))
     except BrokenPipeError:
+        # The reader has gone, as with `| head`. Keep Python's flush at exit from failing again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(NeumannError.exit_code)
     except OSError as error:
@@ -312,6 +318,7 @@ def run() -> None:
 
 
 def _usage_error(error: click.UsageError) -> BadInput:
+    """Convert an error of click's parser, and add a suggestion or a pointer to the help."""
     see = f"{error.ctx.command_path if error.ctx else PROGRAM} --help"
     if isinstance(error, click.NoSuchOption) and error.ctx:  # click would suggest any similar option
         params = error.ctx.command.get_params(error.ctx)
@@ -332,7 +339,7 @@ def _end(error: NeumannError) -> None:
 
 
 def _format_given() -> str:
-    """The --format of this command line, even if it could not be parsed."""
+    """Return the --format of this command line, even if click could not parse the line."""
     words = sys.argv[1:]
     for word, following in zip(words, [*words[1:], ""], strict=True):
         if word == "--format":

@@ -1,4 +1,4 @@
-"""The command `compact`."""
+"""The command `compact`, which reclaims the disk space of replaced and deleted rows."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ def compact(call: Call, upgrade: bool) -> None:
     """
     if click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.DEFAULT:
         call = replace(call, timeout_s=_DEFAULT_TIMEOUT_S)
+
     reply = cast("CompactReply", call.node.post("/admin/compact", {"upgrade": upgrade}).body)
     call.show(reply, lambda: _text(reply, upgrade))
 

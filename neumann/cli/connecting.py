@@ -28,6 +28,7 @@ def connect(call: Call, addresses: str | None = None) -> Store:
     if call.is_local:
         assert call.node_dir is not None
         return Store(Client([local.SCHEME + settings.absolute(call.node_dir)], call.timeout_s, writer=writer))
+
     contact = arguments.addresses(addresses or _members(call.status()))
     context = None
     if call.node.url.startswith("https:"):
@@ -36,10 +37,11 @@ def connect(call: Call, addresses: str | None = None) -> Store:
 
 
 def is_stopped_store(call: Call) -> bool:
-    """Whether --data-dir names a store without peers that no process has open."""
+    """Return whether --data-dir names a store without peers that no process has open."""
     if call.admin is not None or call.node_dir is None or call.is_local:
         return False
-    # A client needs none of these, and cannot load them on Windows.
+
+    # Imported here, because a client needs none of these, and cannot load them on Windows.
     from neumann.env.disk import RealDisk
     from neumann.env.lock import lock_holder
     from neumann.node.discovery.decision import look

@@ -1,4 +1,4 @@
-"""The message for an extra that is not installed: one line with the command that installs it."""
+"""Reports a missing optional dependency as one line, with the command that installs it."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from neumann.remedy import install_extra
 
 @contextlib.contextmanager
 def needed(program: str, extra: str) -> Iterator[None]:
-    """Around imports of packages from `neumann[extra]`: ends the program with that line if one is missing."""
+    """Exit with installation advice if the block fails to import a package of `neumann[extra]`."""
     try:
         yield
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("neumann"):
-            raise
+            raise  # No extra would supply one of our own modules.
         sys.stderr.write(f"{program}: {error.name} is not installed; {install_extra(extra)}\n")
         sys.exit(NeumannError.exit_code)

@@ -19,6 +19,7 @@ _TIMEOUT_S = 4
 
 
 def main() -> int:
+    """Request /health, with and without TLS if necessary, and return the exit code."""
     try:
         config = read_config(None, {})
     except ConfigError as error:
@@ -26,6 +27,7 @@ def main() -> int:
         config = Config()
     host, port = split_address(config.node.admin_listen)
     has_tls = config.security.tls != "off"
+
     # The node counts a wrong attempt as a denial, so the configured mode comes first. It may still use the
     # other one, if it was started with --config or has not reloaded yet.
     for uses_tls in (has_tls, not has_tls):

@@ -1,7 +1,13 @@
-"""A blocking client of a node's HTTP port. It raises an error response as its class of errors.py.
+"""The blocking HTTP client with which `neumann-admin` calls a node.
 
-Unavailable means that nothing was done: the request could not be sent, or the node refused it with 503. A
-request without a response is OutcomeUnknown, unless it only reads.
+`Endpoint` connects to a server's HTTP port, and `LocalEndpoint` to the Unix socket of an embedded store. Each
+request opens its own connection. An error response is raised as the class of errors.py that it names.
+
+The class of an error tells the caller whether it is safe to try again:
+
+- Unavailable: nothing was done. The request could not be sent, the node refused it with 503, or it was a GET
+  that got no response.
+- OutcomeUnknown: any other request got no response, so the node may have carried it out.
 """
 
 from __future__ import annotations
@@ -23,6 +29,7 @@ from neumann.format.rpc import error_from_wire
 
 DEFAULT_PORT = 9090
 _GRACE_S = 5.0
+"""How much longer than `timeout_s` the client waits, so that the node can report the timeout itself."""
 _PARTIAL = 206
 _GATEWAY_ERRORS = (502, 503, 504)
 _RPC_RESPONSE = "\x94\x01"
@@ -36,7 +43,8 @@ _SHOWN = {
     "/admin/restore-points": "/admin/restore-points",
     "/admin/": "/admin/status",
 }
-"""What a request changed is shown by this path; the first that fits counts, and a row is shown by its own."""
+"""The prefix of a request's path -> the path that shows what it has changed. The first match counts. Any
+other path, such as a row's, shows its own outcome."""
 
 
 class Reply(NamedTuple):
@@ -66,13 +74,13 @@ def describe_cluster(get: Callable[[str, Mapping[str, object]], Reply]) -> Reply
 
 
 def is_unanswered(error: NeumannError) -> bool:
-    """Whether a request timed out, was cut off, or was turned away by a busy node, which may be running."""
+    """Return whether a request timed out, was cut off, or met a busy node. The node may then be running."""
     causes = TimeoutError, BlockingIOError, ConnectionResetError, BrokenPipeError, http.client.HTTPException
     return isinstance(error.__cause__, causes) or bool(error.detail.get(BUSY))
 
 
 def is_gateway_error(error: NeumannError) -> bool:
-    """Whether a proxy has responded that it reaches no node."""
+    """Return whether a proxy has responded that it reaches no node."""
     return error.detail.get("http_status") in _GATEWAY_ERRORS
 
 
@@ -83,7 +91,10 @@ def _invalid_address(url: str) -> BadInput:
 
 
 class _TlsConnection(http.client.HTTPConnection):
-    """Replaces HTTPSConnection, which would require the final dot of a name in the certificate."""
+    """An HTTPS connection that also works for a host name with a final dot.
+
+    The standard HTTPSConnection would require that dot in the certificate.
+    """
 
     default_port = http.client.HTTPS_PORT
 
@@ -102,8 +113,15 @@ class _TlsConnection(http.client.HTTPConnection):
 
 
 class Endpoint:
-    """The HTTP port of a node. Each request but a GET tells the node `timeout_s`; this side waits a little
-    longer."""
+    """A client of one node's HTTP port.
+
+    Args:
+        url: The node's address. The scheme defaults to http, and the port to DEFAULT_PORT.
+        token: The bearer token, or "" to send none.
+        context: The TLS context for an https URL. The default trusts the system's authorities.
+        timeout_s: The time limit that each request except a GET passes to the node. The client itself
+            waits a little longer.
+    """
 
     def __init__(
         self, url: str, *, token: str = "", context: ssl.SSLContext | None = None, timeout_s: float
@@ -115,6 +133,7 @@ class Endpoint:
             raise _invalid_address(url) from error
         if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/") or "," in url:
             raise _invalid_address(url)
+
         self.url = f"{parts.scheme}://{parts.netloc}" + (f":{DEFAULT_PORT}" if port is None else "")
         self._host, self._port = parts.hostname, port or DEFAULT_PORT
         self._context = (context or ssl.create_default_context()) if parts.scheme == "https" else None
@@ -122,11 +141,11 @@ class Endpoint:
         self._timeout_s = timeout_s
 
     def get(self, path: str, params: Mapping[str, object] | None = None) -> Reply:
-        """Read something. Repeating it does no harm."""
+        """Send a GET request, which is safe to repeat."""
         return self.request("GET", path, params=params)
 
     def read(self, path: str, first: int, last: int) -> tuple[bytes, int]:
-        """The bytes `first` to `last` of a file, fewer at its end, and the size of the file."""
+        """Return the bytes `first` to `last` of a file (fewer at its end), and the size of the whole file."""
         response, data = self._exchange("GET", path, path, None, {"Range": f"bytes={first}-{last}"})
         if response.status != _PARTIAL:
             self._reply(response, data)  # raises the error that the node returns
@@ -156,6 +175,7 @@ class Endpoint:
     def _exchange(
         self, method: str, path: str, target: str, body: bytes | None, headers: Mapping[str, str]
     ) -> tuple[http.client.HTTPResponse, bytes]:
+        """Request `target`, which is `path` with its query string. Return the response and its body."""
         connection = self._connect()
         try:
             connection.request(method, target, body, {**headers, **self._common_headers()})
@@ -175,18 +195,19 @@ class Endpoint:
             connection.close()
 
     def _common_headers(self) -> dict[str, str]:
-        """The history shows a write without a session under its User-Agent."""
         credentials = {"Authorization": f"Bearer {self._token}"} if self._token else {}
+        # The command `history` shows a write that has no client session under its User-Agent.
         return {"User-Agent": "neumann-admin", **credentials}
 
     def events(self, path: str, params: Mapping[str, object]) -> Iterator[tuple[str, dict[str, Any]]]:
-        """(kind, data) of each server-sent event, as they come. Raises the error that ends them."""
+        """Yield the kind and the data of each server-sent event. Raise the error that ends the stream."""
         connection = self._connect()
         try:
             connection.request("GET", _target(path, params), headers=self._common_headers())
             response = connection.getresponse()
             if response.getheader("Content-Type") != "text/event-stream":
                 self._reply(response, response.read())
+
             kind = ""
             for line in response:
                 name, _, text = line.decode().rstrip("\n").partition(": ")
@@ -225,11 +246,13 @@ class Endpoint:
         return connection
 
     def _lost(self, method: str, path: str, error: Exception) -> NeumannError:
+        """Return the error for a request that got no valid HTTP response."""
         if isinstance(error, http.client.BadStatusLine) and str(error).startswith(_RPC_RESPONSE):
             return Unavailable(
                 f"{self.url} is a node's RPC port, not its HTTP port",
                 remedy=f"give --admin the port of [node] admin_listen, {DEFAULT_PORT} by default",
             )
+
         what = f"{self.url} did not respond to {method} {path}"
         why = (
             f"within {self._timeout_s + _GRACE_S:g} s"
@@ -243,6 +266,7 @@ class Endpoint:
         return OutcomeUnknown(f"{what} {why}; it may or may not have been done")
 
     def _reply(self, response: http.client.HTTPResponse, text: bytes) -> Reply:
+        """Decode a successful JSON response. Raise any other response as an error."""
         try:
             body = json.loads(text)
         except ValueError:
@@ -250,6 +274,7 @@ class Endpoint:
         else:
             if 200 <= response.status < 300:
                 return Reply(response.status, body, {k.lower(): v for k, v in response.getheaders()})
+
         if not isinstance(body, dict) or not isinstance(body.get("code"), str):
             raise NeumannError(
                 f"{self.url} returned {response.status} {response.reason} without a neumann JSON body",

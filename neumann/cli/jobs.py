@@ -1,4 +1,8 @@
-"""`jobs`: the counts of the queues, and listing, cancelling, retrying and discarding jobs."""
+"""The command `jobs`, which inspects and changes job queues.
+
+Counting and listing only read: over HTTP, or from the files of a stopped store. Cancelling, retrying and
+discarding use the queue API of the Python client.
+"""
 
 from __future__ import annotations
 
@@ -104,22 +108,25 @@ def jobs(
 
 
 def _stopped_store(call: Call) -> StoppedStore | None:
-    """Return the rows in --data-dir, or None if a node has to serve them."""
+    """Read the store in --data-dir from its files if no node responds there. Return None to use the node."""
     if call.admin is not None or call.node_dir is None:
         return None
+
     try:
         call.node.get("/health/live")
     except Unavailable:
         store = read_stopped(RealDisk(), settings.absolute(call.node_dir))
         if not isinstance(store, StoppedStore):
-            raise
+            raise  # The files cannot stand in for the node, for example because it has peers.
         return store
     return None
 
 
 def _counts(call: Call, queue: str) -> JobsReply:
+    """Count the jobs in each state, for `queue`, or for all queues if it is ""."""
     if stopped := _stopped_store(call):
         return counts_to_json(count_jobs(stopped.view, time.time_ns(), queue))
+
     try:
         return cast("JobsReply", call.node.get("/admin/jobs", {"queue": queue}).body)
     except BadInput as error:
@@ -131,6 +138,7 @@ def _counts(call: Call, queue: str) -> JobsReply:
 def _counts_text(queues: Sequence[QueueJson]) -> str:
     if not queues:
         return "no jobs"
+
     rows = []
     for counts in queues:
         oldest = output.duration(counts["oldest_waiting_s"]) if counts["waiting"] else None
@@ -152,9 +160,11 @@ def _job_text(call: Call, job: ListedJob) -> str:
 
 
 def _cancel(call: Call, queue: SyncQueue[Any], job_id: str) -> None:
+    """Cancel a job, or raise ConditionFailed with the reason why that is not possible."""
     if queue.cancel(job_id):
         call.show({"cancelled": 1}, lambda: f"cancelled job {output.one_line(job_id)}")
         return
+
     if any(job.id == job_id for job in queue.jobs("running")):
         problem = f"job {job_id!r} of the queue {queue.name!r} is running"
         remedy = "stop its worker, and cancel the job once --waiting or --delayed lists it"

@@ -1,6 +1,14 @@
-"""The numbered steps that follow `restore`, its dry run and `init-cluster`.
+"""Builds the numbered instructions that `restore`, its dry run and `init-cluster` print for the operator.
 
-tests/procedures/test_printed_steps.py follows them on a cluster.
+The steps depend on where the state is restored:
+
+- In a node's data directory, the node becomes the only voter. It must be started first, and the other nodes
+  then replace their old data with `rejoin`.
+- With --as-new-cluster, the result is an independent copy of the original cluster.
+- With --to, the result is a separate directory to look at. --make-latest also makes it the state that an
+  application restores from the repository at its next start.
+
+tests/procedures/test_printed_steps.py follows the printed steps on a cluster.
 """
 
 from __future__ import annotations
@@ -25,7 +33,10 @@ _WAIT_S = 300
 
 
 def steps_after_preview(call: Call, summary: PlanSummary, command: str) -> list[str]:
-    """Return the steps up to the real restore. Only that queries the peers, so none of these is `rejoin`."""
+    """Return the steps that lead from a dry run to the real restore, whose command line is `command`.
+
+    Only the real restore queries the peers, so none of these steps is `rejoin`.
+    """
     plan, later = summary.plan, summary.later
     destination, request = plan.destination, plan.request
     if destination.to:
@@ -34,6 +45,7 @@ def steps_after_preview(call: Call, summary: PlanSummary, command: str) -> list[
     node = "the application" if destination.node_id == _EMBEDDED else destination.node_id
     others = _listed(destination.peers)
     is_serving = request.running.is_serving and request.running.cluster_id == plan.path.cut.history.cluster_id
+
     if destination.as_new_cluster:  # The node's id may also be that of a node of the original cluster.
         return _numbered([f"stop the node in {destination.root}, if one runs there", command])
     if not is_serving:  # The others may be serving without this node, so no step stops them.
@@ -86,14 +98,18 @@ def steps_to_start(
     is_new: bool = False,
     is_paused: bool = False,
 ) -> list[str]:
-    """Return the steps from a stopped sole voter to SAFE. A cluster that `is_new` replaces no older state."""
+    """Return the steps from a stopped sole voter to a cluster whose status is SAFE.
+
+    `root` is that node's data directory, and `others` are the ids of its peers. A cluster that `is_new`
+    replaces no older state, so no node has to rejoin and no application has to reconnect.
+    """
     if node_id == _EMBEDDED:
         resume = f"to accept writes: {admin_command('resume-writes', '--data-dir', root)}"
         return _numbered(["start the application", *([resume] if is_paused else [])])
 
     steps = _start_steps(call, node_id, others, is_new=is_new)
     connection = _given(*_CONNECTION_OPTIONS)
-    if is_paused:  # A paused cluster is DEGRADED.
+    if is_paused:  # This must precede the wait, because a paused cluster is DEGRADED.
         steps.append(f"to accept writes: {admin_command('resume-writes', *connection)}")
     steps.append(admin_command("status", "--wait", _WAIT_S, *connection))
     if not is_new:
@@ -132,7 +148,7 @@ def restore_command(call: Call, plan: RestorePlan) -> str:
         options.setdefault("--repo", [request.repo])
         if call.key_file:
             options.setdefault("--encryption-key-file", [call.key_file])
-    if request.target.is_relative:
+    if request.target.is_relative:  # "10 minutes ago" would name another time by then.
         options["--until"] = [time_text(request.target.time_ns)]
     if request.running.is_serving and not request.timeline:
         timeline = timeline_to_name(plan.catalog, plan.path)
@@ -146,6 +162,7 @@ def restore_command(call: Call, plan: RestorePlan) -> str:
 
 
 def _history_command(plan: RestorePlan) -> str:
+    """Return the `history` command that lists the writes from the recovery target on."""
     options = _given("--repo", "--encryption-key-file", *_CONNECTION_OPTIONS)
     if not _given("--config", "--admin"):  # For `history`, this option names a running embedded store.
         options += _given("--data-dir")

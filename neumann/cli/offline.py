@@ -1,4 +1,7 @@
-"""Rows that are read without a node: from a data directory, a snapshot, or a recovery target."""
+"""Opens rows without a node, for commands such as `export` and `query`.
+
+The rows come from a data directory, from a snapshot, or from replaying an archive up to a recovery target.
+"""
 
 from __future__ import annotations
 
@@ -37,10 +40,14 @@ def open_state(
     snapshot: str | None = None,
     stale: bool = False,
 ) -> PastState:
-    """The rows that these options name. The caller has checked that one of them is given."""
+    """Open the rows that these options name. The caller has checked that one of them is given.
+
+    Raises BadInput for options that conflict. `stale` always does, because it applies to reads from a node.
+    """
     is_past = archive.is_given or target.is_given
     if stale or (snapshot is not None and (is_past or data_dir is not None)):
         raise BadInput("--stale, --snapshot, and --data-dir or --until exclude each other", remedy="give one")
+
     if is_past:
         return _open_past(call, archive, target, data_dir or call.node_dir)
     if snapshot is not None:
@@ -50,11 +57,12 @@ def open_state(
 
 
 def open_directory(data_dir: str) -> PastState:
-    """All rows of a stopped store without peers. Otherwise the newest snapshot, with a warning."""
+    """Open all rows of a stopped store without peers, or else its newest snapshot, with a warning."""
     root = settings.absolute(data_dir)
     store = read_stopped(RealDisk(), root)
     if isinstance(store, StoppedStore):
         return PastState(store.view, store.manifest, time.time_ns())  # rows age while the store is stopped
+
     state = open_newest(RealDisk(), root)
     taken = time_text(state.time_ns) if state.time_ns else "the beginning"
     output.remark(
@@ -65,7 +73,7 @@ def open_directory(data_dir: str) -> PastState:
 
 
 def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_dir: str | None) -> PastState:
-    """The rows at a recovery target. The snapshots in the node's data directory may serve as a base too."""
+    """Open the rows at a recovery target. The replay may also start from a snapshot in the data directory."""
     root = find_node(call, NodeOptions(data_dir), needed=False).node.data_dir
     exit_with_error_on_sigterm()
     request = Request(
@@ -77,12 +85,15 @@ def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_
         timeline=target.timeline,
         running=running_timeline(call),
     )
+
     with (
         open_archive(call, request.repo) as (files, repository),
         planned(env := file_env(files), request, repository) as plan,
     ):
         if not (archive.repo or archive.wal_dir) and call.config and root != call.config.node.data_dir:
-            check_same_cluster(env.disk, root, plan)  # the repository is the configured node's
+            # The repository is the configured node's, but the data directory is not.
+            check_same_cluster(env.disk, root, plan)
+
         for warning in warnings_in(plan.notes):
             output.remark(warning)
         call.note(f"reading the rows of index {plan.path.cut.index:,}, {time_text(plan.path.cut.time_ns)}")

@@ -30,6 +30,7 @@ GROUPS: dict[str, Groups] = {
         "Where to read them": f"{_LOG} --data-dir",
     },
 }
+"""The groups of the commands that have many options, by command name."""
 
 
 def write_options(groups: Groups, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -37,11 +38,13 @@ def write_options(groups: Groups, ctx: click.Context, formatter: click.HelpForma
     options = {
         param.opts[0]: param for param in ctx.command.get_params(ctx) if isinstance(param, click.Option)
     }
+
     sections = {heading: [options.pop(name) for name in names.split()] for heading, names in groups.items()}
     sections["Other options" if groups else "Options"] = [
         option for option in options.values() if not _is_common(option)
     ]
     sections["Common options"] = [option for option in options.values() if _is_common(option)]
+
     for heading, listed in sections.items():
         if records := [record for option in listed if (record := option.get_help_record(ctx))]:
             with formatter.section(heading):
@@ -49,5 +52,5 @@ def write_options(groups: Groups, ctx: click.Context, formatter: click.HelpForma
 
 
 def _is_common(option: click.Option) -> bool:
-    """--data-dir is a common option only where it selects the node to connect to."""
+    """Return whether all commands share this option. --data-dir counts only where it selects the node."""
     return option.name == "node_dir" or any(name in _COMMON.split() for name in option.opts)

@@ -1,7 +1,15 @@
-"""The directories that commands work on without a server: an archive, and the data directory of a node.
+"""The options that name what a command works on, and the functions that resolve and open it.
 
-Each comes from the flags, else from the configuration. A node's name may also come from its directory.
-Functions import what only they need: wal-push runs for every segment and must start fast.
+Three decorators each add a group of options, which the command receives as one tuple:
+
+    @archive_options   archive: ArchiveOptions   where the backups and the archived log are
+    @target_options    target: TargetOptions     the recovery target
+    @node_options      node: NodeOptions         a data directory, and the name and address of its node
+
+Locations come from the flags, or else from the configuration. A node's name may also come from its data
+directory. None of this needs a server, but `query_cluster` asks one what it knows about the archive.
+
+Functions import what only they need, so that short commands start fast.
 """
 
 from __future__ import annotations
@@ -35,6 +43,7 @@ if TYPE_CHECKING:
     from neumann.backup.restorable.coverage import ClusterView
 
 _QUERY_TIMEOUT_S = 3.0
+"""How long a command waits for a node that it can do without."""
 _UNKNOWN_TIMELINE = "the timeline of the running cluster is unknown"
 _ARCHIVE_OPTIONS = (
     click.option(
@@ -84,15 +93,18 @@ def _with(options: tuple[Any, ...], name: str, group: Any, function: Any) -> Any
     return run
 
 
+# --- locations -----------------------------------------------------------------------------------
+
+
 def open_backends(profile: str = "") -> contextlib.closing[Backends]:
-    """Access to files here, on other hosts and in object stores, while the `with` block runs."""
+    """Open access to local files, other hosts and object stores, for use in a `with` statement."""
     return contextlib.closing(Backends(RealDisk(), profile=profile))
 
 
 def local(path: str | None) -> str:
-    """An absolute path, from the working directory. `host:path` and URLs stay as they are; "" for none.
+    """Resolve a location to read from, like `resolve_location`, and check it if it is a local directory.
 
-    What is read there is untrusted, so no link in it may lead out of it.
+    Its content is untrusted, so this raises RefusedByState if a link in it leads out of it.
     """
     location = resolve_location(path)
     if location.startswith("/"):
@@ -103,11 +115,11 @@ def local(path: str | None) -> str:
 _OF_ARCHIVES = re.compile(
     r"wal|snapshots|tables|records|raft|store|encrypted|latest|manifest|\d+-\d+|.+\.(wal|part|history|table|manifest)"
 )
-"""What may be in a directory that is read. An operator may keep other things beside it."""
+"""The directory entries whose links `local` checks. An operator may keep other things beside them."""
 
 
 def resolve_location(path: str | None) -> str:
-    """The same as `local`, for a destination."""
+    """Make a local path absolute. `host:path` and URLs stay as they are, and no path gives ""."""
     return resolve(path) if path else ""
 
 
@@ -145,7 +157,7 @@ class TargetOptions(NamedTuple):
         return self != TargetOptions()
 
     def parse(self, backup: str | None = None) -> Target:
-        """BadInput unless there is exactly one target."""
+        """Return the target that these options or `backup` name. Raise BadInput unless there is just one."""
         from neumann.backup.archive.targets import parse_target
 
         named = self.until, self.until_index, self.until_name
@@ -156,17 +168,21 @@ target_options = functools.partial(_with, _TARGET_OPTIONS, "target", TargetOptio
 
 
 def configured_repo(call: Call, archive: ArchiveOptions) -> str:
-    """--repo. Without --repo and --wal-dir, that of `Call.backup`; "" if there is none. That one
-    is the operator's own, and may be built with links."""
+    """Return the location of the repository to use, or "" if there is none.
+
+    That is --repo, or the default of `Call.backup` if neither --repo nor --wal-dir is given.
+    """
     if archive.repo or archive.wal_dir:
         return local(archive.repo)
+    # The default repository is the operator's own and may be built with links, so they are not checked.
     return resolve_location(call.backup.repo)
 
 
 def source_repo(call: Call, archive: ArchiveOptions, data_dir: str | None) -> str:
-    """Return `configured_repo` for a command that needs a source.
+    """Return `configured_repo`, for a command that cannot work without an archive.
 
-    If no source is named but --data-dir records a repository, raises BadInput to suggest that one."""
+    If no archive is named but the store in `data_dir` records a repository, raises BadInput to suggest it.
+    """
     repo = configured_repo(call, archive)
     if not repo and not archive.is_given and data_dir is not None:
         from neumann.cli.store_repository import error_with_suggestion
@@ -185,12 +201,12 @@ def check_default_repository(call: Call, repository: RepositoryFiles, data_dir: 
 
 
 def find_source(call: Call, files: Backends, archive: ArchiveOptions) -> Source:
-    """The directories of an archive. BadInput or NotFound if they are none."""
+    """Return the directories of an archive. Raise BadInput or NotFound if the options name no archive."""
     from neumann.backup.archive.sources import source
 
     repo = source_repo(call, archive, call.node_dir)
     if repo:
-        files.repository(repo, call.key_file)
+        files.repository(repo, call.key_file)  # From now on, `files` uses the key for paths in `repo`.
     return source(files, repo=repo, wal_dir=local(archive.wal_dir), snapshot_dir=local(archive.snapshot_dir))
 
 
@@ -204,7 +220,7 @@ def repo_option(function: Any) -> Any:
 def open_repository(
     call: Call, repo: str | None, *, create: bool = False, may_be_new: bool = False, profile: str = ""
 ) -> Iterator[RepositoryFiles]:
-    """The repository of backups in --repo, or the configured one, while the `with` block runs."""
+    """Open the repository `repo`, or the configured one. With `create`, first create its directory."""
     from neumann.backup.files import access
     from neumann.runtime import file_env
 
@@ -215,6 +231,7 @@ def open_repository(
             remedy="give --repo R, or --config FILE of a node that sets [backup] protect or repo, "
             "or --data-dir of a protected store that is open",
         )
+
     with open_backends(profile) as files:
         files.outlast_outages()
         if create:
@@ -227,7 +244,10 @@ def open_repository(
 
 @contextlib.contextmanager
 def open_archive(call: Call, repo: str) -> Iterator[tuple[Backends, RepositoryFiles | None]]:
-    """What a restore reads from: the repository `repo`, or with "" the directories of --wal-dir."""
+    """Yield the file access and the repository that a restore reads from.
+
+    If `repo` is "", as with --wal-dir, the repository is None.
+    """
     if repo:
         with open_repository(call, repo) as repository:
             yield repository.files, repository
@@ -237,14 +257,20 @@ def open_archive(call: Call, repo: str) -> Iterator[tuple[Backends, RepositoryFi
             yield files, None
 
 
-def query_cluster(call: Call, timeout_s: float = _QUERY_TIMEOUT_S) -> ClusterView:
-    """What the configured node knows about its archive: from its status, or else from its data directory.
+# --- the running cluster -------------------------------------------------------------------------
 
-    The default timeout suits a command that can do without the node, as in a disaster."""
+
+def query_cluster(call: Call, timeout_s: float = _QUERY_TIMEOUT_S) -> ClusterView:
+    """Return what the configured node knows about its archive: from its status, or else its data directory.
+
+    A failed request is returned in `failure`, not raised. The default timeout suits a command that can do
+    without the node, as in a disaster.
+    """
     from neumann.backup.restorable.coverage import NO_CLUSTER, ClusterView, archived_on_disk, cluster_in
 
     if call.admin is None and call.config is None and call.node_dir is None:
         return NO_CLUSTER
+
     try:
         return cluster_in(replace(call, timeout_s=min(call.timeout_s, timeout_s)).status())
     except NeumannError as error:
@@ -253,10 +279,11 @@ def query_cluster(call: Call, timeout_s: float = _QUERY_TIMEOUT_S) -> ClusterVie
 
 
 def running_timeline(call: Call, *, is_guard: bool = False) -> Running:
-    """The timeline of the configured node, if that runs. Warns if a node is there and does not report it.
+    """Return the timeline of the configured node, if it runs. Warn if a node is there but does not report it.
 
-    With `is_guard`, it protects the cluster's backups from this command. A slow node then gets the whole
-    --timeout, after which the command fails."""
+    Pass `is_guard` if the result protects the cluster's backups from this command, as in `expire`. A slow
+    node then gets the whole --timeout, after which this raises Unavailable.
+    """
     from neumann.cli.http_client import is_unanswered
 
     cluster = query_cluster(call, call.timeout_s if is_guard else _QUERY_TIMEOUT_S)
@@ -292,8 +319,11 @@ if_log_end_option = click.option(
 
 
 def find_node(call: Call, node: NodeOptions, *, needed: bool = True) -> Config:
-    """The configuration of the node to work on, with these options applied. ConfigError if the node is
-    `needed`, and its directory or name is unknown."""
+    """Return the configuration of the node to work on, with these options applied.
+
+    Raises ConfigError if the node is `needed`, and its directory or name is unknown. Otherwise defaults fill
+    the gaps.
+    """
     config = call.config or Config(node=NodeConfig(id=""))
     own = config.node
     if needed and node.data_dir is None and call.config is None:
@@ -302,14 +332,18 @@ def find_node(call: Call, node: NodeOptions, *, needed: bool = True) -> Config:
     node_id = node.node_id or own.id or _node_id_in(root)
     if needed and not node_id:
         raise ConfigError("this node has no name", remedy="give --node-id, or --config FILE")
+
     own = replace(own, id=node_id or "n1", data_dir=root, advertise=node.advertise or own.advertise)
     return replace(config, node=own)
 
 
 @contextlib.contextmanager
 def changing(root: str) -> Iterator[None]:
-    """Around work that replaces the state in a data directory: Ctrl-C reports whether that was done.
-    Refused where a link leads out of the directory."""
+    """Guard a block that replaces the state in the data directory `root`.
+
+    The directory is refused if a link leads out of it. Ctrl-C becomes an error that says whether the state
+    was replaced.
+    """
     check_links(root)
     before = _member_in(root)
     try:
@@ -328,7 +362,7 @@ def changing(root: str) -> Iterator[None]:
 
 
 def _member_in(root: str) -> bytes:
-    """The identity of the member whose state is there; b"" for none. Each new state has another one."""
+    """Return the identity of the member in `root`, or b"" if none is readable. Each new state has its own."""
     paths = Paths(root)
     try:
         return read_file(RealDisk(), paths.identity) if RealDisk().exists(paths.vote) else b""

@@ -1,6 +1,7 @@
-"""Text for people: aligned tables, numbers and times on standard output; a progress bar on standard error.
+"""Terminal output: results on standard output, and remarks and progress bars on standard error.
 
-replaying  [########............]  41%   512,000 of 1,254,377   3 s left
+Keys, values and names come from stored data, and may contain control characters. `write` and `remark` escape
+them, so that the data cannot control the user's terminal.
 """
 
 from __future__ import annotations
@@ -17,22 +18,29 @@ from contextlib import contextmanager
 from neumann.progress import UNKNOWN
 
 Advance = Callable[[int, int], None]
-"""(done, of), in entries, bytes or any other unit. It may be called often."""
+"""Reports progress as (done, total), in entries, bytes or any other unit. It may be called often."""
 
 
 _INTERVAL_S = 0.1
 _CELLS = 20
 _BAR_COLUMNS = 79
-"""A line that wraps cannot be redrawn, and would fill the screen."""
+"""The width that a progress line should fit. One that wraps cannot be redrawn, and would fill the screen."""
 _CLEAR = "\r\x1b[K"
 _UNITS = ("B", "KB", "MB", "GB", "TB")
 _CONTROL = re.compile(r"(?!\x1b\[[01]m)[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Characters that would steer a terminal, or change the order of what it shows. `table` makes bold text."""
+"""Characters that would control a terminal, or reorder what it shows. The sequences that turn bold on and off
+are exempt, because `table` uses them."""
+
+
+# --- the standard streams ------------------------------------------------------------------------
 
 
 def keep_standard_streams() -> None:
-    """Open those that are closed (`neumann >&- 2>&-`). A file of the data would get their numbers, and what a
-    helper process prints would go into it."""
+    """Open /dev/null for each standard stream that is closed, as after `neumann >&- 2>&-`.
+
+    Otherwise a data file would get that descriptor, and the output of a helper process would go into it.
+    """
+    # `os.open` returns the lowest free descriptor.
     while (number := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(number, True)
     os.close(number)
@@ -43,7 +51,8 @@ def keep_standard_streams() -> None:
 def drop_unwritten() -> None:
     """Discard the output that a standard stream cannot write.
 
-    Python flushes again at exit, and would replace our exit code if that failed too."""
+    Python flushes again at exit, and would replace our exit code if that failed too.
+    """
     for stream in filter(None, (sys.stdout, sys.stderr)):
         try:
             stream.flush()
@@ -52,7 +61,7 @@ def drop_unwritten() -> None:
 
 
 def write(text: str) -> None:
-    """Print a result and one newline. Nothing in it steers the terminal."""
+    """Print a result with its control characters escaped, and exactly one final newline."""
     try:
         sys.stdout.write(encodable(printable(text.rstrip("\n"))) + "\n")
         sys.stdout.flush()
@@ -64,7 +73,8 @@ def write(text: str) -> None:
 def is_standard_output(path: str | None) -> bool:
     """Return whether the value of an --output option names standard output.
 
-    This compares names and not files, because `--output /dev/null >/dev/null` does not mean it."""
+    This compares names and not files: `--output /dev/null >/dev/null` does not ask for standard output.
+    """
     return path in ("-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1")
 
 
@@ -74,8 +84,11 @@ def use_utf8_if_redirected() -> None:
         sys.stdout.reconfigure(encoding="utf-8")
 
 
+# --- escaping ------------------------------------------------------------------------------------
+
+
 def encodable(text: str) -> str:
-    """The text with JSON escapes for the characters that the encoding of standard output lacks."""
+    """Replace the characters that the encoding of standard output lacks by JSON escapes."""
     encoding = sys.stdout.encoding or "utf-8"
     if encoding == "utf-8":
         return text
@@ -83,12 +96,12 @@ def encodable(text: str) -> str:
 
 
 def printable(text: str) -> str:
-    """The text with its control characters as JSON spells them. Line breaks and tabs stay."""
+    """Replace control characters by JSON escapes, except line breaks and tabs."""
     return _CONTROL.sub(lambda match: match[0] if match[0] in "\n\t" else _escaped(match), text)
 
 
 def one_line(text: object) -> str:
-    """The same for a name or a stored text: its line breaks and tabs are escaped too."""
+    """Escape a name or a stored text like `printable`, including its line breaks and tabs."""
     return _CONTROL.sub(_escaped, str(text))
 
 
@@ -96,11 +109,16 @@ def _escaped(match: re.Match[str]) -> str:
     return json.dumps(match[0])[1:-1]
 
 
+# --- tables and numbers --------------------------------------------------------------------------
+
+
 def table(
     columns: Sequence[str], rows: Sequence[Sequence[object]], texts: Sequence[Sequence[str]] | None = None
 ) -> str:
-    """Aligned columns under a heading, which is bold on a terminal. `texts` replaces the usual text of each
-    value."""
+    """Format rows as aligned columns under a heading, which is bold on a terminal.
+
+    A column is right-aligned if its first value is an integer. `texts` replaces the usual text of each value.
+    """
     columns = [one_line(name) for name in columns]
     cells = texts if texts is not None else [[_cell(value) for value in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(columns, *cells, strict=True)]
@@ -112,7 +130,7 @@ def table(
 
 
 def fields(body: Mapping[str, object]) -> str:
-    """A flat result as aligned lines: `name  value`."""
+    """Format a flat result as aligned lines of `name  value`."""
     width = max(map(len, body), default=0)
     return "\n".join(
         f"{name:<{width}}  {', '.join(map(one_line, value)) if isinstance(value, list) else _cell(value)}"
@@ -126,14 +144,15 @@ def labelled(label: str, *lines: str) -> list[str]:
 
 
 def count(number: object) -> str:
-    """1,254,402; a dash for None."""
+    """Format an integer as "1,254,402", None as a dash, and anything else with `str`."""
     return f"{number:,}" if isinstance(number, int) else "-" if number is None else str(number)
 
 
 def size(number: object) -> str:
-    """41 GB; a dash for None. Decimal units, as disks are sold."""
+    """Format bytes as "41 GB", and None as a dash. The units are decimal, as disks are sold."""
     if not isinstance(number, int | float):
         return "-"
+
     value, unit = float(number), 0
     while value >= 1000 and unit < len(_UNITS) - 1:
         value, unit = value / 1000, unit + 1
@@ -141,7 +160,7 @@ def size(number: object) -> str:
 
 
 def duration(seconds: float) -> str:
-    """0.1 s, 19 s, 12 min, 3.5 h, 2.0 d."""
+    """Format a duration in a unit that suits it: 0.1 s, 19 s, 12 min, 3.5 h or 2.0 d."""
     for bound, unit, name in ((10, 1, "s"), (120, 1, "s"), (7200, 60, "min"), (172_800, 3600, "h")):
         if seconds < bound:
             digits = 1 if bound == 10 or name == "h" else 0
@@ -165,14 +184,14 @@ def _line(cells: Sequence[str], widths: Sequence[int], right: Sequence[bool]) ->
 
 @contextmanager
 def progress(what: str, *, quiet: bool, in_bytes: bool = False) -> Iterator[Advance | None]:
-    """Around long work: gives it a function that draws a bar. None if standard error is not a terminal, or
-    `quiet`.
+    """Yield a function that draws a progress bar, or None if `quiet` or standard error is not a terminal.
 
     The bar is wiped at the end, even if the work fails, so that only the result remains.
     """
     if quiet or not sys.stderr.isatty():
         yield None
         return
+
     started_s = drawn_s = time.monotonic()
 
     def advance(done: int, of: int) -> None:
