@@ -92,17 +92,19 @@ class Call:
         url = self.admin
         if url is None and self.node_dir is not None:
             directory = settings.absolute(self.node_dir)
-            if self.config is None or self.config.node.data_dir != directory or _is_shared(directory):
+            if self.config is None or self.config.node.data_dir != directory or _has_node_process(directory):
                 return LocalEndpoint(directory, timeout_s=self.timeout_s)
         if url is None:
-            url = settings.admin_url(self._here[0], self._security.tls)
-        context = self._context if url.startswith("https:") else None
+            url = settings.admin_url(self._configured_access[0], self._security.tls)
+        context = self._tls_context if url.startswith("https:") else None
         return Endpoint(url, token=self.token, context=context, timeout_s=self.timeout_s)
 
     @cached_property
     def token(self) -> str:
         """The token for the node, or ""."""
-        path = self.token_file or (self._here[1] if self.admin is None or self.config_path else "")
+        path = self.token_file or (
+            self._configured_access[1] if self.admin is None or self.config_path else ""
+        )
         return _read_token(path) if path else ""
 
     @cached_property
@@ -112,11 +114,11 @@ class Call:
 
         tls, mode = Tls(), "require" if self.ca_file else self._security.tls
         if mode != "off":
-            tls.use(Certificates(mode, None, self._context))
+            tls.use(Certificates(mode, None, self._tls_context))
         return tls
 
     @property
-    def _context(self) -> ssl.SSLContext:
+    def _tls_context(self) -> ssl.SSLContext:
         """The TLS context. Without a token, the command authenticates with the local node's certificate."""
         from neumann.env.tls import client_context
 
@@ -133,7 +135,7 @@ class Call:
             return SecurityConfig()
 
     @cached_property
-    def _here(self) -> tuple[str, str]:
+    def _configured_access(self) -> tuple[str, str]:
         """The settings `admin_listen` and `token_file` of the node on this machine.
 
         An invalid configuration is tolerated if possible: the node may have started before the file was
@@ -174,7 +176,7 @@ class Call:
     @property
     def is_local(self) -> bool:
         """Whether the node is an embedded one that runs in --data-dir."""
-        return self.admin is None and self.node_dir is not None and _is_shared(self.node_dir)
+        return self.admin is None and self.node_dir is not None and _has_node_process(self.node_dir)
 
     @cached_property
     def backup(self) -> BackupConfig:
@@ -187,7 +189,7 @@ class Call:
         if not self.is_local or (self.config_path and configured.repo):
             return configured
 
-        reported = self._first_status.backup_settings  # releases up to 0.4.0 report none
+        reported = self._cached_status.backup_settings  # releases up to 0.4.0 report none
         if reported is None or not reported.get("repo"):
             return configured
 
@@ -206,7 +208,7 @@ class Call:
         return StatusView.from_json(reply)
 
     @cached_property
-    def _first_status(self) -> StatusView:
+    def _cached_status(self) -> StatusView:
         return self.status()
 
     def _embedded_key_file(self) -> str:
@@ -220,7 +222,7 @@ class Call:
             return ""
 
         try:
-            key_file = self._first_status.encryption_key_file
+            key_file = self._cached_status.encryption_key_file
         except NeumannError:
             key_file = None
         if key_file is None:
@@ -261,7 +263,7 @@ class Call:
         click.confirm(question, abort=True, err=True)
 
 
-def _is_shared(data_dir: str) -> bool:
+def _has_node_process(data_dir: str) -> bool:
     """Return whether the node process of a shared embedded store runs in this directory."""
     from neumann.env import local
 
@@ -285,7 +287,7 @@ _KEPT = "\0"
 
 _TIMEOUT = click.FloatRange(0, 3600, min_open=True)
 _FORMAT = click.Choice(["text", "json"])
-_COMMON: tuple[Callable[[Any], Any], ...] = (
+_COMMON_OPTIONS: tuple[Callable[[Any], Any], ...] = (
     click.option("--admin", metavar="URL", envvar="NEUMANN_ADMIN", help="The node to connect to."),
     click.option(
         "--config",
@@ -315,33 +317,33 @@ key_option = click.option(
 )
 
 
-_NODE_DIR = click.option(
+_NODE_DIR_OPTION = click.option(
     "--data-dir", "node_dir", metavar="DIR", help="Connect to the embedded store that runs in DIR."
 )
 """For commands without a --data-dir of their own."""
 
 
-_PATHS = frozenset({"DIR", "FILE", "PATH", "DEST", "SRC", "D", "R", "R2", "S", "W"})
+_PATH_METAVARS = frozenset({"DIR", "FILE", "PATH", "DEST", "SRC", "D", "R", "R2", "S", "W"})
 """The metavars of paths and locations. The letters are those of options such as --repo R and --wal-dir W."""
 
 _OPTION_SYNONYMS = {"--since": "--from", "--from": "--since", "--until": "--to"}
 """The bounds of a range have different names in Python and in some commands."""
 
 
-def _refuse_empty(ctx: click.Context, param: click.Parameter) -> None:
+def _refuse_empty_path(ctx: click.Context, param: click.Parameter) -> None:
     """Raise BadInput if the command line gives this parameter an empty path.
 
     That is usually an unset shell variable, and must not select the default. Options such as --token-file
     are exempt, because an empty value means "none" for them.
     """
     name = param.opts[0] if isinstance(param, click.Option) else param.human_readable_name
-    is_path = (param.metavar in _PATHS or name == "--snapshot") and not name.endswith("file")
+    is_path = (param.metavar in _PATH_METAVARS or name == "--snapshot") and not name.endswith("file")
     is_given = ctx.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE
     if is_path and is_given and ctx.params[param.name or ""] == "" and not ctx.resilient_parsing:
         raise BadInput(f"{name} is empty", remedy="is a shell variable unset?")
 
 
-class _Command(click.Command):
+class AdminCommand(click.Command):
     """A command that takes `-5` as a value instead of an option, and rejects an empty path."""
 
     def __init__(self, *args: Any, groups: option_groups.Groups, **kwargs: Any) -> None:
@@ -379,7 +381,7 @@ class _Command(click.Command):
             elif isinstance(value, tuple):
                 ctx.params[name] = tuple(str(one).removeprefix(_KEPT) for one in value)
         for param in self.params:
-            _refuse_empty(ctx, param)
+            _refuse_empty_path(ctx, param)
         return rest
 
 
@@ -397,7 +399,7 @@ def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list
         def run(**options: Any) -> None:
             if has_data_dir:  # The command opens the files itself, unless a node process runs there.
                 given = options["data_dir"]
-                options["node_dir"] = given if given and _is_shared(given) else None
+                options["node_dir"] = given if given and _has_node_process(given) else None
             source = click.get_current_context().get_parameter_source("admin")
             if options["node_dir"] is not None and source is ParameterSource.ENVIRONMENT:
                 options["admin"] = None  # The flag --data-dir overrides NEUMANN_ADMIN.
@@ -405,14 +407,14 @@ def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list
             common = {field.name: options.pop(field.name, None) for field in fields(Call)}
             function(Call(**common), **options)
 
-        for option in reversed(_COMMON if has_data_dir else (*_COMMON, _NODE_DIR)):
+        for option in reversed(_COMMON_OPTIONS if has_data_dir else (*_COMMON_OPTIONS, _NODE_DIR_OPTION)):
             run = option(run)
         groups = option_groups.GROUPS.get(name, {})
-        command = click.command(name, cls=_Command, groups=groups)(run)
-        others = [
-            _Command(alias, callback=run, params=command.params, help=command.help, groups=groups)
+        command = click.command(name, cls=AdminCommand, groups=groups)(run)
+        alias_commands = [
+            AdminCommand(alias, callback=run, params=command.params, help=command.help, groups=groups)
             for alias in aliases
         ]
-        return [command, *others]
+        return [command, *alias_commands]
 
     return make

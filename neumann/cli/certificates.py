@@ -25,11 +25,11 @@ from neumann.errors import BadInput, StorageFailed
 
 _HOST = re.compile(r"\w([\w.-]*\w)?\.?", re.ASCII)
 _AUTHORITY_DAYS = 3650
-_CLOCKS_MAY_DIFFER = timedelta(hours=1)
+_CLOCK_SKEW = timedelta(hours=1)
 """Certificates are backdated by this much, so that a machine with a slow clock accepts a new one."""
-_NODE_LIFETIME = timedelta(days=825) - 2 * _CLOCKS_MAY_DIFFER
+_NODE_LIFETIME = timedelta(days=825) - 2 * _CLOCK_SKEW
 """macOS and iOS reject a certificate that is valid for more than 825 days, including the backdating."""
-_LOCAL = ("localhost", "127.0.0.1", "::1")
+_LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 _SIGNS_CERTIFICATES = x509.KeyUsage(
     digital_signature=False,
     content_commitment=False,
@@ -54,32 +54,34 @@ class Issued(NamedTuple):
 
 def create_certificates(path: str, nodes: Sequence[str]) -> Issued:
     """Write ID.pem and ID.key for each "ID=HOST,HOST". The authority in `path` is created if missing."""
-    wanted = dict(_node(text) for text in nodes)
+    wanted = dict(_parse_node(text) for text in nodes)
     try:
         _make_directories(path)
-        key, authority = _authority(path)
+        key, authority = _read_or_create_authority(path)
         until = min(datetime.now(UTC) + _NODE_LIFETIME, authority.not_valid_after_utc)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
         for node_id, hosts in wanted.items():
             own = ec.generate_private_key(ec.SECP256R1())
-            names = _alternative_names([node_id, *hosts, *_LOCAL])
+            names = _alternative_names([node_id, *hosts, *_LOOPBACK_HOSTS])
             usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
             certificate = (
-                _begin(node_id, authority.subject, own, until)
+                _certificate_builder(node_id, authority.subject, own, until)
                 .add_extension(names, critical=False)
                 .add_extension(usage, critical=False)
                 .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
                 .add_extension(issuer, critical=False)
                 .sign(key, hashes.SHA256())
             )
-            _write(f"{path}/{node_id}.key", _private(own), 0o600)
-            _write(f"{path}/{node_id}.pem", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
+            _replace_file(f"{path}/{node_id}.key", _private_key_pem(own), 0o600)
+            _replace_file(
+                f"{path}/{node_id}.pem", certificate.public_bytes(serialization.Encoding.PEM), 0o644
+            )
     except OSError as error:
         raise StorageFailed(f"cannot write {error.filename or path}: {error.strerror}") from error
     return Issued(sorted(wanted), until)
 
 
-def _node(text: str) -> tuple[str, list[str]]:
+def _parse_node(text: str) -> tuple[str, list[str]]:
     """Split "ID=HOST,HOST" into the node's id and its hosts, or raise BadInput."""
     node_id, _, hosts = text.partition("=")
     listed = hosts.split(",")
@@ -102,7 +104,7 @@ def _is_ip(host: str) -> bool:
     return True
 
 
-def _authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+def _read_or_create_authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
     """Return the key and the certificate of the authority in `path`. Create them if neither exists."""
     if exists(f"{path}/ca.key") or exists(f"{path}/ca.pem"):
         return _read_authority(path)
@@ -110,14 +112,16 @@ def _authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "neumann authority")])
     certificate = (
-        _begin("neumann authority", name, key, datetime.now(UTC) + timedelta(days=_AUTHORITY_DAYS))
+        _certificate_builder(
+            "neumann authority", name, key, datetime.now(UTC) + timedelta(days=_AUTHORITY_DAYS)
+        )
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_SIGNS_CERTIFICATES, critical=True)
         .sign(key, hashes.SHA256())
     )
 
-    _write(f"{path}/ca.pem", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
-    _write(f"{path}/ca.key", _private(key), 0o600)
+    _replace_file(f"{path}/ca.pem", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
+    _replace_file(f"{path}/ca.key", _private_key_pem(key), 0o600)
     return key, certificate
 
 
@@ -139,7 +143,7 @@ def _read_authority(path: str) -> tuple[ec.EllipticCurvePrivateKey, x509.Certifi
     return key, authority
 
 
-def _begin(
+def _certificate_builder(
     name: str, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, until: datetime
 ) -> x509.CertificateBuilder:
     """Start a certificate with the fields that those of nodes and of the authority share."""
@@ -149,7 +153,7 @@ def _begin(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.now(UTC) - _CLOCKS_MAY_DIFFER)
+        .not_valid_before(datetime.now(UTC) - _CLOCK_SKEW)
         .not_valid_after(until)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
@@ -164,7 +168,7 @@ def _alternative_names(hosts: list[str]) -> x509.SubjectAlternativeName:
     )
 
 
-def _private(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _private_key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -172,13 +176,13 @@ def _private(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 def _make_directories(path: str) -> None:
     """Create the directory and its missing parents, durably."""
-    missing = [str(one) for one in (PurePath(path), *PurePath(path).parents) if not exists(str(one))]
+    missing = [str(level) for level in (PurePath(path), *PurePath(path).parents) if not exists(str(level))]
     os.makedirs(path, exist_ok=True)
     for directory in missing:
         sync_name(directory)
 
 
-def _write(path: str, data: bytes, mode: int) -> None:
+def _replace_file(path: str, data: bytes, mode: int) -> None:
     """Replace the file atomically: a node may read it at any time."""
     part = f"{path}.part"
     if exists(part):

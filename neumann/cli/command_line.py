@@ -49,4 +49,4 @@ def _words_of(param: click.Parameter, replaced: Mapping[str, object]) -> list[st
     if value is True:
         return [param.opts[0]]
     values = value if isinstance(value, tuple) else (value,)
-    return [word for one in values for word in (param.opts[0], str(one))]
+    return [word for item in values for word in (param.opts[0], str(item))]

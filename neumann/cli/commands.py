@@ -122,11 +122,11 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
 """Heading -> command -> (its module, an example), in the order of `neumann-admin --help-all`.
 In an example, $0 stands for the program and the command."""
 
-_BY_NAME = {name: entry for commands in COMMANDS.values() for name, entry in commands.items()}
+COMMANDS_BY_NAME = {name: entry for commands in COMMANDS.values() for name, entry in commands.items()}
 
 ALIASES = {"backup": ("backup-create",), "restore": ("wal-replay", "backup-restore")}
 """The other names of a command."""
-_BY_NAME |= {alias: _BY_NAME[name] for name, aliases in ALIASES.items() for alias in aliases}
+COMMANDS_BY_NAME |= {alias: COMMANDS_BY_NAME[name] for name, aliases in ALIASES.items() for alias in aliases}
 
 CHECKS = {
     "Is the cluster protected now?": "status",
@@ -155,7 +155,7 @@ COMMON = {
 }
 """The commands that the short `neumann-admin --help` lists, with their summaries."""
 
-_RUNBOOK = """\
+_RUNBOOK_NOTE = """\
 The runbook also uses cluster-status, cluster-info, stats, pause-writes,
 resume-writes, verify-checksums, wal-replay and init-cluster.
 """
@@ -175,24 +175,24 @@ _CONFIRMATIONS = {"--yes": "--confirm", "--confirm": "--yes"}
 
 def example_of(name: str) -> str:
     """Return a command line that shows how to use this command."""
-    return _BY_NAME[name][1].replace("$0", f"{PROGRAM} {name}")
+    return COMMANDS_BY_NAME[name][1].replace("$0", f"{PROGRAM} {name}")
 
 
-class _Commands(Mapping[str, click.Command]):
+class _LazyCommands(Mapping[str, click.Command]):
     """The commands by name. Looking one up imports its module."""
 
     def __getitem__(self, name: str) -> click.Command:
-        module = importlib.import_module(_BY_NAME[name][0])
+        module = importlib.import_module(COMMANDS_BY_NAME[name][0])
         declared = [
             command for value in vars(module).values() if isinstance(value, list) for command in value
         ]
         return next(c for c in declared if isinstance(c, click.Command) and c.name == name)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(_BY_NAME)
+        return iter(COMMANDS_BY_NAME)
 
     def __len__(self) -> int:
-        return len(_BY_NAME)
+        return len(COMMANDS_BY_NAME)
 
 
 class _Group(click.Group):
@@ -231,7 +231,7 @@ class _Group(click.Group):
         with formatter.section("Common commands"):
             formatter.write_dl(list(COMMON.items()))
         formatter.write(
-            f"\n{_RUNBOOK}{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n"
+            f"\n{_RUNBOOK_NOTE}{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n"
         )
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -253,18 +253,18 @@ class _Group(click.Group):
         if args[0].startswith("-"):
             self.parse_args(ctx, list(args))  # This handles `-- --help`, which click 8.1 does not.
         # A restore replaces a node's state, so a mistyped backup command must not lead to it.
-        known = [name for name in _BY_NAME if name != "backup-restore"]
+        known = [name for name in COMMANDS_BY_NAME if name != "backup-restore"]
         # These two take no argument. After other commands, as in `delete all KEY`, the next word may be one.
-        takes_no_argument = args[0] in ("backup", "snapshot") or args[0] not in _BY_NAME
+        takes_no_argument = args[0] in ("backup", "snapshot") or args[0] not in COMMANDS_BY_NAME
         if takes_no_argument and args[1:] and (meant := f"{args[0]}-{args[1]}") in known:
             raise BadInput(f"no such command '{args[0]} {args[1]}'", remedy=hint(meant, known))
-        if args[0] not in _BY_NAME:
+        if args[0] not in COMMANDS_BY_NAME:
             remedy = hint(args[0], known, see=f"{PROGRAM} --help-all", synonyms=_SYNONYMS)
             raise BadInput(f"no such command {args[0]!r}", remedy=remedy)
         return super().resolve_command(ctx, args)
 
 
-def _help_all(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
+def _print_long_help(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
     if is_given and not ctx.resilient_parsing:
         ctx.meta[_HELP_ALL] = True
         click.echo(ctx.get_help())
@@ -273,11 +273,13 @@ def _help_all(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
 
 @click.group(
     cls=_Group,
-    commands=_Commands(),
+    commands=_LazyCommands(),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 @click.version_option(__version__, prog_name="neumann-admin", message="%(prog)s %(version)s")
-@click.option("--help-all", is_flag=True, expose_value=False, callback=_help_all, help="List all commands.")
+@click.option(
+    "--help-all", is_flag=True, expose_value=False, callback=_print_long_help, help="List all commands."
+)
 def group() -> None:
     """Operate a neumann cluster: inspect it, back it up, and restore it."""
 
@@ -300,21 +302,21 @@ def run() -> None:
     try:
         sys.exit(group.main(prog_name=PROGRAM, standalone_mode=False) or 0)
     except NeumannError as error:
-        _end(error)
+        _exit_with(error)
     except click.UsageError as error:
-        _end(_usage_error(error))
+        _exit_with(_usage_error(error))
     except click.Abort as error:
         # click raises Abort for a declined prompt and for Ctrl-C. Prompts come before any change, whereas
         # interrupted work may have made some.
         was_prompted = not isinstance(error.__cause__, KeyboardInterrupt)
-        _end(NeumannError("not confirmed; nothing was changed" if was_prompted else "interrupted"))
+        _exit_with(NeumannError("not confirmed; nothing was changed" if was_prompted else "interrupted"))
     except BrokenPipeError:
         # The reader has gone, as with `| head`. Keep Python's flush at exit from failing again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(NeumannError.exit_code)
     except OSError as error:
         output.drop_unwritten()
-        _end(StorageFailed(f"{error.filename or 'this machine'}: {error.strerror or error}"))
+        _exit_with(StorageFailed(f"{error.filename or 'this machine'}: {error.strerror or error}"))
 
 
 def _usage_error(error: click.UsageError) -> BadInput:
@@ -322,14 +324,16 @@ def _usage_error(error: click.UsageError) -> BadInput:
     see = f"{error.ctx.command_path if error.ctx else PROGRAM} --help"
     if isinstance(error, click.NoSuchOption) and error.ctx:  # click would suggest any similar option
         params = error.ctx.command.get_params(error.ctx)
-        known = [name for one in params for name in (*one.opts, *one.secondary_opts) if name.startswith("--")]
+        known = [
+            name for param in params for name in (*param.opts, *param.secondary_opts) if name.startswith("--")
+        ]
         synonyms = {given: meant for given, meant in _CONFIRMATIONS.items() if meant in known}
         remedy = hint(error.option_name, known, see=see, synonyms=synonyms)
         return BadInput(error.message.rstrip("."), remedy=remedy)
     return BadInput(error.format_message().rstrip("."), remedy=f"see {see}")
 
 
-def _end(error: NeumannError) -> None:
+def _exit_with(error: NeumannError) -> None:
     if "json" in _format_given():
         body = {"error": error.message, "code": error.code, "remedy": error.remedy, "detail": error.detail}
         sys.stderr.write(output.one_line(json.dumps(body, ensure_ascii=False)) + "\n")

@@ -32,10 +32,10 @@ def compact(call: Call, upgrade: bool) -> None:
         call = replace(call, timeout_s=_DEFAULT_TIMEOUT_S)
 
     reply = cast("CompactReply", call.node.post("/admin/compact", {"upgrade": upgrade}).body)
-    call.show(reply, lambda: _text(reply, upgrade))
+    call.show(reply, lambda: _result_text(reply, upgrade))
 
 
-def _text(reply: CompactReply, upgrade: bool) -> str:
+def _result_text(reply: CompactReply, upgrade: bool) -> str:
     lines = [f"the store is at feature level {reply['feature_level']}"] if upgrade else []
     before, after = output.size(reply["bytes_before"]), output.size(reply["bytes_after"])
     lines.append(f"compacted the table files from {before} to {after}")

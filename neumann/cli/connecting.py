@@ -29,7 +29,7 @@ def connect(call: Call, addresses: str | None = None) -> Store:
         assert call.node_dir is not None
         return Store(Client([local.SCHEME + settings.absolute(call.node_dir)], call.timeout_s, writer=writer))
 
-    contact = arguments.addresses(addresses or _members(call.status()))
+    contact = arguments.addresses(addresses or _member_addresses(call.status()))
     context = None
     if call.node.url.startswith("https:"):
         context = call.tls.now.client or ssl.create_default_context()
@@ -52,7 +52,7 @@ def is_stopped_store(call: Call) -> bool:
     )
 
 
-def _members(status: StatusView) -> list[str]:
+def _member_addresses(status: StatusView) -> list[str]:
     addresses = [member.address for member in status.members if member.address]
     if not addresses:
         raise RefusedByState(

@@ -30,13 +30,13 @@ from neumann.format.rpc import error_from_wire
 DEFAULT_PORT = 9090
 _GRACE_S = 5.0
 """How much longer than `timeout_s` the client waits, so that the node can report the timeout itself."""
-_PARTIAL = 206
+_PARTIAL_CONTENT = 206
 _GATEWAY_ERRORS = (502, 503, 504)
 _RPC_RESPONSE = "\x94\x01"
 """The first bytes of a MessagePack-RPC response, as http.client decodes them."""
 _CERTIFICATE_EXPIRED = 10  # X509_V_ERR_CERT_HAS_EXPIRED
-_READ_ONLY = ("/query", "/admin/verify")
-_SHOWN = {
+_READ_ONLY_POSTS = ("/query", "/admin/verify")
+_OUTCOME_PATHS = {
     "/admin/snapshot": "/admin/snapshots",
     "/admin/members": "/admin/members",
     "/admin/archive": "/admin/archive",
@@ -58,7 +58,7 @@ class Reply(NamedTuple):
     headers: dict[str, str]
 
 
-def _target(path: str, params: Mapping[str, object]) -> str:
+def _with_query(path: str, params: Mapping[str, object]) -> str:
     query = urlencode(
         {name: json.dumps(one) if isinstance(one, bool) else one for name, one in params.items()}
     )
@@ -147,8 +147,8 @@ class Endpoint:
     def read(self, path: str, first: int, last: int) -> tuple[bytes, int]:
         """Return the bytes `first` to `last` of a file (fewer at its end), and the size of the whole file."""
         response, data = self._exchange("GET", path, path, None, {"Range": f"bytes={first}-{last}"})
-        if response.status != _PARTIAL:
-            self._reply(response, data)  # raises the error that the node returns
+        if response.status != _PARTIAL_CONTENT:
+            self._decode_or_raise(response, data)  # raises the error that the node returns
             raise NeumannError(f"{self.url} ignored the range of GET {path}")
         return data, int(response.headers["Content-Range"].rpartition("/")[2])
 
@@ -169,8 +169,8 @@ class Endpoint:
         """Send one request. Raises the error that the node returns."""
         sent = {**(headers or {}), **({"Content-Type": "application/json"} if body is not None else {})}
         timeout = {"timeout_s": f"{self._timeout_s:g}"} if method != "GET" else {}
-        target = _target(path, {**(params or {}), **timeout})
-        return self._reply(*self._exchange(method, path, target, body, sent))
+        target = _with_query(path, {**(params or {}), **timeout})
+        return self._decode_or_raise(*self._exchange(method, path, target, body, sent))
 
     def _exchange(
         self, method: str, path: str, target: str, body: bytes | None, headers: Mapping[str, str]
@@ -182,11 +182,11 @@ class Endpoint:
             response = connection.getresponse()
             return response, response.read()
         except (OSError, http.client.HTTPException) as error:
-            raise self._lost(method, path, error) from error
+            raise self._no_response_error(method, path, error) from error
         except KeyboardInterrupt:
-            if method == "GET" or path in _READ_ONLY:
+            if method == "GET" or path in _READ_ONLY_POSTS:
                 raise
-            shown = next((shown for prefix, shown in _SHOWN.items() if path.startswith(prefix)), path)
+            shown = next((shown for prefix, shown in _OUTCOME_PATHS.items() if path.startswith(prefix)), path)
             raise OutcomeUnknown(
                 f"interrupted: {self.url} has {method} {path}, and carries it out all the same",
                 remedy=f"see what became of it: curl {self.url}{shown}",
@@ -203,10 +203,10 @@ class Endpoint:
         """Yield the kind and the data of each server-sent event. Raise the error that ends the stream."""
         connection = self._connect()
         try:
-            connection.request("GET", _target(path, params), headers=self._common_headers())
+            connection.request("GET", _with_query(path, params), headers=self._common_headers())
             response = connection.getresponse()
             if response.getheader("Content-Type") != "text/event-stream":
-                self._reply(response, response.read())
+                self._decode_or_raise(response, response.read())
 
             kind = ""
             for line in response:
@@ -219,7 +219,7 @@ class Endpoint:
                     yield kind, json.loads(text)
             raise Unavailable(f"{self.url} ended the stream", remedy="watch again, with --since")
         except (OSError, http.client.HTTPException) as error:
-            raise self._lost("GET", path, error) from error
+            raise self._no_response_error("GET", path, error) from error
         finally:
             connection.close()
 
@@ -245,7 +245,7 @@ class Endpoint:
             ) from error
         return connection
 
-    def _lost(self, method: str, path: str, error: Exception) -> NeumannError:
+    def _no_response_error(self, method: str, path: str, error: Exception) -> NeumannError:
         """Return the error for a request that got no valid HTTP response."""
         if isinstance(error, http.client.BadStatusLine) and str(error).startswith(_RPC_RESPONSE):
             return Unavailable(
@@ -265,7 +265,7 @@ class Endpoint:
             return Unavailable(f"{what} {why}", remedy="try again, or use another node")
         return OutcomeUnknown(f"{what} {why}; it may or may not have been done")
 
-    def _reply(self, response: http.client.HTTPResponse, text: bytes) -> Reply:
+    def _decode_or_raise(self, response: http.client.HTTPResponse, text: bytes) -> Reply:
         """Decode a successful JSON response. Raise any other response as an error."""
         try:
             body = json.loads(text)
@@ -298,11 +298,11 @@ class LocalEndpoint(Endpoint):
         try:
             connection.sock = local.connect(self._data_dir, local.HTTP)
         except OSError as error:
-            raise self._unreachable(error) from error
+            raise self._unreachable_error(error) from error
         connection.sock.settimeout(self._timeout_s + _GRACE_S)
         return connection
 
-    def _unreachable(self, error: OSError) -> Unavailable:
+    def _unreachable_error(self, error: OSError) -> Unavailable:
         has_no_listener = isinstance(error, FileNotFoundError | ConnectionRefusedError)
         if has_no_listener and os.path.isdir(f"{self._data_dir}/{RAFT}"):
             return Unavailable(

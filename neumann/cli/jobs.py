@@ -85,10 +85,10 @@ def jobs(
             "--limit applies only to --waiting, --delayed, --running and --failed", remedy="omit it"
         )
     if not actions:
-        counts = _counts(call, queue)
+        counts = _read_counts(call, queue)
         call.show(counts, lambda: _counts_text(counts["queues"]))
     elif states:
-        for job in islice(list_jobs(_source(call), queue, states[0], time.time_ns()), limit):
+        for job in islice(list_jobs(_row_source(call), queue, states[0], time.time_ns()), limit):
             output.write(_job_text(call, job))
     elif not queue:
         raise BadInput("QUEUE is missing", remedy=f"{admin_command('jobs')} lists the queues")
@@ -98,13 +98,13 @@ def jobs(
     else:
         with connect(call, addresses) as store:
             target = store.queue(queue)
-            ids = _select(target, retry or discard)
+            ids = _select_failed(target, retry or discard)
             if discard_all and ids:
-                call.confirm(f"Delete {_jobs_text(len(ids))} of {output.one_line(queue)}?", yes)
+                call.confirm(f"Delete {_failed_count_text(len(ids))} of {output.one_line(queue)}?", yes)
             if retry or retry_all:
-                _apply(call, target.retry, ids, "retried")
+                _change_each(call, target.retry, ids, "retried")
             else:
-                _apply(call, target.discard, ids, "discarded")
+                _change_each(call, target.discard, ids, "discarded")
 
 
 def _stopped_store(call: Call) -> StoppedStore | None:
@@ -122,7 +122,7 @@ def _stopped_store(call: Call) -> StoppedStore | None:
     return None
 
 
-def _counts(call: Call, queue: str) -> JobsReply:
+def _read_counts(call: Call, queue: str) -> JobsReply:
     """Count the jobs in each state, for `queue`, or for all queues if it is ""."""
     if stopped := _stopped_store(call):
         return counts_to_json(count_jobs(stopped.view, time.time_ns(), queue))
@@ -146,7 +146,7 @@ def _counts_text(queues: Sequence[QueueJson]) -> str:
     return output.table(["queue", *STATES, "oldest waiting"], rows)
 
 
-def _source(call: Call) -> Source:
+def _row_source(call: Call) -> Source:
     if stopped := _stopped_store(call):
         return ViewSource(stopped.view, stopped.manifest.history, time.time_ns())
     return NodeRows(call)
@@ -175,7 +175,7 @@ def _cancel(call: Call, queue: SyncQueue[Any], job_id: str) -> None:
     raise ConditionFailed(f"{problem}; nothing was changed", remedy=remedy, detail=detail)
 
 
-def _select(queue: SyncQueue[Any], given: Sequence[str]) -> list[str]:
+def _select_failed(queue: SyncQueue[Any], given: Sequence[str]) -> list[str]:
     """Return the given ids, or those of all failed jobs. A mistyped id is refused before any job changes."""
     failed = {job.id for job in queue.jobs("failed")}
     for job_id in given:
@@ -188,7 +188,7 @@ def _select(queue: SyncQueue[Any], given: Sequence[str]) -> list[str]:
     return sorted(set(given) or failed)
 
 
-def _apply(call: Call, action: Callable[[str], None], ids: Sequence[str], outcome: str) -> None:
+def _change_each(call: Call, action: Callable[[str], None], ids: Sequence[str], outcome: str) -> None:
     """Change one job after the other, and report how many were changed even after an error."""
     done = 0
     try:
@@ -199,8 +199,8 @@ def _apply(call: Call, action: Callable[[str], None], ids: Sequence[str], outcom
                 if advance is not None:
                     advance(done, len(ids))
     finally:
-        call.show({outcome: done}, lambda: f"{outcome} {_jobs_text(done)}")
+        call.show({outcome: done}, lambda: f"{outcome} {_failed_count_text(done)}")
 
 
-def _jobs_text(number: int) -> str:
+def _failed_count_text(number: int) -> str:
     return "1 failed job" if number == 1 else f"{number:,} failed jobs"

@@ -26,7 +26,7 @@ from neumann.cli.restore_summary import PlanSummary
 from neumann.format.times import time_text
 from neumann.remedy import admin_command
 
-_EMBEDDED = "embedded"
+_EMBEDDED_NODE_ID = "embedded"
 """The default id of a node that runs in an application."""
 _CONNECTION_OPTIONS = "--admin", "--config", "--token-file", "--ca-file"
 _WAIT_S = 300
@@ -42,7 +42,7 @@ def steps_after_preview(call: Call, summary: PlanSummary, command: str) -> list[
     if destination.to:
         return _numbered(["stop the application", command] if summary.make_latest else [command])
 
-    node = "the application" if destination.node_id == _EMBEDDED else destination.node_id
+    node = "the application" if destination.node_id == _EMBEDDED_NODE_ID else destination.node_id
     others = _listed(destination.peers)
     is_serving = request.running.is_serving and request.running.cluster_id == plan.path.cut.history.cluster_id
 
@@ -65,7 +65,7 @@ def steps_after_preview(call: Call, summary: PlanSummary, command: str) -> list[
     if others:
         lines.append(f"To roll the whole cluster back (step 2 prints the steps for {others}):")
         return lines + _numbered([f"stop {node}, {others}", f"on {node}: {command}"])
-    if call.config is None and destination.node_id != _EMBEDDED:  # The peers are unknown.
+    if call.config is None and destination.node_id != _EMBEDDED_NODE_ID:  # The peers are unknown.
         node += ", and any other nodes"
     return [*lines, "To roll all tables back:", *_numbered([f"stop {node}", command])]
 
@@ -103,12 +103,12 @@ def steps_to_start(
     `root` is that node's data directory, and `others` are the ids of its peers. A cluster that `is_new`
     replaces no older state, so no node has to rejoin and no application has to reconnect.
     """
-    if node_id == _EMBEDDED:
+    if node_id == _EMBEDDED_NODE_ID:
         resume = f"to accept writes: {admin_command('resume-writes', '--data-dir', root)}"
         return _numbered(["start the application", *([resume] if is_paused else [])])
 
     steps = _start_steps(call, node_id, others, is_new=is_new)
-    connection = _given(*_CONNECTION_OPTIONS)
+    connection = _given_words(*_CONNECTION_OPTIONS)
     if is_paused:  # This must precede the wait, because a paused cluster is DEGRADED.
         steps.append(f"to accept writes: {admin_command('resume-writes', *connection)}")
     steps.append(admin_command("status", "--wait", _WAIT_S, *connection))
@@ -130,7 +130,7 @@ def _start_steps(call: Call, node_id: str, others: Collection[str], *, is_new: b
         return [f"start {node_id}", f"start {names}"]
 
     # Once this node leads, `rejoin` works on stopped and on running nodes. It fails on an empty disk.
-    options = " and ".join(option for option in ("--config", "--data-dir") if _given(option))
+    options = " and ".join(option for option in ("--config", "--data-dir") if _given_words(option))
     own_options = f", with its own {options}" if options else ""
     return [
         f"start {node_id}, and wait until it serves",
@@ -163,9 +163,9 @@ def restore_command(call: Call, plan: RestorePlan) -> str:
 
 def _history_command(plan: RestorePlan) -> str:
     """Return the `history` command that lists the writes from the recovery target on."""
-    options = _given("--repo", "--encryption-key-file", *_CONNECTION_OPTIONS)
-    if not _given("--config", "--admin"):  # For `history`, this option names a running embedded store.
-        options += _given("--data-dir")
+    options = _given_words("--repo", "--encryption-key-file", *_CONNECTION_OPTIONS)
+    if not _given_words("--config", "--admin"):  # For `history`, this option names a running embedded store.
+        options += _given_words("--data-dir")
     cut = plan.path.cut
     return admin_command("history", "--from", time_text(cut.time_ns) if cut.time_ns else cut.index, *options)
 
@@ -181,7 +181,7 @@ def _given_options() -> dict[str, list[str]]:
     }
 
 
-def _given(*wanted: str) -> list[str]:
+def _given_words(*wanted: str) -> list[str]:
     """Return the words with which this command line gave these options."""
     options = _given_options()
     return [word for option in wanted if option in options for word in (option, *options[option])]

@@ -7,8 +7,8 @@ import click
 Groups = dict[str, str]
 """A heading -> its options, separated by spaces."""
 
-_COMMON = "--admin --config --token-file --ca-file --timeout --format --quiet --help"
-_LOG = "--repo --encryption-key-file --timeline"
+_COMMON_OPTIONS = "--admin --config --token-file --ca-file --timeout --format --quiet --help"
+_LOG_OPTIONS = "--repo --encryption-key-file --timeline"
 
 GROUPS: dict[str, Groups] = {
     "restore": {
@@ -22,12 +22,12 @@ GROUPS: dict[str, Groups] = {
     "revert": {
         "Which changes": "--writer --from --to --table --where --changed --only --prefix --prefix-json",
         "How to undo them": "--confirm --field --skip-conflicts --merge --by-value --undo-file",
-        "Where to read them": f"{_LOG} --input --encoding",
+        "Where to read them": f"{_LOG_OPTIONS} --input --encoding",
         "Where to write": "--data-dir --connect",
     },
     "history": {
         "Which changes": "--writer --from --to --field --where --changed --only --key-json",
-        "Where to read them": f"{_LOG} --data-dir",
+        "Where to read them": f"{_LOG_OPTIONS} --data-dir",
     },
 }
 """The groups of the commands that have many options, by command name."""
@@ -53,4 +53,4 @@ def write_options(groups: Groups, ctx: click.Context, formatter: click.HelpForma
 
 def _is_common(option: click.Option) -> bool:
     """Return whether all commands share this option. --data-dir counts only where it selects the node."""
-    return option.name == "node_dir" or any(name in _COMMON.split() for name in option.opts)
+    return option.name == "node_dir" or any(name in _COMMON_OPTIONS.split() for name in option.opts)

@@ -80,7 +80,7 @@ _NODE_OPTIONS = (
 )
 
 
-def _with(options: tuple[Any, ...], name: str, group: Any, function: Any) -> Any:
+def _add_option_group(options: tuple[Any, ...], name: str, group: Any, function: Any) -> Any:
     """Add these options. `function` gets them as one parameter `name`, a `group`."""
 
     @functools.wraps(function)
@@ -108,11 +108,13 @@ def local(path: str | None) -> str:
     """
     location = resolve_location(path)
     if location.startswith("/"):
-        check_links(location, "name the directory that it leads to: --wal-dir, --snapshot-dir", _OF_ARCHIVES)
+        check_links(
+            location, "name the directory that it leads to: --wal-dir, --snapshot-dir", _ARCHIVE_ENTRIES
+        )
     return location
 
 
-_OF_ARCHIVES = re.compile(
+_ARCHIVE_ENTRIES = re.compile(
     r"wal|snapshots|tables|records|raft|store|encrypted|latest|manifest|\d+-\d+|.+\.(wal|part|history|table|manifest)"
 )
 """The directory entries whose links `local` checks. An operator may keep other things beside them."""
@@ -139,7 +141,7 @@ class ArchiveOptions(NamedTuple):
         return self != ArchiveOptions()
 
 
-archive_options = functools.partial(_with, _ARCHIVE_OPTIONS, "archive", ArchiveOptions)
+archive_options = functools.partial(_add_option_group, _ARCHIVE_OPTIONS, "archive", ArchiveOptions)
 
 
 class TargetOptions(NamedTuple):
@@ -164,7 +166,7 @@ class TargetOptions(NamedTuple):
         return parse_target(*named, self.exclusive, backup=backup, now_ns=time.time_ns())
 
 
-target_options = functools.partial(_with, _TARGET_OPTIONS, "target", TargetOptions)
+target_options = functools.partial(_add_option_group, _TARGET_OPTIONS, "target", TargetOptions)
 
 
 def configured_repo(call: Call, archive: ArchiveOptions) -> str:
@@ -309,7 +311,7 @@ class NodeOptions(NamedTuple):
     advertise: str | None = None
 
 
-node_options = functools.partial(_with, _NODE_OPTIONS, "node", NodeOptions)
+node_options = functools.partial(_add_option_group, _NODE_OPTIONS, "node", NodeOptions)
 if_log_end_option = click.option(
     "--if-log-end",
     type=click.IntRange(0),
@@ -345,12 +347,12 @@ def changing(root: str) -> Iterator[None]:
     was replaced.
     """
     check_links(root)
-    before = _member_in(root)
+    before = _read_identity(root)
     try:
         with giving_leftovers_to_owner(root):
             yield
     except KeyboardInterrupt:
-        paths, now = Paths(root), _member_in(root)
+        paths, now = Paths(root), _read_identity(root)
         if RealDisk().exists(paths.journal):
             text, remedy = f"the state in {root} is being replaced", "start the node: it finishes that first"
         elif now == before:
@@ -361,7 +363,7 @@ def changing(root: str) -> Iterator[None]:
         raise NeumannError(f"interrupted; {text}", remedy=remedy) from None
 
 
-def _member_in(root: str) -> bytes:
+def _read_identity(root: str) -> bytes:
     """Return the identity of the member in `root`, or b"" if none is readable. Each new state has its own."""
     paths = Paths(root)
     try:

@@ -21,11 +21,11 @@ Advance = Callable[[int, int], None]
 """Reports progress as (done, total), in entries, bytes or any other unit. It may be called often."""
 
 
-_INTERVAL_S = 0.1
-_CELLS = 20
+_REDRAW_INTERVAL_S = 0.1
+_BAR_CELLS = 20
 _BAR_COLUMNS = 79
 """The width that a progress line should fit. One that wraps cannot be redrawn, and would fill the screen."""
-_CLEAR = "\r\x1b[K"
+_CLEAR_LINE = "\r\x1b[K"
 _UNITS = ("B", "KB", "MB", "GB", "TB")
 _CONTROL = re.compile(r"(?!\x1b\[[01]m)[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Characters that would control a terminal, or reorder what it shows. The sequences that turn bold on and off
@@ -123,7 +123,7 @@ def table(
     cells = texts if texts is not None else [[_cell(value) for value in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(columns, *cells, strict=True)]
     right = [bool(rows) and isinstance(row, int) for row in (rows[0] if rows else columns)]
-    lines = [_line(columns, widths, right), *(_line(row, widths, right) for row in cells)]
+    lines = [_aligned_line(columns, widths, right), *(_aligned_line(row, widths, right) for row in cells)]
     if sys.stdout.isatty():
         lines[0] = f"\x1b[1m{lines[0]}\x1b[0m"
     return "\n".join(lines)
@@ -174,7 +174,7 @@ def _cell(value: object) -> str:
     return one_line(count(value))
 
 
-def _line(cells: Sequence[str], widths: Sequence[int], right: Sequence[bool]) -> str:
+def _aligned_line(cells: Sequence[str], widths: Sequence[int], right: Sequence[bool]) -> str:
     padded = (c.rjust(w) if r else c.ljust(w) for c, w, r in zip(cells, widths, right, strict=True))
     return "  ".join(padded).rstrip()
 
@@ -197,7 +197,7 @@ def progress(what: str, *, quiet: bool, in_bytes: bool = False) -> Iterator[Adva
     def advance(done: int, of: int) -> None:
         nonlocal drawn_s
         now_s = time.monotonic()
-        if now_s - drawn_s >= _INTERVAL_S:
+        if now_s - drawn_s >= _REDRAW_INTERVAL_S:
             drawn_s = now_s
             draw(bar(what, done, of, now_s - started_s, in_bytes))
 
@@ -209,13 +209,13 @@ def progress(what: str, *, quiet: bool, in_bytes: bool = False) -> Iterator[Adva
 
 def draw(line: str) -> None:
     """Replace the last line of the terminal."""
-    sys.stderr.write(_CLEAR + line)
+    sys.stderr.write(_CLEAR_LINE + line)
     sys.stderr.flush()
 
 
 def remark(text: str) -> None:
     """Print one line to standard error. A progress bar continues below it."""
-    sys.stderr.write((_CLEAR if sys.stderr.isatty() else "") + one_line(text) + "\n")
+    sys.stderr.write((_CLEAR_LINE if sys.stderr.isatty() else "") + one_line(text) + "\n")
 
 
 def bar(what: str, done: int, of: int, elapsed_s: float, in_bytes: bool = False) -> str:
@@ -226,7 +226,7 @@ def bar(what: str, done: int, of: int, elapsed_s: float, in_bytes: bool = False)
     share = min(done / of, 1.0) if of > 0 else 1.0
     remaining = f"   {duration(elapsed_s * (1 - share) / share)} left" if share > 0 else ""
     figures = f"{share:4.0%}   {number(done)} of {number(max(of, done))}{remaining}"
-    width = min(_CELLS, _BAR_COLUMNS - len(f"{what}  []  {figures}"))
+    width = min(_BAR_CELLS, _BAR_COLUMNS - len(f"{what}  []  {figures}"))
     cells = ("#" * int(share * width)).ljust(width, ".")
     return f"{what}  [{cells}]  {figures}"
 

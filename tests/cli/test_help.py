@@ -218,7 +218,7 @@ class Terminal(io.StringIO):
 def test_a_bar_is_drawn_on_a_terminal_and_wiped(monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
-    monkeypatch.setattr(output, "_INTERVAL_S", 0.0)
+    monkeypatch.setattr(output, "_REDRAW_INTERVAL_S", 0.0)
     with output.progress("reading", quiet=False) as advance:
         assert advance is not None
         advance(1, 4)
