@@ -17,7 +17,6 @@ from __future__ import annotations
 import functools
 import json
 import os
-import re
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, fields
@@ -28,6 +27,7 @@ import click
 from click.core import ParameterSource
 
 from neumann.cli import option_groups, output, settings
+from neumann.cli.parsing import AdminCommand
 from neumann.config import BackupConfig, Config, SecurityConfig, decode
 from neumann.errors import BadInput, ConfigError, NeumannError, Unavailable
 
@@ -92,19 +92,24 @@ class Call:
         url = self.admin
         if url is None and self.node_dir is not None:
             directory = settings.absolute(self.node_dir)
-            if self.config is None or self.config.node.data_dir != directory or _has_node_process(directory):
+            is_configured_dir = self.config is not None and self.config.node.data_dir == directory
+            # The data directory of the configured server stands for that server's HTTP port.
+            if not is_configured_dir or _has_node_process(directory):
                 return LocalEndpoint(directory, timeout_s=self.timeout_s)
+
         if url is None:
-            url = settings.admin_url(self._configured_access[0], self._security.tls)
+            admin_listen, _ = self._configured_access
+            url = settings.admin_url(admin_listen, self._security.tls)
         context = self._tls_context if url.startswith("https:") else None
         return Endpoint(url, token=self.token, context=context, timeout_s=self.timeout_s)
 
     @cached_property
     def token(self) -> str:
         """The token for the node, or ""."""
-        path = self.token_file or (
-            self._configured_access[1] if self.admin is None or self.config_path else ""
-        )
+        path = self.token_file
+        # --admin may name any node, so it gets the configured token only together with --config.
+        if not path and (self.admin is None or self.config_path):
+            _, path = self._configured_access
         return _read_token(path) if path else ""
 
     @cached_property
@@ -112,7 +117,8 @@ class Call:
         """The TLS settings for connections to a node's RPC port."""
         from neumann.env.tls import Certificates, Tls
 
-        tls, mode = Tls(), "require" if self.ca_file else self._security.tls
+        tls = Tls()
+        mode = "require" if self.ca_file else self._security.tls
         if mode != "off":
             tls.use(Certificates(mode, None, self._tls_context))
         return tls
@@ -122,9 +128,9 @@ class Call:
         """The TLS context. Without a token, the command authenticates with the local node's certificate."""
         from neumann.env.tls import client_context
 
-        own = self._security
-        files = ("", "") if self.token else (own.tls_cert_file, own.tls_key_file)
-        return client_context(self.ca_file or own.tls_ca_file, *files)
+        security = self._security
+        cert_and_key = ("", "") if self.token else (security.tls_cert_file, security.tls_key_file)
+        return client_context(self.ca_file or security.tls_ca_file, *cert_and_key)
 
     @property
     def _security(self) -> SecurityConfig:
@@ -158,7 +164,7 @@ class Call:
         --encryption-key-file comes first, then the embedded store in --data-dir, then the configuration.
         """
         if self.key_option is not None:
-            return self.key_option and settings.absolute(self.key_option)
+            return settings.absolute(self.key_option) if self.key_option else ""
 
         configured = self.config.backup.encryption_key_file if self.config is not None else ""
         key_file = self._embedded_key_file() or configured
@@ -183,7 +189,7 @@ class Call:
         """The default repository and its retention settings.
 
         A repository in --config comes first, then that of the embedded store that runs in --data-dir, then
-        the rest of the configuration.
+        the configured settings.
         """
         configured = self.config.backup if self.config is not None else BackupConfig()
         if not self.is_local or (self.config_path and configured.repo):
@@ -281,9 +287,7 @@ def _read_token(path: str) -> str:
     return parse_token(text, f"the token file {path}") if text.strip() else ""
 
 
-_NEGATIVE = re.compile(r"-\.?[0-9]")
-_KEPT = "\0"
-"""A temporary prefix for an argument such as `-5`, which click would otherwise parse as an option."""
+# --- declaring a command -------------------------------------------------------------------------
 
 _TIMEOUT = click.FloatRange(0, 3600, min_open=True)
 _FORMAT = click.Choice(["text", "json"])
@@ -323,68 +327,6 @@ _NODE_DIR_OPTION = click.option(
 """For commands without a --data-dir of their own."""
 
 
-_PATH_METAVARS = frozenset({"DIR", "FILE", "PATH", "DEST", "SRC", "D", "R", "R2", "S", "W"})
-"""The metavars of paths and locations. The letters are those of options such as --repo R and --wal-dir W."""
-
-_OPTION_SYNONYMS = {"--since": "--from", "--from": "--since", "--until": "--to"}
-"""The bounds of a range have different names in Python and in some commands."""
-
-
-def _refuse_empty_path(ctx: click.Context, param: click.Parameter) -> None:
-    """Raise BadInput if the command line gives this parameter an empty path.
-
-    That is usually an unset shell variable, and must not select the default. Options such as --token-file
-    are exempt, because an empty value means "none" for them.
-    """
-    name = param.opts[0] if isinstance(param, click.Option) else param.human_readable_name
-    is_path = (param.metavar in _PATH_METAVARS or name == "--snapshot") and not name.endswith("file")
-    is_given = ctx.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE
-    if is_path and is_given and ctx.params[param.name or ""] == "" and not ctx.resilient_parsing:
-        raise BadInput(f"{name} is empty", remedy="is a shell variable unset?")
-
-
-class AdminCommand(click.Command):
-    """A command that takes `-5` as a value instead of an option, and rejects an empty path."""
-
-    def __init__(self, *args: Any, groups: option_groups.Groups, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self._groups = groups
-
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        option_groups.write_options(self._groups, ctx, formatter)
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        before = ["", *args]
-        options = {
-            option
-            for param in self.params
-            if isinstance(param, click.Option) and not param.is_flag
-            for option in param.opts
-        }
-        kept = [
-            _KEPT + word if _NEGATIVE.match(word) and previous not in options else word
-            for previous, word in zip(before, args, strict=False)
-        ]
-        try:
-            rest = super().parse_args(ctx, kept)
-        except click.NoSuchOption as error:
-            meant = _OPTION_SYNONYMS.get(error.option_name)
-            has_range = "--from" in options or "--since" in options  # Otherwise --to is a destination.
-            if has_range and meant in options:
-                raise BadInput(
-                    f"{self.name} has no option {error.option_name}", remedy=f"did you mean {meant}?"
-                ) from error
-            raise
-        for name, value in ctx.params.items():
-            if isinstance(value, str):
-                ctx.params[name] = value.removeprefix(_KEPT)
-            elif isinstance(value, tuple):
-                ctx.params[name] = tuple(str(one).removeprefix(_KEPT) for one in value)
-        for param in self.params:
-            _refuse_empty_path(ctx, param)
-        return rest
-
-
 def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list[click.Command]]:
     """Declare a command: add the common options, and pass them to the function as its first argument.
 
@@ -392,8 +334,9 @@ def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list
     looks for such lists in the module. The function's docstring is the help text.
     """
 
-    def make(function: Callable[..., None]) -> list[click.Command]:
-        has_data_dir = any(one.name == "data_dir" for one in getattr(function, "__click_params__", ()))
+    def decorate(function: Callable[..., None]) -> list[click.Command]:
+        own_params = getattr(function, "__click_params__", ())  # click's decorators collect them here.
+        has_data_dir = any(param.name == "data_dir" for param in own_params)
 
         @functools.wraps(function)
         def run(**options: Any) -> None:
@@ -417,4 +360,4 @@ def subcommand(name: str, *aliases: str) -> Callable[[Callable[..., None]], list
         ]
         return [command, *alias_commands]
 
-    return make
+    return decorate
