@@ -22,7 +22,8 @@ import click
 import neumann
 import neumann.errors
 from neumann.cli.call import Call
-from neumann.cli.commands import ALIASES, COMMANDS, example_of, group
+from neumann.cli.command_table import ALIASES, COMMANDS, example_of
+from neumann.cli.commands import group
 from neumann.cli.server import parser
 from neumann.config import SECTIONS
 from neumann.node.admin.inputs import Input

@@ -16,7 +16,8 @@ import pytest
 
 from neumann.backends.router import Backends
 from neumann.cli import output
-from neumann.cli.commands import ALIASES, COMMANDS, COMMON, COMPLETION_VARIABLE, example_of, group
+from neumann.cli.command_table import ALIASES, COMMANDS, COMMON, example_of
+from neumann.cli.commands import COMPLETION_VARIABLE, group
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.offline.tools.verify_directory import verify_directory

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from neumann.cli.commands import COMMANDS
+from neumann.cli.command_table import COMMANDS
 
 READ_LATEST = (
     "export t --until latest",
