@@ -29,10 +29,12 @@ _yes = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @_data_dir
 def aside_list(call: Call, data_dir: str | None) -> None:
     """List old state that a restore, a rejoin or a repair has set aside. Never deleted automatically."""
-    states = [a._asdict() for a in swap.list_aside(RealDisk(), call.data_dir(data_dir))]
+    states = swap.list_aside(RealDisk(), call.data_dir(data_dir))
+
     columns = ("id", "bytes", "holds", "path")
-    rows = [[a["id"], output.size(a["bytes"]), " ".join(a["holds"]), a["path"]] for a in states]
-    call.show({"aside": states}, lambda: output.table(columns, rows) if rows else "nothing is set aside")
+    rows = [[state.id, output.size(state.bytes), " ".join(state.holds), state.path] for state in states]
+    body = {"aside": [state._asdict() for state in states]}
+    call.show(body, lambda: output.table(columns, rows) if rows else "nothing is set aside")
 
 
 @subcommand("aside-return")
@@ -47,16 +49,20 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
     """
     disk, root = RealDisk(), call.data_dir(data_dir)
     aside = swap.find_aside(disk, root, aside_id)
-    left = left_by(disk, Paths(root), Paths(aside.path))
+    later_restore = left_by(disk, Paths(root), Paths(aside.path))
     question = f"Replace raft/ and store/ of {root} with {aside.path}?"
-    text, steps = f"returned {aside_id}", []
-    if left is None:
+    text = f"returned {aside_id}"
+    steps = []
+
+    if later_restore is None:
+        # The state can be put back as it is.
         call.confirm(question, yes)
         with changing(root):
             replaced = swap.return_aside(disk, root, aside_id, RealClock().wall_ns())
             give_to_owner(root)
     else:
-        call.note(f"this is the state that the restore of {time_text(left.time_ns, 3)} left")
+        # The node has advanced since a restore replaced that state, so it must become a new timeline.
+        call.note(f"this is the state that the restore of {time_text(later_restore.time_ns, 3)} left")
         config = find_node(call, NodeOptions(root))
         if call.config is None:
             config = with_recorded_tls(config)

@@ -54,31 +54,34 @@ class Issued(NamedTuple):
 
 def create_certificates(path: str, nodes: Sequence[str]) -> Issued:
     """Write ID.pem and ID.key for each "ID=HOST,HOST". The authority in `path` is created if missing."""
-    wanted = dict(_parse_node(text) for text in nodes)
+    hosts_by_node = dict(_parse_node(text) for text in nodes)
+
     try:
         _make_directories(path)
-        key, authority = _read_or_create_authority(path)
+        authority_key, authority = _read_or_create_authority(path)
         until = min(datetime.now(UTC) + _NODE_LIFETIME, authority.not_valid_after_utc)
-        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
-        for node_id, hosts in wanted.items():
-            own = ec.generate_private_key(ec.SECP256R1())
+        issuer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
+        # A node both accepts connections and opens them to its peers.
+        usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+
+        for node_id, hosts in hosts_by_node.items():
+            node_key = ec.generate_private_key(ec.SECP256R1())
             names = _alternative_names([node_id, *hosts, *_LOOPBACK_HOSTS])
-            usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
             certificate = (
-                _certificate_builder(node_id, authority.subject, own, until)
+                _certificate_builder(node_id, authority.subject, node_key, until)
                 .add_extension(names, critical=False)
                 .add_extension(usage, critical=False)
                 .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-                .add_extension(issuer, critical=False)
-                .sign(key, hashes.SHA256())
+                .add_extension(issuer_id, critical=False)
+                .sign(authority_key, hashes.SHA256())
             )
-            _replace_file(f"{path}/{node_id}.key", _private_key_pem(own), 0o600)
+            _replace_file(f"{path}/{node_id}.key", _private_key_pem(node_key), 0o600)
             _replace_file(
                 f"{path}/{node_id}.pem", certificate.public_bytes(serialization.Encoding.PEM), 0o644
             )
     except OSError as error:
         raise StorageFailed(f"cannot write {error.filename or path}: {error.strerror}") from error
-    return Issued(sorted(wanted), until)
+    return Issued(sorted(hosts_by_node), until)
 
 
 def _parse_node(text: str) -> tuple[str, list[str]]:

@@ -23,7 +23,11 @@ def this_command(**replaced: object) -> str:
     words: list[str] = []
     arguments: list[str] = []
     for param in command.params:
-        (arguments if isinstance(param, click.Argument) else words).extend(_words_of(param, replaced))
+        if isinstance(param, click.Argument):
+            arguments += _words_of(param, replaced)
+        else:
+            words += _words_of(param, replaced)
+
     if any(argument.startswith("-") for argument in arguments):
         words.append("--")  # Otherwise that argument would be parsed as an option.
     return command_text([command.name or "", *words, *arguments])

@@ -59,8 +59,9 @@ class Reply(NamedTuple):
 
 
 def _with_query(path: str, params: Mapping[str, object]) -> str:
+    """Append the query string to a path. Booleans are spelled as in JSON."""
     query = urlencode(
-        {name: json.dumps(one) if isinstance(one, bool) else one for name, one in params.items()}
+        {name: json.dumps(value) if isinstance(value, bool) else value for name, value in params.items()}
     )
     return f"{path}?{query}" if query else path
 
@@ -88,6 +89,20 @@ def _invalid_address(url: str) -> BadInput:
     return BadInput(
         f"{url!r} is not the address of a node", remedy="give --admin one address, such as http://n1:9090"
     )
+
+
+def _parse_events(response: http.client.HTTPResponse) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield an event for each pair of lines `event: KIND` and `data: JSON`. Raise one of the kind "error"."""
+    kind = ""
+    for line in response:
+        field, _, text = line.decode().rstrip("\n").partition(": ")
+        if field == "event":
+            kind = text
+        elif field == "data":
+            data = json.loads(text)
+            if kind == "error":
+                raise error_from_wire([data["code"], data["error"], {"remedy": data["remedy"]}])
+            yield kind, data
 
 
 class _TlsConnection(http.client.HTTPConnection):
@@ -167,10 +182,15 @@ class Endpoint:
         headers: Mapping[str, str] | None = None,
     ) -> Reply:
         """Send one request. Raises the error that the node returns."""
-        sent = {**(headers or {}), **({"Content-Type": "application/json"} if body is not None else {})}
-        timeout = {"timeout_s": f"{self._timeout_s:g}"} if method != "GET" else {}
-        target = _with_query(path, {**(params or {}), **timeout})
-        return self._decode_or_raise(*self._exchange(method, path, target, body, sent))
+        all_headers = dict(headers or {})
+        if body is not None:
+            all_headers["Content-Type"] = "application/json"
+        query = dict(params or {})
+        if method != "GET":
+            query["timeout_s"] = f"{self._timeout_s:g}"
+
+        response, data = self._exchange(method, path, _with_query(path, query), body, all_headers)
+        return self._decode_or_raise(response, data)
 
     def _exchange(
         self, method: str, path: str, target: str, body: bytes | None, headers: Mapping[str, str]
@@ -186,10 +206,12 @@ class Endpoint:
         except KeyboardInterrupt:
             if method == "GET" or path in _READ_ONLY_POSTS:
                 raise
-            shown = next((shown for prefix, shown in _OUTCOME_PATHS.items() if path.startswith(prefix)), path)
+            outcome_path = next(
+                (shown for prefix, shown in _OUTCOME_PATHS.items() if path.startswith(prefix)), path
+            )
             raise OutcomeUnknown(
                 f"interrupted: {self.url} has {method} {path}, and carries it out all the same",
-                remedy=f"see what became of it: curl {self.url}{shown}",
+                remedy=f"see what became of it: curl {self.url}{outcome_path}",
             ) from None
         finally:
             connection.close()
@@ -208,15 +230,7 @@ class Endpoint:
             if response.getheader("Content-Type") != "text/event-stream":
                 self._decode_or_raise(response, response.read())
 
-            kind = ""
-            for line in response:
-                name, _, text = line.decode().rstrip("\n").partition(": ")
-                kind = text if name == "event" else kind
-                if name == "data" and kind == "error":
-                    error = json.loads(text)
-                    raise error_from_wire([error["code"], error["error"], {"remedy": error["remedy"]}])
-                if name == "data":
-                    yield kind, json.loads(text)
+            yield from _parse_events(response)
             raise Unavailable(f"{self.url} ended the stream", remedy="watch again, with --since")
         except (OSError, http.client.HTTPException) as error:
             raise self._no_response_error("GET", path, error) from error
@@ -254,11 +268,10 @@ class Endpoint:
             )
 
         what = f"{self.url} did not respond to {method} {path}"
-        why = (
-            f"within {self._timeout_s + _GRACE_S:g} s"
-            if isinstance(error, socket.timeout)
-            else f"({error!r})"
-        )
+        if isinstance(error, socket.timeout):
+            why = f"within {self._timeout_s + _GRACE_S:g} s"
+        else:
+            why = f"({error!r})"
         if self._context is None and isinstance(error, ConnectionResetError):
             why += '; if it has tls = "require", it serves only https://, with --ca-file'
         if method == "GET":

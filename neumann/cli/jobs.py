@@ -71,10 +71,12 @@ def jobs(
     peers.
     """
     queue = "" if queue is None else queue_name(queue)
-    flags = (waiting, delayed, running, failed)
-    states = [state for state, is_given in zip(STATES, flags, strict=True) if is_given]
-    actions = len(states) + len(cancel) + sum(map(bool, (retry, retry_all, discard, discard_all)))
-    if actions > 1:
+    state_flags = (waiting, delayed, running, failed)  # in the order of STATES
+    states = [state for state, is_given in zip(STATES, state_flags, strict=True) if is_given]
+
+    # Each --cancel counts as an action, whereas --retry and --discard may be repeated.
+    action_count = len(states) + len(cancel) + sum(map(bool, (retry, retry_all, discard, discard_all)))
+    if action_count > 1:
         raise BadInput(
             "--waiting, --delayed, --running, --failed, --cancel, --retry, --retry-all, --discard and "
             "--discard-all are mutually exclusive, and --cancel takes one job",
@@ -84,27 +86,30 @@ def jobs(
         raise BadInput(
             "--limit applies only to --waiting, --delayed, --running and --failed", remedy="omit it"
         )
-    if not actions:
+
+    if not action_count:
         counts = _read_counts(call, queue)
         call.show(counts, lambda: _counts_text(counts["queues"]))
-    elif states:
+        return
+    if states:
         for job in islice(list_jobs(_row_source(call), queue, states[0], time.time_ns()), limit):
             output.write(_job_text(call, job))
-    elif not queue:
+        return
+
+    # The remaining actions change the jobs of one queue.
+    if not queue:
         raise BadInput("QUEUE is missing", remedy=f"{admin_command('jobs')} lists the queues")
-    elif cancel:
-        with connect(call, addresses) as store:
-            _cancel(call, store.queue(queue), cancel[0])
-    else:
-        with connect(call, addresses) as store:
-            target = store.queue(queue)
-            ids = _select_failed(target, retry or discard)
+    with connect(call, addresses) as store:
+        job_queue = store.queue(queue)
+        if cancel:
+            _cancel(call, job_queue, cancel[0])
+        elif retry or retry_all:
+            _change_each(call, job_queue.retry, _select_failed(job_queue, retry), "retried")
+        else:
+            ids = _select_failed(job_queue, discard)
             if discard_all and ids:
                 call.confirm(f"Delete {_failed_count_text(len(ids))} of {output.one_line(queue)}?", yes)
-            if retry or retry_all:
-                _change_each(call, target.retry, ids, "retried")
-            else:
-                _change_each(call, target.discard, ids, "discarded")
+            _change_each(call, job_queue.discard, ids, "discarded")
 
 
 def _stopped_store(call: Call) -> StoppedStore | None:

@@ -6,7 +6,7 @@ The steps depend on where the state is restored:
   then replace their old data with `rejoin`.
 - With --as-new-cluster, the result is an independent copy of the original cluster.
 - With --to, the result is a separate directory to look at. --make-latest also makes it the state that an
-  application restores from the repository at its next start.
+  application without a volume restores from the repository at its next start.
 
 tests/procedures/test_printed_steps.py follows the printed steps on a cluster.
 """
@@ -37,7 +37,7 @@ def steps_after_preview(call: Call, summary: PlanSummary, command: str) -> list[
 
     Only the real restore queries the peers, so none of these steps is `rejoin`.
     """
-    plan, later = summary.plan, summary.later
+    plan = summary.plan
     destination, request = plan.destination, plan.request
     if destination.to:
         return _numbered(["stop the application", command] if summary.make_latest else [command])
@@ -56,18 +56,25 @@ def steps_after_preview(call: Call, summary: PlanSummary, command: str) -> list[
     if request.target.kind is TargetKind.LATEST and not request.timeline:
         return ["nothing: the cluster is serving, and a restore is refused until it is stopped"]
 
-    lines = []
-    if later.first and not later.is_other_branch and request.repo:
-        lines += [
-            "To undo only some writes, while the cluster keeps serving:",
-            f"   {_history_command(plan)}",
-        ]
+    # The cluster is serving, so the restore would roll it back.
+    lines = _undo_alternative(summary)
     if others:
         lines.append(f"To roll the whole cluster back (step 2 prints the steps for {others}):")
         return lines + _numbered([f"stop {node}, {others}", f"on {node}: {command}"])
     if call.config is None and destination.node_id != _EMBEDDED_NODE_ID:  # The peers are unknown.
         node += ", and any other nodes"
     return [*lines, "To roll all tables back:", *_numbered([f"stop {node}", command])]
+
+
+def _undo_alternative(summary: PlanSummary) -> list[str]:
+    """Suggest undoing single writes instead, if the target's branch has later ones in a repository."""
+    later_writes = summary.later
+    if not later_writes.first or later_writes.is_other_branch or not summary.plan.request.repo:
+        return []
+    return [
+        "To undo only some writes, while the cluster keeps serving:",
+        f"   {_history_command(summary.plan)}",
+    ]
 
 
 def steps_after_restore(call: Call, destination: Destination, *, make_latest: bool) -> list[str]:
@@ -166,8 +173,10 @@ def _history_command(plan: RestorePlan) -> str:
     options = _given_words("--repo", "--encryption-key-file", *_CONNECTION_OPTIONS)
     if not _given_words("--config", "--admin"):  # For `history`, this option names a running embedded store.
         options += _given_words("--data-dir")
-    cut = plan.path.cut
-    return admin_command("history", "--from", time_text(cut.time_ns) if cut.time_ns else cut.index, *options)
+
+    last_restored = plan.path.cut
+    start = time_text(last_restored.time_ns) if last_restored.time_ns else last_restored.index
+    return admin_command("history", "--from", start, *options)
 
 
 def _given_options() -> dict[str, list[str]]:

@@ -80,13 +80,13 @@ _NODE_OPTIONS = (
 )
 
 
-def _add_option_group(options: tuple[Any, ...], name: str, group: Any, function: Any) -> Any:
-    """Add these options. `function` gets them as one parameter `name`, a `group`."""
+def _add_option_group(options: tuple[Any, ...], parameter: str, tuple_type: Any, function: Any) -> Any:
+    """Add click `options` to a command, which receives their values as one NamedTuple in `parameter`."""
 
     @functools.wraps(function)
     def run(*args: Any, **given: Any) -> None:
-        values = [given.pop(field) for field in group._fields]
-        function(*args, **given, **{name: group(*values)})
+        values = [given.pop(field) for field in tuple_type._fields]
+        function(*args, **given, **{parameter: tuple_type(*values)})
 
     for option in reversed(options):
         run = option(run)
@@ -290,12 +290,15 @@ def running_timeline(call: Call, *, is_guard: bool = False) -> Running:
 
     cluster = query_cluster(call, call.timeout_s if is_guard else _QUERY_TIMEOUT_S)
     failure = cluster.failure
-    if failure is not None and (cluster.refusal is not None or is_unanswered(failure)):
-        if is_guard and is_unanswered(failure):
-            raise Unavailable(
-                f"nothing was changed, because {_UNKNOWN_TIMELINE}: {failure.message}",
-                remedy="give a longer --timeout, or name another node with --admin",
-            ) from failure
+    if failure is None:
+        return cluster.running
+
+    if is_guard and is_unanswered(failure):
+        raise Unavailable(
+            f"nothing was changed, because {_UNKNOWN_TIMELINE}: {failure.message}",
+            remedy="give a longer --timeout, or name another node with --admin",
+        ) from failure
+    if cluster.refusal is not None or is_unanswered(failure):  # A node that is simply down needs no warning.
         call.note(f"{_UNKNOWN_TIMELINE}: {failure}")
     return cluster.running
 
@@ -327,16 +330,17 @@ def find_node(call: Call, node: NodeOptions, *, needed: bool = True) -> Config:
     the gaps.
     """
     config = call.config or Config(node=NodeConfig(id=""))
-    own = config.node
     if needed and node.data_dir is None and call.config is None:
         raise ConfigError("no data directory is named", remedy="give --data-dir, or --config FILE")
-    root = settings.absolute(node.data_dir or own.data_dir)
-    node_id = node.node_id or own.id or _node_id_in(root)
+
+    root = settings.absolute(node.data_dir or config.node.data_dir)
+    node_id = node.node_id or config.node.id or _node_id_in(root)
     if needed and not node_id:
         raise ConfigError("this node has no name", remedy="give --node-id, or --config FILE")
 
-    own = replace(own, id=node_id or "n1", data_dir=root, advertise=node.advertise or own.advertise)
-    return replace(config, node=own)
+    advertise = node.advertise or config.node.advertise
+    node_config = replace(config.node, id=node_id or "n1", data_dir=root, advertise=advertise)
+    return replace(config, node=node_config)
 
 
 @contextlib.contextmanager
@@ -347,20 +351,27 @@ def changing(root: str) -> Iterator[None]:
     was replaced.
     """
     check_links(root)
-    before = _read_identity(root)
+    identity_before = _read_identity(root)
     try:
         with giving_leftovers_to_owner(root):
             yield
     except KeyboardInterrupt:
-        paths, now = Paths(root), _read_identity(root)
-        if RealDisk().exists(paths.journal):
-            text, remedy = f"the state in {root} is being replaced", "start the node: it finishes that first"
-        elif now == before:
-            text, remedy = f"raft/ and store/ of {root} are unchanged", "run the command again"
-        else:
-            text = f"it was done: raft/ and store/ of {root} are replaced"
-            remedy = "start the node to continue; neumann-admin aside-list shows what was there before"
-        raise NeumannError(f"interrupted; {text}", remedy=remedy) from None
+        raise _interruption_error(root, identity_before) from None
+
+
+def _interruption_error(root: str, identity_before: bytes) -> NeumannError:
+    """Return an error that says how far the replacement of the state has come, and how to continue."""
+    identity_now = _read_identity(root)
+    if RealDisk().exists(Paths(root).journal):  # The renames that install the new state are unfinished.
+        outcome = f"the state in {root} is being replaced"
+        remedy = "start the node: it finishes that first"
+    elif identity_now == identity_before:
+        outcome = f"raft/ and store/ of {root} are unchanged"
+        remedy = "run the command again"
+    else:
+        outcome = f"it was done: raft/ and store/ of {root} are replaced"
+        remedy = "start the node to continue; neumann-admin aside-list shows what was there before"
+    return NeumannError(f"interrupted; {outcome}", remedy=remedy)
 
 
 def _read_identity(root: str) -> bytes:

@@ -21,6 +21,9 @@ Advance = Callable[[int, int], None]
 """Reports progress as (done, total), in entries, bytes or any other unit. It may be called often."""
 
 
+_MINUTE_S = 60
+_HOUR_S = 3600
+_DAY_S = 86_400
 _REDRAW_INTERVAL_S = 0.1
 _BAR_CELLS = 20
 _BAR_COLUMNS = 79
@@ -41,9 +44,10 @@ def keep_standard_streams() -> None:
     Otherwise a data file would get that descriptor, and the output of a helper process would go into it.
     """
     # `os.open` returns the lowest free descriptor.
-    while (number := os.open(os.devnull, os.O_RDWR)) <= 2:
-        os.set_inheritable(number, True)
-    os.close(number)
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
+        os.set_inheritable(descriptor, True)  # noqa: FBT003, RUF100
+    os.close(descriptor)
+
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
 
@@ -122,8 +126,9 @@ def table(
     columns = [one_line(name) for name in columns]
     cells = texts if texts is not None else [[_cell(value) for value in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(columns, *cells, strict=True)]
-    right = [bool(rows) and isinstance(row, int) for row in (rows[0] if rows else columns)]
-    lines = [_aligned_line(columns, widths, right), *(_aligned_line(row, widths, right) for row in cells)]
+    right_aligned = [isinstance(value, int) for value in rows[0]] if rows else [False] * len(columns)
+
+    lines = [_aligned_line(row, widths, right_aligned) for row in (columns, *cells)]
     if sys.stdout.isatty():
         lines[0] = f"\x1b[1m{lines[0]}\x1b[0m"
     return "\n".join(lines)
@@ -145,7 +150,9 @@ def labelled(label: str, *lines: str) -> list[str]:
 
 def count(number: object) -> str:
     """Format an integer as "1,254,402", None as a dash, and anything else with `str`."""
-    return f"{number:,}" if isinstance(number, int) else "-" if number is None else str(number)
+    if isinstance(number, int):
+        return f"{number:,}"
+    return "-" if number is None else str(number)
 
 
 def size(number: object) -> str:
@@ -161,11 +168,21 @@ def size(number: object) -> str:
 
 def duration(seconds: float) -> str:
     """Format a duration in a unit that suits it: 0.1 s, 19 s, 12 min, 3.5 h or 2.0 d."""
-    for bound, unit, name in ((10, 1, "s"), (120, 1, "s"), (7200, 60, "min"), (172_800, 3600, "h")):
-        if seconds < bound:
-            digits = 1 if bound == 10 or name == "h" else 0
-            return f"{seconds / unit:.{digits}f} {name}"
-    return f"{seconds / 86_400:.1f} d"
+    if seconds < 10:
+        return f"{seconds:.1f} s"
+    if seconds < 2 * _MINUTE_S:
+        return f"{seconds:.0f} s"
+    if seconds < 2 * _HOUR_S:
+        return f"{seconds / _MINUTE_S:.0f} min"
+    if seconds < 2 * _DAY_S:
+        return f"{seconds / _HOUR_S:.1f} h"
+    return f"{seconds / _DAY_S:.1f} d"
+
+
+def timeline_state(state: str) -> str:
+    """Translate a timeline's `state` for display. Its values in JSON are released, so they cannot change."""
+    words = {"lives": "current", "left": "superseded", "ended": "fenced", "may live": "may be in use"}
+    return words.get(state, state)
 
 
 def _cell(value: object) -> str:
@@ -174,8 +191,11 @@ def _cell(value: object) -> str:
     return one_line(count(value))
 
 
-def _aligned_line(cells: Sequence[str], widths: Sequence[int], right: Sequence[bool]) -> str:
-    padded = (c.rjust(w) if r else c.ljust(w) for c, w, r in zip(cells, widths, right, strict=True))
+def _aligned_line(cells: Sequence[str], widths: Sequence[int], right_aligned: Sequence[bool]) -> str:
+    padded = (
+        cell.rjust(width) if is_right else cell.ljust(width)
+        for cell, width, is_right in zip(cells, widths, right_aligned, strict=True)
+    )
     return "  ".join(padded).rstrip()
 
 
@@ -194,12 +214,12 @@ def progress(what: str, *, quiet: bool, in_bytes: bool = False) -> Iterator[Adva
 
     started_s = drawn_s = time.monotonic()
 
-    def advance(done: int, of: int) -> None:
+    def advance(done: int, total: int) -> None:
         nonlocal drawn_s
         now_s = time.monotonic()
         if now_s - drawn_s >= _REDRAW_INTERVAL_S:
             drawn_s = now_s
-            draw(bar(what, done, of, now_s - started_s, in_bytes))
+            draw(bar(what, done, total, now_s - started_s, in_bytes=in_bytes))
 
     try:
         yield advance
@@ -218,20 +238,20 @@ def remark(text: str) -> None:
     sys.stderr.write((_CLEAR_LINE if sys.stderr.isatty() else "") + one_line(text) + "\n")
 
 
-def bar(what: str, done: int, of: int, elapsed_s: float, in_bytes: bool = False) -> str:
-    """The line of a progress bar. If `of` was too small, the bar stops at 100%."""
-    number = size if in_bytes else count
-    if of == UNKNOWN:
-        return f"{what}  {number(done)}"
-    share = min(done / of, 1.0) if of > 0 else 1.0
+def bar(what: str, done: int, total: int, elapsed_s: float, in_bytes: bool = False) -> str:
+    """Format the line of a progress bar. If `total` was too small, the bar stops at 100%.
+
+    Example:
+        replaying  [########............]   41%   512,000 of 1,254,377   3.0 s left
+    """
+    format_amount = size if in_bytes else count
+    if total == UNKNOWN:
+        return f"{what}  {format_amount(done)}"
+
+    share = min(done / total, 1.0) if total > 0 else 1.0
     remaining = f"   {duration(elapsed_s * (1 - share) / share)} left" if share > 0 else ""
-    figures = f"{share:4.0%}   {number(done)} of {number(max(of, done))}{remaining}"
+    figures = f"{share:4.0%}   {format_amount(done)} of {format_amount(max(total, done))}{remaining}"
+
     width = min(_BAR_CELLS, _BAR_COLUMNS - len(f"{what}  []  {figures}"))
     cells = ("#" * int(share * width)).ljust(width, ".")
     return f"{what}  [{cells}]  {figures}"
-
-
-def timeline_state(state: str) -> str:
-    """The word for the `state` of a timeline in JSON, whose values are part of the released interface."""
-    words = {"lives": "current", "left": "superseded", "ended": "fenced", "may live": "may be in use"}
-    return words.get(state, state)
