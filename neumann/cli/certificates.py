@@ -95,7 +95,7 @@ def _parse_node(text: str) -> tuple[str, list[str]]:
             "the files of a node named ca would replace ca.key and ca.pem", remedy="rename the node"
         )
 
-    # A certificate has an absolute name without its final dot.
+    # A certificate lists a fully qualified host name without its final dot.
     return node_id, [host.removesuffix(".") for host in listed]
 
 
