@@ -1,6 +1,10 @@
-"""Commands that reinitialize a data directory: init-cluster, rejoin.
+"""The commands that reinitialize a data directory: init-cluster and rejoin.
 
-The server of the directory must be stopped, except for rejoin.
+init-cluster makes this node the only voter of a cluster, and needs its server to be stopped. rejoin sets the
+node's state aside, so that it joins its cluster as a new member, and also works while the server runs.
+
+Both may query the other nodes before they change anything. `NameWarnings` tells the operator about peers
+whose host names do not resolve. aside.py reuses the public helpers of this module.
 """
 
 from __future__ import annotations
@@ -66,11 +70,13 @@ def init_cluster(
         raise BadInput(
             "init-cluster creates a cluster with this node alone", remedy="confirm with --bootstrap"
         )
+
     config = find_node(call, node)
     warnings = NameWarnings(config.node.others)
     if new_timeline and sys.stdin.isatty():
         warn_before_prompt(config, warnings, yes)
         call.confirm("Writes that only the other members have will be lost. Continue?", yes)
+
     report = begin(
         config, warnings, snapshot_id=snapshot_id, new_timeline=new_timeline, if_log_end=if_log_end
     )
@@ -89,7 +95,10 @@ def init_cluster(
 
 
 def warn_before_prompt(config: Config, warnings: NameWarnings, yes: bool) -> None:
-    """Check the names of the other nodes if a prompt follows. Otherwise their query prints the warnings."""
+    """Warn of peer names that do not resolve, if a confirmation prompt follows.
+
+    Without a prompt, the later query of the peers prints the same warnings.
+    """
     if _will_prompt(yes):
         warnings.check(asyncio.run(_roster(config, warnings)).addresses)
 
@@ -118,6 +127,7 @@ def with_recorded_tls(config: Config) -> Config:
 
 @asynccontextmanager
 async def _patient_env(config: Config, warnings: NameWarnings) -> AsyncIterator[Env]:
+    """Yield an `Env` for querying the peers once, whose timeouts start only after connecting."""
     env = replace(real_env(), net=PatientNet(tls_of(config.security), warnings.warn))
     try:
         yield env
@@ -127,8 +137,10 @@ async def _patient_env(config: Config, warnings: NameWarnings) -> AsyncIterator[
 
 
 def begin(config: Config, warnings: NameWarnings, **more: Any) -> engine.InitReport:
-    """Bootstrap a cluster with this node as its only voter. The keyword arguments are further fields of
-    `InitRequest`, such as `new_timeline=True`."""
+    """Bootstrap a cluster with this node as its only voter.
+
+    The keyword arguments are further fields of `InitRequest`, such as `new_timeline=True`.
+    """
     request = engine.InitRequest(
         config.node.data_dir,
         config.node.id,
@@ -155,7 +167,7 @@ async def _init(request: engine.InitRequest, config: Config, warnings: NameWarni
 
 
 def report_lines(call: Call, report: engine.InitReport, config: Config) -> list[str]:
-    """The lines that report the result of a bootstrap, and the operator's next steps."""
+    """Return the lines that report the result of a bootstrap, and the operator's next steps."""
     lines = [report.text]
     for note in report.notes:
         lines += output.labelled("note", note)
@@ -188,6 +200,7 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
             if len(members) > 1:  # A sole member queries no node, and may have no address.
                 warnings.check(members)
     call.confirm(f"Set raft/ and store/ of {root} ({output.size(size)}) aside?", yes)
+
     notes: list[str] = []
     if _is_running(paths):
         request = {"data_dir": root, "timeout_s": call.timeout_s}
@@ -204,6 +217,7 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
             give_to_owner(root)
         body = {"aside": aside_id, "path": f"{paths.aside}/{aside_id}"}
         then = "start the node: it joins as new"
+
     lines = [f"set aside as {body['path']} ({output.size(size)}); {then}"]
     lines += [f"note  {note}" for note in notes]
     call.show({**body, "bytes": size, "notes": notes}, lambda: "\n".join(lines))
@@ -218,6 +232,10 @@ def _is_running(paths: Paths) -> bool:
 
 
 async def _may_rejoin(call: Call, config: Config, warnings: NameWarnings) -> tuple[str, ...]:
+    """Check that the cluster can spare this stopped node's state, and return notes for the operator.
+
+    Without a configuration, the TLS settings and the peers come from the data directory.
+    """
     if call.config is None:
         config = with_recorded_tls(config)
     async with _patient_env(config, warnings) as env:

@@ -1,4 +1,13 @@
-"""restore (also wal-replay, backup-restore): restore a data directory to a point in time."""
+"""The restore command (also wal-replay and backup-restore): restore a data directory to a point in time.
+
+The options become a `Request` (what to read) and a `Destination` (where to write), from which backup/restore/
+builds a plan. A dry run prints the plan and predicts its outcome. A real run prints the plan, asks for
+confirmation, queries the peers, and restores. After a restore test (--to or
+--as-new-cluster), the result is also compared with the running cluster.
+
+A roster lists the other nodes that a restore must query (backup/restore/roster.py). The output is built in
+restore_summary.py (JSON) and restore_text.py.
+"""
 
 from __future__ import annotations
 
@@ -127,6 +136,7 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
                 _preview(call, env, plan, options["node"], repository if make_latest else None)
                 return
             summary, report = _run(call, env, plan, yes=yes, make_latest=make_latest)
+
         give_to_owner(destination.root)
         if make_latest and repository is not None:
             upload_history(env.disk, report, repository)
@@ -139,11 +149,13 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
 
 
 def _parse(call: Call, *, dry_run: bool, **options: Any) -> tuple[Request, Destination]:
+    """Combine the command's options and the configuration into what to restore, and where."""
     target, timeline = options["target"].parse(options["backup"]), options["target"].timeline
     needed = not dry_run and not options["to"]
     archive, wal_dir = options["archive"], local(options["archive"].wal_dir)
     repo = source_repo(call, archive, options["node"].data_dir)
     config = find_node(call, options["node"], needed=needed)
+
     request = Request(
         target,
         repo=repo,
@@ -174,7 +186,7 @@ def _preview(
     node: NodeOptions,
     make_latest_in: RepositoryFiles | None,
 ) -> None:
-    """Print the result of a dry run."""
+    """Print the result of a dry run. `make_latest_in` is the repository if --make-latest was given."""
     roster = roster_of_restore(env.disk, plan)
     refusal, why_skipped = _forecast(call, env, plan, node, roster, make_latest_in)
     command = restore_command(call, plan)
@@ -240,10 +252,14 @@ def _print_plan(call: Call, summary: PlanSummary) -> None:
 
 
 def _query_cluster(call: Call, dry_run: bool) -> ClusterView:
-    """A proxy that reaches no node counts as a cluster that is down, which must not prevent its restore."""
+    """Query the running cluster, so that the plan can be compared with it.
+
+    A proxy that reaches no node counts as a cluster that is down, which must not prevent its restore.
+    """
     cluster = query_cluster(call)
     if cluster.failure is None:
         return cluster
+
     from neumann.cli.http_client import is_gateway_error  # a restore that names no node does not load it
 
     if not is_gateway_error(cluster.failure):
@@ -254,7 +270,10 @@ def _query_cluster(call: Call, dry_run: bool) -> ClusterView:
 
 
 def _compare_rows(call: Call, report: RestoreReport) -> None:
-    """WrongHistory if the running cluster has other rows. Nothing is compared if it has written since."""
+    """Raise WrongHistory if the running cluster has other rows than the restored directory.
+
+    Nothing is compared if the cluster has written since the restored point.
+    """
     if call.admin is None and call.config is None:
         return
     try:
@@ -263,6 +282,7 @@ def _compare_rows(call: Call, report: RestoreReport) -> None:
     except NeumannError as error:
         call.note(f"not compared with the running cluster: {error.message}")
         return
+
     restored, history = report.restored, report.plan.path.cut.history
     if compare_restored(restored, history.cluster_id.hex(), str(history.timeline), status, stats):
         call.note(f"the running cluster has the same {row_count(restored.rows)}")
@@ -271,13 +291,14 @@ def _compare_rows(call: Call, report: RestoreReport) -> None:
 def _execute(
     env: Env, plan: RestorePlan, roster: Roster, call: Call, warnings: NameWarnings
 ) -> RestoreReport:
-    """asyncio takes as long to import as a small restore, so it is left out if there are no peers to
-    query."""
+    """Query the peers, if there are any, and carry out the plan with a progress bar."""
     gc.disable()  # a replay creates no cycles, and the search for them takes a quarter of its time
     try:
         with output.progress("replaying", quiet=call.quiet) as progress:
             if not roster.addresses:
                 return execute_plan(env, plan, progress)
+
+            # asyncio takes as long to import as a small restore, so it is loaded only to query peers.
             import asyncio
 
             return execute_plan(env, plan, progress, asyncio.run(_query_peers(plan, roster, call, warnings)))

@@ -1,4 +1,8 @@
-"""What `restore` reports about its plan and its result, and the JSON of both."""
+"""Collects what the restore command reports about its plan and its result, and builds the JSON of both.
+
+restore_text.py renders the same `PlanSummary` as text. Scripts depend on the JSON field names, so some differ
+from the names in the code. The cut is the last entry that a restore includes.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +17,14 @@ from neumann.format.times import time_text
 
 
 class PlanSummary(NamedTuple):
-    """A plan, with all that must be read in order to print it.
+    """A restore plan, with the details from the log that are needed to print it.
 
     Attributes:
+        notes: The notes and warnings of the plan, followed by those that the caller has added.
         taken: The last entry that is restored.
         not_taken: The entry after that, which need not be a write.
+        later: The archived writes that the restored state will lack.
+        make_latest: Whether --make-latest records the restore in the repository.
     """
 
     plan: RestorePlan
@@ -33,7 +40,7 @@ class PlanSummary(NamedTuple):
         return self.plan.destination.is_restore_test and not self.make_latest
 
     def with_plan(self, plan: RestorePlan, more_notes: Sequence[str]) -> PlanSummary:
-        """Return the summary of another way to the same target, without counting the later writes again."""
+        """Return the summary of another plan for the same target, without recounting the later writes."""
         taken, not_taken = entries_around(plan.catalog, plan.path.cut)
         return self._replace(plan=plan, notes=(*plan.notes, *more_notes), taken=taken, not_taken=not_taken)
 
@@ -104,7 +111,14 @@ class _LaterWritesJson(TypedDict):
 
 
 class PlanJson(TypedDict):
-    """The value of `plan` in the output of `restore --json`."""
+    """The value of `plan` in the output of `restore --json`.
+
+    Attributes:
+        taken: The last entry that is restored. `not_taken` is the entry after it.
+        becomes: The number of the cluster's next timeline.
+        sole_voter: The id of the restored node, which starts as the only member.
+        set_aside_bytes: The size of the old state, which moves to aside/.
+    """
 
     target: str
     cluster_id: str

@@ -1,4 +1,9 @@
-"""The text of `restore`: the point that it reaches, what it discards, and its warnings."""
+"""Renders the plan and the result of the restore command as text.
+
+`plan_lines` is printed before the restore: the point that it reaches, the writes that it discards, its
+source, its destination and its warnings. `report_text` is printed afterwards. Both consist of labelled lines,
+such as "restores  to TIME (index N)". The cut is the last entry that the restore includes.
+"""
 
 from __future__ import annotations
 
@@ -67,6 +72,7 @@ def _destination(plan: RestorePlan) -> str:
 
 
 def _paragraph(lines: list[str]) -> list[str]:
+    """Return the lines after a blank line, or nothing if there are none."""
     return ["", *map(output.one_line, lines)] if lines else []
 
 
@@ -74,7 +80,9 @@ def _paragraph(lines: list[str]) -> list[str]:
 
 
 def _discarded_lines(summary: PlanSummary) -> list[str]:
+    """Describe the archived writes that the restored state will lack."""
     later = summary.later
+    # A copy loses nothing, because the original store keeps its later writes.
     label = "leaves out" if summary.is_copy else "DISCARDS"
     if later.first is None and not later.unread:
         return labelled(
@@ -86,6 +94,7 @@ def _discarded_lines(summary: PlanSummary) -> list[str]:
         title = "first" if later.is_first_certain else "first found"
         lines.append(f"{title}: {first.what}, at {time_text(first.time_ns)} (index {first.index:,})")
         lines.append(f"{'at least' if later.unread else 'in all'}: {_totals(later)}")
+    # Some of the later log was not read, so the totals are lower bounds.
     if later.unread:
         remarks = list(later.unread)
         if 0 < later.read_until_ns < later.until_ns:
@@ -95,6 +104,7 @@ def _discarded_lines(summary: PlanSummary) -> list[str]:
 
 
 def _span(later: LaterWrites) -> str:
+    """Describe the timelines and the period of the discarded writes."""
     timelines, since = " and ".join(map(str, later.timelines)), time_text(later.since_ns, 0)
     if len(later.timelines) > 1:
         writes = f"all other writes of the conflicting timelines {timelines} after {since}"
@@ -109,6 +119,7 @@ def _span(later: LaterWrites) -> str:
 
 
 def _totals(later: LaterWrites) -> str:
+    """Describe how many rows the discarded writes affect, and in which tables."""
     counts = {"deleted": later.deletes, "written": later.puts}
     rows = " and ".join(f"{row_count(count)} {verb}" for verb, count in counts.items() if count)
 
@@ -150,6 +161,7 @@ def report_text(call: Call, report: RestoreReport, summary: PlanSummary) -> str:
 
 
 def _already_restored(report: RestoreReport) -> str:
+    """Explain that nothing was changed, because the directory was restored to this point before."""
     destination, made = report.plan.destination, time_text(report.restored.made_ns, 3)
     if not report.has_advanced:
         return f"already restored: {destination.root} is at this point since {made}; nothing was changed"

@@ -1,4 +1,8 @@
-"""Tuple keys on the command line: they are typed and shown as a JSON array of their parts."""
+"""Parses and displays row keys on the command line.
+
+A tuple key is stored as one encoded string (format/tuple_keys.py). Users type and see it as a JSON array of
+its parts, such as ["ann", 43].
+"""
 
 from __future__ import annotations
 
@@ -22,16 +26,17 @@ key_json_option = click.option(
 
 
 class KeyArgument(click.Argument):
-    """KEY, which is required unless --key-json takes its place. Click processes the given options first."""
+    """The argument KEY, which is required unless --key-json takes its place."""
 
     def process_value(self, ctx: click.Context, value: Any) -> Any:
+        # Click processes the given options first, so `params` already has --key-json.
         if self.value_is_missing(value) and isinstance(ctx.params.get("key_json"), str):
             return None
         return super().process_value(ctx, value)
 
 
 def key_of(key: str | None, key_json: str | None) -> str:
-    """The stored key, from exactly one of KEY and --key-json."""
+    """Return the stored key, from exactly one of KEY and --key-json."""
     if key_json is None:
         if key is None:
             raise click.UsageError("Missing argument 'KEY', or --key-json.", click.get_current_context())
@@ -42,7 +47,7 @@ def key_of(key: str | None, key_json: str | None) -> str:
 
 
 def tuple_key(array: str, option: str) -> str:
-    """The stored form of the JSON array that was given to this option."""
+    """Encode a JSON array as a stored key. Raises BadInput, which names `option`, if it is invalid."""
     try:
         parts = json.loads(array)
         if not isinstance(parts, list) or not parts:
@@ -56,7 +61,7 @@ def tuple_key(array: str, option: str) -> str:
 
 
 def key_text(key: str) -> str:
-    """A key for people, on one line. A tuple key has the form that --key-json accepts."""
+    """Format a key for people, on one line. A tuple key gets the form that --key-json accepts."""
     try:
         parts = tuple_keys.split_key(key)
     except BadInput:  # an ordinary key
@@ -65,7 +70,10 @@ def key_text(key: str) -> str:
 
 
 def key_cell(key: str) -> str:
-    """A key in a listing. Scripts pass it on to other commands, so only a terminal shows its parts."""
+    """Format a key for a listing.
+
+    Only a terminal shows the parts of a tuple key, because scripts pass the key on to other commands.
+    """
     return key_text(key) if sys.stdout.isatty() else output.one_line(key)
 
 

@@ -1,4 +1,4 @@
-"""Checks the files and settings of [security] before a start: errors, and warnings."""
+"""Checks a node's security settings: unusable files are errors, and risky settings are warnings."""
 
 from __future__ import annotations
 
@@ -14,10 +14,14 @@ _TOKEN_BYTES_MIN = 16
 
 
 def check_files(config: Config) -> None:
-    """ConfigError if a file of [security] is invalid, or if peers would reject the certificate."""
+    """Raise ConfigError if a file of [security] is invalid, or if peers would reject the certificate.
+
+    The encryption key of the backups is read too, if one is configured.
+    """
     certificates = load(RealDisk(), config).certificates
     if config.node.others:
         check_fit_for_peers(certificates, config)
+
     if config.backup.encryption_key_file:
         from neumann.backends.keys import read_key_file  # cryptography is optional
 
@@ -25,7 +29,7 @@ def check_files(config: Config) -> None:
 
 
 def insecure_settings(config: Config) -> list[str]:
-    """Warnings about insecure settings, one line each."""
+    """Return a one-line warning for each insecure setting."""
     own, warnings = config.security, []
     (host, port), (http_host, http_port) = map(split_address, (config.node.listen, config.node.admin_listen))
     if own.insecure and own.tls != "require":

@@ -1,6 +1,7 @@
-"""`neumann`: runs one node until SIGTERM or SIGINT. SIGHUP reloads the configuration.
+"""The `neumann` program, which runs one node until SIGTERM or SIGINT. SIGHUP reloads the configuration.
 
-It prints one line when the node is ready. An error is one line on standard error, with its class's exit code.
+This module handles the flags, the signals and the exit code; server/running.py starts the node. The program
+prints one line when the node is ready. An error is one line on standard error, with its class's exit code.
 """
 
 from __future__ import annotations
@@ -41,8 +42,9 @@ environment:
 
 
 def main() -> None:
-    """The program."""
+    """Run the node, or only check its configuration or explain its start, as the flags request."""
     output.keep_standard_streams()
+    # The error handler needs a configuration even if reading the real one fails.
     config = Config()
     try:
         arguments = parser().parse_args()
@@ -50,12 +52,14 @@ def main() -> None:
         config = source.read()
         for name in unknown_names(os.environ):
             _complain(f"environment: {name} has no effect; keys are like NEUMANN_NODE__ID", logging.WARNING)
+
         if arguments.check_config:
             security.check_files(config)
             for warning in (*source.warnings, *address_warnings(config)):
                 _complain(warning, logging.WARNING)
             sys.stdout.write(f"the configuration of node {config.node.id} is correct\n")
             return
+
         source.begin_log(config)
         if arguments.explain_start:
             sys.stdout.write(uvloop.run(explain_start(config, bootstrap=arguments.bootstrap)))
@@ -85,7 +89,10 @@ def _complain(text: str, level: int) -> None:
 
 
 def _write(stream: TextIO | None, text: str) -> None:
-    """A full disk or a closed pipe must not stop a node. `stream` is None if it was closed at the start."""
+    """Write and flush, ignoring errors, because a full disk or a closed pipe must not stop a node.
+
+    `stream` is None if it was closed when the process started.
+    """
     if stream is not None:
         with contextlib.suppress(OSError):
             stream.write(text)
@@ -93,7 +100,7 @@ def _write(stream: TextIO | None, text: str) -> None:
 
 
 class _Parser(argparse.ArgumentParser):
-    """Makes usage errors BadInput: one line and exit code 2."""
+    """A parser that raises BadInput for a usage error, which then prints one line and exits 2."""
 
     def error(self, message: str) -> NoReturn:
         raise BadInput(
@@ -102,7 +109,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def parser() -> argparse.ArgumentParser:
-    """The flags of `neumann`."""
+    """Build the parser for the flags of `neumann`."""
     defaults = Config().node
     parser = _Parser(
         prog="neumann",
@@ -156,13 +163,15 @@ class _Settings:
         }
 
     def read(self) -> Config:
-        """The configuration that a start would have now. A file that was read once must stay readable: the
-        defaults would turn off tokens and protection."""
+        """Return the configuration that a start would have now."""
         path = settings.config_path(self._path)
         self.warnings = []
         config = settings.read_config(path, self._overrides, warn=self.warnings.append)
         config = daemon.with_open_files(config)
+
+        # A file that was read once must stay readable: the defaults would turn off tokens and protection.
         self._path = path
+
         if path or os.environ.get("NEUMANN_NODE__ID"):  # neumann-admin reads these too
             return config
         return settings.with_node_flags(config)
@@ -178,18 +187,24 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
     """Run until a signal, or until the node fails. SIGHUP reads the configuration from `source` again."""
     stop, reload_wanted = asyncio.Event(), asyncio.Event()
     daemon.on_stop_signals(stop.set)
+    # A SIGHUP during startup is remembered, and handled once the server runs.
     daemon.on_reload_signal(reload_wanted.set)
     notifier = systemd.take_notifier()
+
+    # Fail early, with advice, if the optional packages of the server are not installed.
     with extras.needed("neumann", "server"):
         importlib.import_module("neumann.server.admin")
     daemon.freeze_imports()
+
     for warning in security.insecure_settings(config):
         log.warning("%s", warning)
+
     async with running(config, bootstrap=bootstrap, settings=source, is_embedded=False) as server:
         daemon.on_reload_signal(server.reload.on_sighup)
         if reload_wanted.is_set():
             server.reload.on_sighup()
         daemon.tune_collector()
+
         own = config.node
         ready = (
             f"neumann {__version__} node {own.id} ready: rpc {own.listen}, admin {own.admin_listen}, "

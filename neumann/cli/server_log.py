@@ -1,4 +1,4 @@
-"""The log of `neumann`: lines of text or JSON on standard error."""
+"""Sets up the log of the `neumann` server: lines of text or JSON on standard error."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from neumann.format.times import time_text
 
 
 class _Text(logging.Formatter):
+    """Formats a record as one line of text, followed by its traceback if it has one."""
+
     def format(self, record: logging.LogRecord) -> str:
         line = f"{_time(record)} {record.levelname:<7} {record.name}: {output.one_line(record.getMessage())}"
         if not record.exc_info:
@@ -22,6 +24,8 @@ class _Text(logging.Formatter):
 
 
 class _Json(logging.Formatter):
+    """Formats a record, including its traceback, as a JSON object on one line."""
+
     def format(self, record: logging.LogRecord) -> str:
         line = {
             "time": _time(record),
@@ -35,6 +39,8 @@ class _Json(logging.Formatter):
 
 
 class _Handler(logging.StreamHandler[TextIO]):
+    """Adds the priority prefix from which systemd's journal reads a message's level."""
+
     def format(self, record: logging.LogRecord) -> str:
         return systemd.with_priority(super().format(record), record.levelno)
 

@@ -1,4 +1,4 @@
-"""Finds and reads the configuration file, for both programs.
+"""Finds and reads the configuration file, for both `neumann` and `neumann-admin`.
 
 A file that --config or NEUMANN_CONFIG names must exist; the default one may be missing.
 """
@@ -22,14 +22,17 @@ WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 def config_path(path: str | None) -> str | None:
-    """The file to read: `path`, NEUMANN_CONFIG, or the default one if it exists."""
+    """Return the file to read: `path`, else NEUMANN_CONFIG, else the default file if it exists."""
     if path == "":
         raise ConfigError("--config is empty", remedy="is a shell variable unset?")
     return path or os.environ.get("NEUMANN_CONFIG") or (DEFAULT_PATH if has_default() else None)
 
 
 def has_default() -> bool:
-    """Whether the default file applies. Its directory is closed to users who don't operate that node."""
+    """Return whether the default configuration file applies to this user.
+
+    A denied permission means that it does not: its directory is closed to users who don't operate that node.
+    """
     try:
         os.stat(DEFAULT_PATH)
     except (FileNotFoundError, NotADirectoryError, PermissionError):
@@ -44,7 +47,9 @@ def read_config(
 ) -> Config:
     """Return the configuration of this process, with an absolute data directory. Raises ConfigError.
 
-    `warn` is called for each empty variable that clears a value of the file."""
+    `overrides` has the values of flags, by keys such as "node.id". `warn` is called for each empty
+    environment variable that clears a value of the file.
+    """
     given = config_path(path)
     text = _read_text(given) if given else ""
     loaded = config.load(text, given or DEFAULT_PATH, os.environ, overrides)
@@ -54,13 +59,17 @@ def read_config(
 
     if loaded.backup.protect:
         protect = normalize(loaded.backup.protect, "[backup] protect")
+        # If both keys name the same location, they must still be equal after normalization.
         repo = protect if loaded.backup.repo == loaded.backup.protect else loaded.backup.repo
         loaded = replace(loaded, backup=replace(loaded.backup, protect=protect, repo=repo))
     return replace(loaded, node=replace(loaded.node, data_dir=os.path.abspath(loaded.node.data_dir)))
 
 
 def with_node_flags(server: Config) -> Config:
-    """The configuration of a server without a file, with the options that neumann-admin needs instead."""
+    """Add the flags that neumann-admin needs to find a server that has no configuration file.
+
+    The commands that the server suggests in its errors then include these flags.
+    """
     own, default = server.node, Config()
     url = admin_url(own.admin_listen, server.security.tls)
     is_default = url == admin_url(default.node.admin_listen, default.security.tls)
@@ -68,7 +77,7 @@ def with_node_flags(server: Config) -> Config:
 
 
 def admin_url(admin_listen: str, tls: str) -> str:
-    """The URL at which this machine reaches a node with these settings."""
+    """Return the URL at which this machine reaches a node with these settings."""
     host, port = split_address(admin_listen)
     host = WILDCARDS.get(host, host)
     scheme = "https" if tls in ("prefer", "require") else "http"
@@ -76,12 +85,16 @@ def admin_url(admin_listen: str, tls: str) -> str:
 
 
 def find_node(path: str | None) -> tuple[str, str] | None:
-    """(admin_listen, token_file), as far as a configuration with errors has them; None without a file."""
+    """Return (admin_listen, token_file) from a configuration with errors, or None if the file is unreadable.
+
+    The file may not be valid TOML, so the two keys are searched for line by line.
+    """
     try:
         with open(path or os.environ.get("NEUMANN_CONFIG") or DEFAULT_PATH, "rb") as file:
             text = file.read().decode(errors="replace")
     except OSError:
         return None
+
     lines = re.findall(r"""^\s*(admin_listen|token_file)\s*=\s*["']([^"'\n]+)""", text, re.MULTILINE)
     values = {"admin_listen": Config().node.admin_listen, "token_file": "", **dict(lines)}
     address = os.environ.get("NEUMANN_NODE__ADMIN_LISTEN", values["admin_listen"])
@@ -89,8 +102,10 @@ def find_node(path: str | None) -> tuple[str, str] | None:
 
 
 def absolute(path: str) -> str:
-    """A path from the command line as an absolute one. `~` means what it does in a shell, which does not
-    expand it after `--data-dir=`."""
+    """Make a path from the command line absolute.
+
+    `~` is expanded here, because a shell does not expand it after `--data-dir=`.
+    """
     expanded = os.path.expanduser(path)
     if expanded.startswith("~"):
         raise BadInput(f"{path}: no such user", remedy="give the full path")

@@ -1,4 +1,8 @@
-"""status and cluster-status: print the leader's verdict."""
+"""The status and cluster-status commands, which print the leader's verdict: SAFE, DEGRADED or DOWN.
+
+Both request /admin/status, and with --wait poll it until the cluster reaches a goal. If the cluster uses an
+archive_command, they also check the repository themselves, which may turn SAFE into DEGRADED.
+"""
 
 from __future__ import annotations
 
@@ -111,10 +115,12 @@ def _request_status(call: Call) -> StatusReply:
 
 
 def _condition(goal: str) -> Callable[[StatusView], bool]:
+    """Parse the value of --for into a function that tells whether a status has reached that goal."""
     if goal == "leader":
         return lambda report: report.is_serving  # The leader of a fenced cluster does not count.
     if goal == "healthy":
         return _is_healthy
+
     name, _, number = goal.partition("=")
     if name != "voters" or not number.isdecimal():
         raise BadInput(f"invalid --for {goal!r}", remedy="use leader, healthy or voters=3")
@@ -122,6 +128,7 @@ def _condition(goal: str) -> Callable[[StatusView], bool]:
 
 
 def _is_healthy(report: StatusView) -> bool:
+    """Return whether the cluster is SAFE, or its only problem is the off-site copy."""
     return report.verdict == "SAFE" or {problem.step for problem in report.problems} == {COPY_STEP}
 
 
@@ -135,12 +142,17 @@ class _RepositoryCheck(TypedDict, total=False):
 
 
 def _check_repo(call: Call, reply: StatusReply) -> None:
-    """The leader does not know where an archive_command writes, so this reads [backup] repo for it, and adds
-    the result to the reply."""
+    """Check [backup] repo on the leader's behalf, and add the result to `reply` in place.
+
+    The leader cannot do this itself, because it does not know where an archive_command writes.
+    """
     report = StatusView.from_json(reply)
     repo, leader = call.config.backup.repo if call.config else "", report.leader
+    # Skip the check if there is nothing to compare, or if the reply already describes the repository.
     if not repo or leader is None or leader.repository is not None or leader.recoverable_age_s is None:
         return
+
+    # A daemon thread can be abandoned, so a repository that hangs does not block the command.
     results: list[_RepositoryCheck] = []
     reading = threading.Thread(target=lambda: results.append(_read_repo(call, report)), daemon=True)
     reading.start()
@@ -150,6 +162,7 @@ def _check_repo(call: Call, reply: StatusReply) -> None:
         if results
         else {"error": f"not read within {_READ_TIMEOUT_S:g} s; run neumann-admin wal-verify"}
     )
+
     reply["archive"]["repo"] = {
         "place": repo,
         "windows": result.get("windows", []),
@@ -162,6 +175,7 @@ def _check_repo(call: Call, reply: StatusReply) -> None:
 
 
 def _read_repo(call: Call, report: StatusView) -> _RepositoryCheck:
+    """Find the repository's restorable windows, and check that it has the log reported as archived."""
     from neumann.backup.restorable.coverage import archived_in, recoverable
     from neumann.backup.restorable.summary import window_json
     from neumann.cli.options import ArchiveOptions, find_source, open_backends
@@ -181,16 +195,18 @@ def _read_repo(call: Call, report: StatusView) -> _RepositoryCheck:
 
 
 def _summary_text(report: StatusView) -> str:
+    """Return the output of `status`, in which each topic has a label."""
     return "\n".join(f"{label:<12}{output.one_line(text)}" for label, text in _rows(report))
 
 
 def _rows(report: StatusView) -> Iterator[tuple[str, str]]:
-    """The lines of `status`."""
+    """Yield the label and the text of each line of `status`. A continuation line has an empty label."""
     summary = report.reason if report.verdict == "SAFE" else report.redundancy
     headline = f"{report.verdict}, {summary}" if summary else report.verdict
     yield "cluster:", f"{headline}, no archive" if _has_no_archive(report) else headline
     if report.verdict != "SAFE":
         yield "cause:", "; ".join(problem.cause for problem in report.problems) or report.reason
+
     for number, member in enumerate(report.members):
         yield "" if number else "members:", _member_line(member)
     if snapshot := _snapshot(report):
@@ -205,6 +221,7 @@ def _rows(report: StatusView) -> Iterator[tuple[str, str]]:
             yield "off-site:", _copy(protection.copy)
     elif reach := _archive_reach(report):
         yield "protection:", reach
+
     yield from (("warning:", warning) for warning in _warnings(report))
     yield from (("note:", f"{note.cause}; {note.remedy}") for note in report.notes)
     for number, line in enumerate(_remedy_lines(report)):
@@ -223,24 +240,28 @@ def _remedy_lines(report: StatusView) -> Iterator[str]:
 
 
 def _status_text(report: StatusView) -> str:
+    """Return the output of `cluster-status`, whose first word is the verdict."""
     protection = _protection(report)
     reach = f"{protection.repository} is {_reach(protection)}" if protection else _archive_reach(report)
     lines = [f"{report.verdict:<8} {report.reason}"]
     lines += [*_warnings(report), *map(_member_line, report.members)]
     if snapshot := _snapshot(report):
         lines.append(f"snapshot {snapshot}")
+
     if _has_no_archive(report):
         lines[0] += ", no archive"
         lines.append(f"archive  {reach}")
     elif reach:
         lines[0] += f"; if all are lost: {reach}"
     lines += [f"archive  {line}" for line in _archive_lines(report)]
+
     if protection:
         lines.append(f"backups  {_backups(protection)}")
         if protection.damage is not None:
             lines.append(f"damage   {_damage(protection.damage)}")
         if protection.copy is not None:
             lines.append(f"off-site {_copy(protection.copy)}")
+
     lines += [f"note     {note.cause}; {note.remedy}" for note in report.notes]
     if report.remedy:
         lines.append(f"remedy: {report.remedy}")
@@ -248,6 +269,7 @@ def _status_text(report: StatusView) -> str:
 
 
 def _archive_lines(report: StatusView) -> Iterator[str]:
+    """Yield the progress of log archiving, and its last failure."""
     cluster, leader = report.cluster, report.leader
     if cluster is not None and cluster.is_archiving:
         through = f"through {output.count(cluster.archived_index)}"
@@ -265,12 +287,15 @@ def _protection(report: StatusView) -> ProtectionStatus | None:
 
 
 def _has_no_archive(report: StatusView) -> bool:
-    """Only the leader knows that. An archive that is configured, but has not started yet, is not missing."""
+    """Return whether no archive is configured, which only the leader knows.
+
+    An archive that is configured, but has not started yet, is not missing.
+    """
     return _protection(report) is None and _archive_reach(report) == _NO_PROTECTION
 
 
 def _snapshot(report: StatusView) -> str:
-    """Empty if the node does not report its snapshot, as 0.9.0 does not."""
+    """Describe the published snapshot. Returns "" if the node does not report it, as 0.9.0 does not."""
     if report.cluster is None or not report.cluster.reports_snapshot:
         return ""
     if (snapshot := report.cluster.snapshot) is None:
@@ -280,6 +305,7 @@ def _snapshot(report: StatusView) -> str:
 
 
 def _reach(protection: ProtectionStatus) -> str:
+    """Describe up to when the repository of `protect` can be restored."""
     if protection.window is None:
         return "not restorable" if protection.broken else "not known to be restorable"
     return f"restorable up to {f'{output.duration(protection.lag_s)} ago' if protection.lag_s else 'now'}"
@@ -313,6 +339,7 @@ def _damage(damage: DamageStatus) -> str:
     corrupt = "1 backup is corrupt" if damage.backups == 1 else f"{damage.backups:,} backups are corrupt"
     if not damage.last_time_ns:
         return f"{corrupt}; none of the restorable window is lost"
+
     lost = (
         f"{output.duration(damage.lost_s)} of the restorable window" if damage.lost_s else "each one's state"
     )
@@ -332,10 +359,14 @@ def _age(time_ns: int) -> str:
 
 
 def _archive_reach(report: StatusView) -> str:
-    """What would be left without `protect` if all nodes were lost; "" from a node that knows no leader."""
+    """Describe what a cluster without `protect` could restore if all nodes were lost.
+
+    Returns "" if the node knows no leader, or if the repository's error is already listed as a problem.
+    """
     cluster, leader = report.cluster, report.leader
     if cluster is None or leader is None:
         return ""
+
     if leader.recoverable_age_s is None or not cluster.is_archiving:
         # A leader with `protect` reports trouble until its protection has started.
         is_configured = cluster.is_archiving or leader.archive_command or leader.archive_trouble
@@ -345,6 +376,7 @@ def _archive_reach(report: StatusView) -> str:
         if number == "1":
             return "nothing is archived yet"
         return f"timeline {number} has archived no log yet; neumann-admin wal-list shows any earlier log"
+
     age, repo = output.duration(max(0.0, leader.recoverable_age_s)), leader.repository
     if repo is None:
         return f"archived up to {age} ago, not checked: [backup] repo is not set"
@@ -355,8 +387,10 @@ def _archive_reach(report: StatusView) -> str:
 
 
 def _warnings(report: StatusView) -> Iterator[str]:
+    """Yield warnings about paused writes, and about a certificate that expires soon or has expired."""
     if report.cluster is not None and (pause := report.cluster.pause) is not None:
         yield f"writes are paused until {pause.until} by {pause.owner}: {pause.reason}"
+
     if expires := report.certificate_expires:
         left_s = datetime.fromisoformat(expires).timestamp() - time.time()
         if left_s < _EXPIRES_SOON_S:

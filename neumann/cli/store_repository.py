@@ -1,4 +1,8 @@
-"""Helps a command whose --data-dir does not report a repository, usually because its store is stopped."""
+"""Advice and warnings about which repository belongs to the store in --data-dir.
+
+They are for a store that does not report its repository, usually because it is stopped. Its data directory
+may still record where it last uploaded, and which cluster it belongs to.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""SIGTERM and SIGHUP unwind a command like Ctrl-C, because its temporary files may hold decrypted rows.
+"""Makes SIGTERM and SIGHUP unwind a command like Ctrl-C, so that it removes its temporary files.
 
-The process then dies of that signal, which is what shells and service managers expect. A signal that is
-ignored, as under nohup, stays ignored.
+Those files may hold decrypted rows. After the cleanup the process dies of the signal, which is what shells
+and service managers expect. A signal that is ignored, as under nohup, stays ignored.
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 _SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+
+# The signals that are raised again after the cleanup, to end the process.
 _fatal: set[int] = set()
 
 
 def exit_with_error_on_sigterm() -> None:
-    """After SIGTERM, this command exits as it does after Ctrl-C. Scripts may depend on that exit code."""
+    """Make this command exit after SIGTERM as it does after Ctrl-C. Scripts may depend on that exit code."""
     _fatal.discard(signal.SIGTERM)
 
 
 @contextmanager
 def unwinding() -> Iterator[None]:
-    """Handle the signals while the block runs a command."""
+    """Turn the first SIGTERM or SIGHUP within the block into KeyboardInterrupt."""
     received = 0
 
     def interrupt(number: int, _: object) -> None:
@@ -43,6 +45,7 @@ def unwinding() -> Iterator[None]:
     _fatal.update(_SIGNALS)
     # At exit, the newest finalizer runs first. So this one follows those of the command.
     last_finalizer = weakref.finalize(sys, die)
+
     handled = [number for number in _SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     previous = {number: signal.signal(number, interrupt) for number in handled}
     try:

@@ -1,4 +1,7 @@
-"""The diff command."""
+"""The diff command, which shows the rows that differ between two points in time.
+
+The changes are streamed: it keeps only their counts and the first --limit rows for the text output.
+"""
 
 from __future__ import annotations
 
@@ -44,15 +47,18 @@ def diff(
     ):
         for warning in changes.warnings:
             output.remark(f"warning: {warning}")
+
         if call.as_json and path is None:
             print_lines(_counted(changes, quiet=call.quiet or sys.stdout.isatty()))
             return
+
         for change in _counted(changes, quiet=call.quiet or output.is_standard_output(path)):
             counts[change.table][change.kind] += 1
             if len(listed) < limit:
                 listed.append(listed_row(change, change.kind))
             if write_line is not None:
                 write_line(change_line(change))
+
     body = {"from": str(changes.since), "to": str(changes.until), "tables": counts, "file": path}
     total = sum(kinds.total() for kinds in counts.values())
     text = rows_text(listed, total, counts, ("inserted", "updated", "deleted"))

@@ -1,4 +1,12 @@
-"""The history command: the list of writers, a summary, or each change of one row."""
+"""The history command, which shows who changed what in a period of the archived log.
+
+A writer is a named program that writes, and a run is one execution of it. The arguments select a view:
+    The list of writers, without a table or --writer.
+    A summary that groups similar changes, with a table or --writer.
+    Each single change, if a key or --format json is given as well.
+
+window.py reads the log, and history_text.py renders the first two views.
+"""
 
 from __future__ import annotations
 
@@ -78,9 +86,11 @@ def history(
     """
     if len(fields) > 1:
         raise BadInput("history takes one --field", remedy="run the command once for each field")
+
     window = Window(**given, field=fields[0] if fields else None)
     key = None if key is None and key_json is None else key_of(key, key_json)
     selection = Selection(None if table is None else [table], key=key)
+
     if table is None and not window.writers:
         _print_writers(call, window, limit or LINES_LISTED)
     elif key is None and not call.as_json:
@@ -99,6 +109,7 @@ def _print_writers(call: Call, window: Window, limit: int) -> None:
             "the list of writers has no --field, --where, --only or --changed",
             remedy="add a table or --writer",
         )
+
     listing = window.read(call, Selection(None), list_writers)
     _warn(listing.warnings)
     if call.as_json:
@@ -118,6 +129,7 @@ def _print_changes(call: Call, window: Window, selection: Selection) -> None:
             (one.index, time_text(one.time_ns), one.kind, exact_selector(one.writer or "-"), describe(one))
             for one in changes
         ]
+
     columns = "index", "time", "change", "writer", "details"
     output.write(
         f"{bounds_text(changes)}\n\n{output.table(columns, rows) if rows else 'no change was found'}"

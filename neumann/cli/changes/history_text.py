@@ -1,4 +1,11 @@
-"""The list of writers and the summary, as the history command prints them."""
+"""Renders two views of the history command: the list of writers, and the summary of their changes.
+
+A summary (offline/changes/summary.py) consists of groups. A group is the changes between two log indexes that
+share a `likeness`: the writer, the table, the kind of change and the changed fields. It keeps some of them as
+`samples`, and `usual` maps a field to the new value that most samples have.
+
+Each group becomes one row of a table, followed by the revert command that previews its undo.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +26,7 @@ from neumann.offline.changes.writer_list import WriterList, folded
 from neumann.remedy import shell_word
 
 _FIELDS_LISTED = 4
+# A group is described as batches if its log entries average at least this many rows.
 _BATCH_ROWS_MIN = 5
 _DETAIL_CHARACTERS = 60
 
@@ -34,8 +42,10 @@ def list_text(listing: WriterList, limit: int) -> str:
         for tables, puts, deletes in one.lines:
             more = f" and {len(tables) - 1:,} more" if len(tables) > 1 else ""
             rows.append((*heading, tables[0] + more, puts, deletes))
+            # Only a writer's first row shows its name and times.
             heading = "", "", ""
     table = output.table(("writer", "first", "last", "table", "puts", "deletes"), rows)
+
     advice = (
         "These are attempts, including those whose condition failed. --writer NAME shows the exact changes."
     )
@@ -45,24 +55,35 @@ def list_text(listing: WriterList, limit: int) -> str:
 
 
 def summary_text(summary: Summary, *, names_timeline: bool, has_both_bounds: bool) -> str:
-    """Return a line for each group, with the command that reverts it below."""
+    """Return a line for each group, with the command that reverts it below.
+
+    Args:
+        names_timeline: Whether the revert commands need --timeline.
+        has_both_bounds: Whether the user gave --from and --to. If so, no earlier --from is suggested.
+    """
     if not summary.changes:
         return f"{bounds_text(summary)}\n\nno change was found"
+
+    # Each revert command repeats the options of this command that it needs.
     shared = given_options(("--where", *STORE_OPTIONS))
     if names_timeline:
         shared += ["--timeline", summary.until.timeline]
     field = summary.filter.field
     changed = [] if field is None else given_options(("--changed",))
+
     heading, *rows = (_group_table(summary) if field is None else _field_table(summary, field)).split("\n")
     lines = [bounds_text(summary), "", heading]
     for row, group in zip(rows, summary.groups, strict=True):
         lines.append(row)
         if options := revert_options(summary, group):
             lines.append(f"    {command_text(['revert', *options, *changed, *shared])}")
+
     lines += [*_omitted_lines(summary), "", *_hints(summary)]
     if any(group.may_be_older for group in summary.groups):
         advice = "" if has_both_bounds else "; run history with an earlier --from"
         lines.append(f"A line with < begins at the start of this window, and may be older{advice}.")
+
+    # End with the total, and the command for all changes of the selected writers.
     used = [bucket for bucket in summary.buckets if bucket.counts]
     since, until = min(bucket.since for bucket in used), max(bucket.until for bucket in used)
     lines.append(f"Changes in all: {summary.changes:,}, after index {since} and up to index {until}.")
@@ -74,6 +95,7 @@ def summary_text(summary: Summary, *, names_timeline: bool, has_both_bounds: boo
 
 
 def _omitted_lines(summary: Summary) -> Iterator[str]:
+    """Yield the totals of the groups that --limit has omitted."""
     if groups := sum(one.groups for one in summary.omitted):
         changes = sum(one.changes for one in summary.omitted)
         yield f"... and smaller groups ({groups:,}) with {changes:,} of the changes; --limit N lists more:"
@@ -83,6 +105,7 @@ def _omitted_lines(summary: Summary) -> Iterator[str]:
 
 
 def _hints(summary: Summary) -> Iterator[str]:
+    """Yield advice on how to narrow or extend this summary."""
     fields = {name for group in summary.groups for name in group.likeness.fields}
     if len(fields.union(*(one.fields for one in summary.omitted))) > 1:
         yield "A command puts back all fields of its line. If only one is wrong, run history TABLE --field F."
@@ -93,6 +116,7 @@ def _hints(summary: Summary) -> Iterator[str]:
 
 
 def _field_table(summary: Summary, field: str) -> str:
+    """Return the table for --field, where a group is one new value, one period, or all of a program."""
     rows = []
     for group in summary.groups:
         text = "" if summary.tables else f"{group.likeness.table}: "
@@ -110,6 +134,7 @@ def _field_table(summary: Summary, field: str) -> str:
 
 
 def _group_table(summary: Summary) -> str:
+    """Return the table of a summary without --field."""
     rows = []
     for group in summary.groups:
         table = "" if summary.tables else f"{group.likeness.table}: "
@@ -119,18 +144,20 @@ def _group_table(summary: Summary) -> str:
 
 
 def _first_cells(group: Group) -> tuple[str, str, str, int]:
+    """Return the cells writer, first, last and rows. "<" marks a group that may have begun earlier."""
     first, last = _times(group.first_ns, group.last_ns)
     return group.likeness.writer or "-", f"<{first}" if group.may_be_older else first, last, group.changes
 
 
 def _times(first_ns: int, last_ns: int) -> tuple[str, str]:
-    """The last time has no date if it is that of the first."""
+    """Format both times, omitting the date of the last if it is on the same day as the first."""
     first, last = time_text(first_ns, 0), time_text(last_ns, 0)
     day, _, clock = last.partition("T")
     return first, clock if first.startswith(day) else last
 
 
 def _change_text(group: Group) -> str:
+    """Describe what the changes of a group did, with an example if there is one."""
     _, _, kind, fields = group.likeness
     sample = typical(group.samples) if group.samples else None
     if sample and group.changes == 1:
@@ -149,13 +176,17 @@ def _change_text(group: Group) -> str:
             if len(fields) == 1:
                 example = example.removeprefix(f"{fields[0]}: ")
             text += f", such as {example}"
+
     if group.other_tables and kind != "expired":
         text += f"; also wrote {_listed(group.other_tables)}"
     return text
 
 
 def _example(sample: RowChange, fields: Sequence[str]) -> str:
-    """Each field is shortened on its own, so that a long one, such as a timestamp, hides no other."""
+    """Describe how a sample changed `fields`, shortest first, or else describe the whole change.
+
+    Each field is shortened on its own, so that a long one, such as a timestamp, hides no other.
+    """
     parts = field_changes(sample, fields) if fields else []
     return _listed(
         [shortened(part, _DETAIL_CHARACTERS) for part in sorted(parts, key=len) or [describe(sample)]]
@@ -163,5 +194,6 @@ def _example(sample: RowChange, fields: Sequence[str]) -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
+    """Join the first few names, and count the rest: "a, b, c, d and 2 more"."""
     more = len(names) - _FIELDS_LISTED
     return ", ".join(names[:_FIELDS_LISTED]) + (f" and {more:,} more" if more > 0 else "")

@@ -1,4 +1,9 @@
-"""The revert command."""
+"""The revert command, which undoes selected changes by writing the earlier values back.
+
+It opens the store, reads the changes from the repository (window.py) or from --input, and checks them against
+the current rows. It then prints a preview, or with --confirm writes. The rules are in client/undo/, and
+revert_run.py prints the outcome.
+"""
 
 from __future__ import annotations
 
@@ -100,6 +105,7 @@ def revert(
     if call.admin is None and call.config is None and call.node_dir is None:
         call = replace(call, admin=call.node.url)  # The node on the default port must upload its log too.
     exit_with_error_on_sigterm()
+
     with ExitStack() as stack:
         is_stopped = addresses is None and is_stopped_store(call)
         store = stack.enter_context(_open_stopped(call) if is_stopped else connect(call, addresses))
@@ -113,6 +119,7 @@ def revert(
             listed_max=0 if confirm else limit,
         )
         run = RevertRun(call, work, limit, is_stopped=is_stopped)
+
         changes: Iterable[RowChange]
         if path is None:
             window = window._replace(is_stopped=is_stopped)
@@ -121,10 +128,12 @@ def revert(
                 output.write(bounds_text(changes))
         else:
             changes = _selected(read_input(path, encoding), tables, window.key_prefix(prefix))
+
         with output.progress("reading changes", quiet=call.quiet) as advance:
             stack.enter_context(work.spooled(changes, advance or no_progress))
         with output.progress("checking", quiet=call.quiet) as advance:
             work.check(advance or no_progress)
+
         if confirm:
             stamp = time_text(time.time_ns(), 6).replace(":", "")
             run.write(settings.absolute(undo_file or f"revert-{stamp}.jsonl"))
@@ -141,6 +150,7 @@ def _selected(changes: Iterable[RowChange], tables: tuple[str, ...], prefix: str
         if (not tables or change.table in tables) and change.key.startswith(prefix):
             has_match = True
             yield change
+
     if missing := ", ".join(sorted(set(tables) - seen)):
         output.remark(f"note: the file has no change of {missing}; its tables are: {', '.join(sorted(seen))}")
     elif seen and not has_match:
@@ -149,9 +159,11 @@ def _selected(changes: Iterable[RowChange], tables: tuple[str, ...], prefix: str
 
 @contextmanager
 def _open_stopped(call: Call) -> Iterator[neumann.sync.Store]:
-    """Open it as a script does. Without settings it uploads nothing, and an application can still start.
+    """Open the stopped store in --data-dir as a script would.
 
-    The node always gets its own process, because a node in this one would not record the writer."""
+    Without settings it uploads nothing, and an application can still start. The node always gets its own
+    process, because a node in this one would not record the writer.
+    """
     from neumann.embedded.options import default_node_id, options_of  # Windows cannot load these.
     from neumann.embedded.shared import SharedStore
 

@@ -1,4 +1,12 @@
-"""Presents one revert: its preview, its result, and how to continue after an error."""
+"""The last step of the revert command: print a preview, or write and print the result.
+
+`Revert` (client/undo/revert.py) decides what happens to each row, and collects that in its report. This
+module turns the report into text or JSON, and builds the commands that the user may run next: to confirm, to
+continue after an error, or to undo the revert. `this_command` builds them from the current command line; an
+option that is set to None is removed.
+
+A conflict is a row or field that was written again after the change that is being undone.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +30,7 @@ from neumann.offline.tools.journal import LineJournal, open_journal
 from neumann.progress import no_progress
 
 _FIELDS_LISTED = 4
+# What the preview shows for these actions, instead of describing the change.
 _REMARKS = {
     Action.EXPIRE: "its earlier value has expired by now",
     Action.NONE: "already as it was, or expired by now",
@@ -37,7 +46,14 @@ _SELECTION = (
 
 
 class RevertRun:
-    """`source` is None for the changes of a file. With `is_stopped`, the command has opened the store."""
+    """Previews or writes a revert whose changes have been checked against the store.
+
+    `limit` is the number of conflicts to list. `is_stopped` means that the store was not running, so the
+    command has opened it.
+
+    Attributes:
+        source: The changes that were read from the repository, or None if they come from a file.
+    """
 
     def __init__(self, call: Call, work: Revert, limit: int, *, is_stopped: bool) -> None:
         self.source: RowChanges | None = None
@@ -53,9 +69,11 @@ class RevertRun:
         return {"since": str(self.source.since), "until": str(self.source.until)} if self.source else {}
 
     def preview(self) -> None:
+        """Print what the revert would do, and the command that confirms it."""
         report = self._report
         # --limit only shortens the list, but beside --confirm it would seem to limit the revert.
         command = this_command(**self._bounds, limit=None, confirm=True)
+
         listed = [self._listed_row(step, decision) for step, decision in report.listed]
         rows = rows_text(
             listed, report.actions.total(), report.tables, list(dict.fromkeys(OUTCOMES.values()))
@@ -64,6 +82,7 @@ class RevertRun:
         lines = ["", rows, "", *self._field_lines(fields), *self._conflict_lines(), *self._warnings()]
         if self.source is None and report.planned:
             lines.append("A file does not show whether its changes are only a part of their transactions.")
+
         lines.append("This is a preview; nothing was written.")
         is_blocked = report.conflicts.count and not report.rules.skip_conflicts
         if is_blocked:
@@ -75,6 +94,7 @@ class RevertRun:
         self._show({"confirmed": False, "command": command, "planned_by_field": fields}, lines)
 
     def write(self, undo_path: str) -> None:
+        """Write the revert, save its own changes in `undo_path`, and print the result."""
         work = self._work
         with (
             open_journal(undo_path) as journal,
@@ -91,6 +111,7 @@ class RevertRun:
                 raise self._stopped(failure, journal) from error
             except NeumannError as error:
                 raise self._stopped(error, journal) from error
+
         reverted = self._report.reverted
         lines = [*self._conflict_lines(), *self._warnings(), f"{row_count(reverted)} reverted"]
         if reverted and self._is_stopped:
@@ -101,7 +122,10 @@ class RevertRun:
         self._show({"confirmed": True, "undo_file": undo_path if reverted else None}, lines)
 
     def _stopped(self, error: NeumannError, journal: LineJournal) -> NeumannError:
-        """Add the command that continues. Relative bounds would select other changes by then."""
+        """Return a copy of `error` with the command that continues the revert, and the undo file so far.
+
+        That command has absolute bounds, because relative ones would select other changes by then.
+        """
         if isinstance(error, ConditionFailed):
             command = this_command(**self._bounds, undo_file=None, skip_conflicts=True)
             causes = ("a preview lists the conflicts", self._by_value_hint())
@@ -109,6 +133,7 @@ class RevertRun:
         else:
             command = this_command(**self._bounds, undo_file=None)
             remedy = "; ".join(filter(None, (error.remedy, f"to continue, run {command}")))
+
         detail = {**error.detail, "reverted": self._report.reverted, "command": command}
         if not journal.is_empty:
             detail["undo_file"] = journal.path
@@ -121,13 +146,17 @@ class RevertRun:
         return f"--by-value accepts {row_count(rows)} written again with the same value" if rows else ""
 
     def _command_for_file(self, path: str, **replaced: object) -> str:
-        """--writer and --changed imply --merge, which a command without them must spell out."""
+        """Return this command with `--input path` in place of the options that select changes."""
+        # --writer and --changed imply --merge, which a command without them must spell out.
         merge = self._report.rules.merge or None
         return this_command(**dict.fromkeys(_SELECTION), path=path, merge=merge, **replaced)
 
     def _listed_row(self, step: Step, decision: Decision) -> tuple[str, str, str]:
+        """Return the preview's cells for one row: its name, the outcome, and details."""
         action = decision.action
+        # Show the change that the revert would make, but with the write count of the original change.
         shown = step.own_change(now_ns=0).public(self._work.cluster_id)._replace(writes=step.change.writes)
+
         remark = _REMARKS.get(action) or describe(shown)
         if action is Action.CONFLICT and step.current is None:
             remark = "deleted later, or expired"
@@ -142,6 +171,7 @@ class RevertRun:
             yield "If some of these changes are good, add --field NAME for each field that is wrong."
 
     def _conflict_lines(self) -> list[str]:
+        """List the rarest conflicts, followed by totals and advice."""
         report = self._report
         total = report.conflicts.count
         if not total:
@@ -152,6 +182,7 @@ class RevertRun:
         ]
         if total > len(lines):
             lines.append(f"  ... and {total - len(lines):,} more; --format json lists all")
+
         for table, fields in report.conflicts_by_field().items():
             counts = counts_text(fields, rarest_first=True)
             lines.append(f"Conflicts by field in {output.one_line(table)}: {counts}")
@@ -167,6 +198,8 @@ class RevertRun:
         return [f"Warning: {warning.text}{self._next_step(warning)}" for warning in warnings_of(self._report)]
 
     def _next_step(self, warning: RevertWarning) -> str:
+        """Return the advice to append to a warning, beginning with a newline, or "" if there is none."""
+        # Transient rows were both created and deleted between the bounds.
         if warning.topic == "transient" and self.source is not None:
             transient = self.source.transient[warning.table]
             timeline = self.source.until.timeline
@@ -179,8 +212,11 @@ class RevertRun:
                 undo_file=None,
             )
             return f"\nTo preview the revert of those deletes, run:\n  {command}"
+
         if warning.topic == "jobs":
             return f"\nTo see the queues, run:\n  {command_text(['jobs', *given_options(NODE_OPTIONS)])}"
+
+        # A selection that may mix good and bad updates can be narrowed, unless it was already reverted.
         if warning.topic != "mixed" or self._report.reverted:
             return ""
         if self.source is None:
@@ -224,5 +260,6 @@ def _conflict_json(conflict: Conflict) -> dict[str, object]:
 
 
 def _later_values(fields: Sequence[FieldConflict]) -> str:
+    """List the first few conflicting fields, each with the value that the later write gave it."""
     text = ", ".join(f"{field.name}: {field.later}" for field in fields[:_FIELDS_LISTED])
     return output.one_line(text) + (", ..." if len(fields) > _FIELDS_LISTED else "")

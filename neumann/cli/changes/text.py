@@ -1,4 +1,4 @@
-"""Changes as text for people."""
+"""Renders row changes as text, for the history, diff and revert commands."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from neumann.offline.changes.writer_list import WriterList
 
 
 def listed_row(change: RowChange, kind: str, remark: str = "") -> tuple[str, str, str]:
+    """Return the cells of one row for `rows_text`. A `remark` replaces the description of the change."""
     mark = f"  [written {change.writes:,} times]" if change.writes > 1 else ""
     return row_name(change), kind, (remark or describe(change)) + mark
 
@@ -30,15 +31,17 @@ def rows_text(
     """List the first of `total` rows, and count all of them by table and kind."""
     if not total:
         return "no row differs"
+
     rows = output.table(("row", "change", "details"), listed)
     if more := total - len(listed):
         rows += f"\n... and {more:,} more; --limit N lists more"
+
     totals = [(table, *(counts[kind] for kind in kinds)) for table, counts in tables.items()]
     return f"{rows}\n\n{output.table(('table', *kinds), totals)}"
 
 
 def bounds_text(changes: RowChanges | Summary | WriterList) -> str:
-    """Return one line with the states that the bounds meant."""
+    """Return one line with the states that --from and --to resolved to."""
     since, until = (
         f"{bound} ({time_text(bound.time_ns, 3) if bound.time_ns else 'the beginning'})"
         for bound in (changes.since, changes.until)
@@ -56,6 +59,7 @@ def describe(change: RowChange) -> str:
         return _whole(change.after, change.after_expires_ns)
     if change.after is None:
         return _whole(change.before, change.before_expires_ns)
+
     parts = field_changes(change)
     if change.before_expires_ns != change.after_expires_ns:
         parts.append(
@@ -75,7 +79,10 @@ def field_changes(update: RowChange, names: Collection[str] = ()) -> list[str]:
 
 
 def typical(changes: Sequence[RowChange], names: Collection[str] = ()) -> RowChange:
-    """Return the first change that has the most common pattern, in all fields or in those of `names`."""
+    """Return the first change that has the most common pattern, to serve as an example.
+
+    `pattern_of` classifies an update by its differences. `names` limits the top-level fields that count.
+    """
     patterns = [
         pattern_of(
             differences(change.before.value, change.after.value, names),

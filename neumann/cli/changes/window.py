@@ -1,4 +1,9 @@
-"""The window of time that history, diff and revert read from a repository."""
+"""The options with which history, diff and revert select changes, and the reading of those changes.
+
+A window is the log between two bounds, --from and --to. The decorators add the options to a command, which
+collects their values in a `Window`. Reading it takes three steps: parse the bounds, have a running store
+upload its newest log, and let offline/changes/ read the repository.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +43,10 @@ from neumann.runtime import file_env
 
 _Result = TypeVar("_Result", RowChanges, Summary, WriterList)
 
+# Seconds between progress updates: of the bar on a terminal, and of plain lines elsewhere.
 _BAR_S = 0.1
 _PROGRESS_LINE_S = 30.0
+
 _WINDOW_OPTIONS = (
     click.option(
         "--from",
@@ -112,9 +119,12 @@ def filter_options(function: Any) -> Any:
 
 
 class Window(NamedTuple):
-    """The options of `window_options` and `filter_options`, --prefix-json, and the --field of history.
+    """The bounds and filters that the user gave, with methods that read the matching changes.
 
-    With `is_stopped`, the command itself has opened the store, which therefore cannot upload its log."""
+    The fields are the options of `window_options` and `filter_options`, --prefix-json, and the --field of
+    history. `is_stopped` means that the command itself has opened the store, which therefore cannot upload
+    its log.
+    """
 
     since: str | None = None
     until: str | None = None
@@ -134,6 +144,7 @@ class Window(NamedTuple):
 
     @property
     def implies_merge(self) -> bool:
+        """Whether a revert of this selection undoes each field on its own, as with --merge."""
         return bool(self.writers or self.changed)
 
     def key_prefix(self, prefix: str) -> str:
@@ -150,12 +161,14 @@ class Window(NamedTuple):
         """Return what a revert undoes: the history if it selects by content, and otherwise the diff."""
         if not self.is_filtered and not fields:
             return self.diff(call, tables, prefix)
+
         selection = Selection(tables or None, self.key_prefix(prefix))
         # The revert applies its own --field, because it counts what that leaves out.
         is_one_field = len(fields) == 1 and self.only in (None, "updated")
         return self.read(call, selection, history, ["--field", *fields] if is_one_field else [])
 
     def diff(self, call: Call, tables: Sequence[str], prefix: str) -> RowChanges:
+        """Return the rows that differ between the two bounds. --from is required."""
         prefix = self.key_prefix(prefix)
         since, until = self._bounds()
         if since is None:
@@ -176,13 +189,16 @@ class Window(NamedTuple):
         read: Callable[[Env, RepositoryFiles, Query, Steps], _Result],
         advised: Sequence[str] = (),
     ) -> _Result:
-        """Read a history, a summary or the list of writers. The caller prints its warnings.
+        """Call `read` on this window, to get a row history, a summary or the list of writers.
 
-        A history command in a warning also gets the `advised` options."""
+        The notes of the result are printed here, and the caller prints its warnings. If a warning suggests a
+        history command, that command also gets the `advised` options.
+        """
         options = [*advised, *given_options(STORE_OPTIONS)]
         since, until = self._bounds()
         if self.until == "latest":  # The plain text would count as a bound that was left out.
             until = parse_target(self.until)
+
         query = Query(selection, self._filter(), since, until, self.timeline, command_options=options)
         with self._reading(call) as (files, running, steps):
             result = read(file_env(files.files), files, query._replace(running=running), steps)
@@ -194,11 +210,12 @@ class Window(NamedTuple):
             raise BadInput(
                 "--changed '' means that no field changed", remedy="give it or the fields, not both"
             )
+        # None accepts any fields. An empty list, from --changed '', selects updates that changed none.
         changed = fields if self.changed else None
         return Filter(parse_conditions(self.where), self.only, changed, self.writers or None, self.field)
 
     def _bounds(self) -> tuple[BoundLike | None, BoundLike]:
-        """Call this before the upload, so that the log covers every relative time."""
+        """Parse --from and --to. Call this before the upload, so that the log covers each relative time."""
         now_ns = time.time_ns()
         since = None if self.since is None else parse_bound(self.since, now_ns)
         return since, "latest" if self.until is None else parse_bound(self.until, now_ns)
@@ -215,16 +232,23 @@ class Window(NamedTuple):
             yield files, running, steps
 
     def _upload_log(self, call: Call) -> Running:
-        """Have a running store upload its log, and return its timeline."""
+        """Have a running store upload its log, and return its timeline.
+
+        If the upload fails, the repository may lack the newest writes. Depending on the cause, that is a
+        warning, or an error for a window that ends at `latest`.
+        """
         cluster = query_cluster(call, call.timeout_s)
         if cluster.refusal is not None:
             raise cluster.refusal
         if self.is_stopped:
             output.remark("warning: the store is stopped, so the repository may lack its newest writes")
             return cluster.running
+
         failure = cluster.failure
         if failure is not None and is_unanswered(failure):
             self._refuse_open_end(failure)
+
+        # An upload only helps if the store is on the requested timeline. No --timeline matches any.
         if cluster.is_running and cluster.running.timeline.startswith(self.timeline):
             try:
                 _upload(call)
@@ -235,12 +259,16 @@ class Window(NamedTuple):
                 if not self.timeline or is_unanswered(error):
                     self._refuse_open_end(error)
                 failure = error
+
         if failure is not None:
             output.remark(f"warning: the repository may lack the newest writes: {failure.message}")
         return cluster.running
 
     def _refuse_open_end(self, error: NeumannError) -> None:
-        """Any other bound is refused later, if the repository does not reach it."""
+        """Raise an error for a failed upload if the window ends at `latest`.
+
+        Any other bound is refused later, if the repository does not reach it.
+        """
         if self.until in (None, "latest"):
             raise type(error)(
                 f"the store may not have uploaded its newest writes: {error.message}",
@@ -250,7 +278,10 @@ class Window(NamedTuple):
 
 @contextmanager
 def _showing_progress(call: Call) -> Iterator[Steps]:
-    """A busy day takes minutes, so even without a terminal, as under ssh, there is an occasional line."""
+    """Yield the callbacks that show progress on standard error.
+
+    Reading a busy day takes minutes, so even without a terminal, as under ssh, there is an occasional line.
+    """
     if call.quiet:
         yield NO_STEPS
     elif not sys.stderr.isatty():
@@ -274,6 +305,7 @@ def _offering_oldest() -> Iterator[None]:
 
 
 def _noted(result: _Result) -> _Result:
+    """Print the notes of a result that are not warnings, and return the result."""
     for note in result.notes:
         if note not in result.warnings:
             output.remark(f"note: {note}")
@@ -281,7 +313,11 @@ def _noted(result: _Result) -> _Result:
 
 
 def _upload(call: Call) -> None:
-    """A flush adds an entry, so the log of an idle store reaches the present. It needs the role backup."""
+    """Make the running store upload its log, and wait for that.
+
+    A flush is preferred: it adds an entry, so the log of an idle store reaches the present. It needs the role
+    backup, so a user without that role waits for the upload as a client.
+    """
     try:
         call.node.post("/admin/archive/flush")
     except Forbidden:

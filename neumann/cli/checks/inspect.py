@@ -24,16 +24,20 @@ def inspect(call: Call, path: str, entries: bool, limit: int | None) -> None:
     disk = RealDisk()
     if not disk.exists(path) or disk.stat(path).kind != "file":
         raise NotFound(f"{path} is not a file")
+
     inspection = inspect_file(disk, path, entries=entries)
     items = list(islice(inspection.items, limit))
     body = {"kind": inspection.kind, **inspection.fields, "items": items}
     call.show(body, lambda: _inspection_text(inspection.kind, inspection.fields, items))
+
+    # Corruption is raised last, so that the readable content is still printed.
     for item in items:
         if "damage" in item:
             raise Corrupt(f"{path}, offset {item['offset']}: {item['damage']}")
 
 
 def _inspection_text(kind: str, fields: Fields, items: list[Fields]) -> str:
+    """Return the kind of file, its fields in aligned columns, and one line for each item."""
     width = max(map(len, fields))
     lines = [kind, *(f"  {name:<{width}}  {_value(value)}" for name, value in fields.items())]
     return "\n".join(

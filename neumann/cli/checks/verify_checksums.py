@@ -1,4 +1,10 @@
-"""The verify-checksums command: checks a data directory, a snapshot, a repository or a running node."""
+"""The verify-checksums command: checks a data directory, a snapshot, a repository or a running node.
+
+Each has a `_verify_*` function, which runs the library's check and prints the result. Two options add to it:
+    `content` (--content) also reads the rows. That gives a `State`: their number and digest at a log index.
+    `reference` (--against) is a saved description to compare with. It is compared by content digest, which
+        covers the rows, or by layout digest, which covers the files of a snapshot.
+"""
 
 from __future__ import annotations
 
@@ -87,8 +93,10 @@ def verify_checksums(
         raise BadInput(
             "--data-dir, --snapshot and --repo are mutually exclusive", remedy="verify one at a time"
         )
+
     reference = read_reference(RealDisk(), settings.absolute(against)) if against is not None else None
     content = content or (reference is not None and bool(reference.content))
+
     if snapshot_dir is not None:
         _verify_snapshot(call, local(snapshot_dir), content, reference)
     elif repo is not None:
@@ -102,7 +110,7 @@ def verify_checksums(
 
 
 def _targets_a_node(call: Call) -> bool:
-    """Whether --admin was given, or is in the environment of a machine without a node of its own."""
+    """Return whether --admin was given, or is in the environment of a machine without its own node."""
     is_given = click.get_current_context().get_parameter_source("admin") is ParameterSource.COMMANDLINE
     return is_given or (call.admin is not None and call.config is None)
 
@@ -113,6 +121,7 @@ def _targets_a_node(call: Call) -> bool:
 def _verify_directory(call: Call, root: str, content: bool, reference: Reference | None) -> None:
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
         report = verify_directory(RealDisk(), root, advance, content)
+
     holder = lock_holder(Paths(root).lock)
     body = {
         "data_dir": report.data_dir,
@@ -135,6 +144,7 @@ def _directory_text(report: Report, holder: int) -> str:
         lines.append(f"in use by process {holder}: read up to the last synced entry")
     lines += [f"not read  {what}" for what in report.not_read]
     lines += _state_lines(report.state)
+
     for corruption in report.corruption:
         lines += [f"CORRUPT {corruption.message}", f"        remedy: {corruption.remedy}"]
     lines.append(f"{len(report.corruption)} corrupt" if report.corruption else _INTACT)
@@ -158,6 +168,7 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
     with open_repository(call, local(repo)) as repository:
         report = check(call, repository, CHECKSUMS._replace(every_backup=content))
     assert report.log is not None
+
     ranges, snapshots = report.log.check.ranges, []
     log = {
         "files": report.log.check.files_read,
@@ -165,12 +176,14 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
         "bytes": sum(run.bytes for run in ranges),
     }
     lines = [f"log       {log['files']} files, {output.size(log['bytes'])}, every byte"]
+
     for backup in report.intact_backups():
         assert backup.manifest is not None
         summary, rows = summarize(backup.manifest, backup.published.bytes), report.contents.get(backup.id)
         state = State(summary.id, summary.index, rows, frozenset()) if rows is not None else None
         snapshots.append({**_snapshot_json(summary), "content": _state_json(state)})
         lines += [_snapshot_line(summary), *_state_lines(state)]
+
     corruption = [
         Corruption(str(one.detail.get("path", repo)), one.message, one.remedy) for one in report.problems
     ]
@@ -212,11 +225,13 @@ def _verify_node(call: Call, content: bool, reference: Reference | None) -> None
                 advance(status["bytes"], status["expected_bytes"])
     if status["begun"] != initial["begun"]:
         raise Unavailable("the node restarted the check before it finished", remedy="run it again")
+
     state = None
     if content:
         stats = cast("StatsReply", call.node.get("/admin/stats").body)
         rows = ContentSummary(stats["total_entries"], bytes.fromhex(stats["content_digest"]))
         state = State("", stats["index"], rows, frozenset({stats["index"]}))
+
     body = {**status, "content": _state_json(state)}
     is_corrupt = bool(status["damaged"] or status["unrepaired"])
     _finish(call, body, _node_text(call.node.url, status, state), is_corrupt)
@@ -229,7 +244,7 @@ def _verify_node(call: Call, content: bool, reference: Reference | None) -> None
 
 
 def _layouts_at(call: Call, wanted: str) -> dict[str, bytes]:
-    """The node's snapshots, and the layout digest of the wanted one."""
+    """Map the ids of the node's complete snapshots to layout digests, which are empty except for `wanted`."""
     listed = cast("SnapshotListReply", call.node.get("/admin/snapshots").body)["snapshots"]
     layouts = {snapshot["id"]: b"" for snapshot in listed if snapshot["complete"]}
     if wanted in layouts:
@@ -243,10 +258,12 @@ def _node_text(url: str, status: ScrubReply, state: State | None) -> str:
     lines = [url, output.table(("read", "files", "bytes"), kinds), f"since     {status['begun']}"]
     lines += [f"not read  {what}" for what in status["not_read"]]
     lines += _state_lines(state)
+
     for one in status["damage"]:
         lines += [f"CORRUPT {one['error']}", f"        {one['outcome']}; {one['remedy']}"]
     if status["damaged"] > len(status["damage"]):
         lines.append(f"... and {status['damaged'] - len(status['damage'])} more")
+
     summary = f"{status['damaged']} corrupt, {status['unrepaired']} not repaired"
     lines.append(summary if status["damaged"] else _INTACT)
     return "\n".join(lines)
@@ -256,13 +273,14 @@ def _node_text(url: str, status: ScrubReply, state: State | None) -> str:
 
 
 def _finish(call: Call, body: Mapping[str, object], text: str, is_corrupt: bool) -> None:
+    """Print the result, and exit with the code of `Corrupt` if the check found corruption."""
     call.show(body, lambda: text)
     if is_corrupt:
         click.get_current_context().exit(Corrupt.exit_code)
 
 
 def _state_json(state: State | None) -> dict[str, object] | None:
-    """The description of a state that --against can read."""
+    """Describe a state in the form that --against can read."""
     if state is None:
         return None
     return {"index": state.index, "rows": state.content.rows, "content_digest": state.content.digest.hex()}

@@ -1,4 +1,9 @@
-"""Commands on rows: get, put, delete, delete-all, tables, watch, scan, stats, and pausing writes."""
+"""Commands on rows: get, put, delete, delete-all, tables, watch, scan, stats, and pausing writes.
+
+They send HTTP requests to a node (`call.node`), and `call.show` prints the reply as JSON or as text. Some can
+also read files, through a `PastState`: get and scan read an earlier state from the archive, and get and
+tables fall back to the files in --data-dir if its store is stopped.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,7 @@ _PAGE = 1000
 
 
 def _conditions(if_absent: bool, if_revision: int | None) -> dict[str, str]:
+    """Return the HTTP headers for --if-absent or --if-revision."""
     if if_absent and if_revision is not None:
         raise BadInput("--if-absent and --if-revision are mutually exclusive", remedy="give one")
     if if_absent:
@@ -71,19 +77,20 @@ def get(
 
 
 def _current_row(call: Call, table: str, key: str, stale: bool) -> RowJson:
-    """The row from the node, or from the files in --data-dir if no node listens."""
+    """Read a row from the node, or from the files in --data-dir if no node listens."""
     try:
         reply = call.node.get(path_of(table, key), {"stale": stale})
     except Unavailable as error:
         if (data_dir := _stopped_directory(call, error)) is None:
             raise
         return _stored_row(data_dir, table, key)
+
     revision = int(reply.headers["etag"].strip('"'))
     return {"key": key, "value": reply.body, "revision": revision, "time": reply.headers["x-neumann-time"]}
 
 
 def _stopped_directory(call: Call, error: Unavailable) -> str | None:
-    """The --data-dir, if a request has failed because no node listens there."""
+    """Return --data-dir if the request has failed because no node listens there, and otherwise None."""
     is_stopped = isinstance(error.__context__, FileNotFoundError | ConnectionRefusedError)
     return call.node_dir if is_stopped and call.admin is None else None
 
@@ -105,6 +112,7 @@ def _stored_row(data_dir: str, table: str, key: str) -> RowJson:
 
 
 def _past(call: Call, archive: ArchiveOptions, target: TargetOptions, stale: bool) -> PastState:
+    """Open the earlier state that the archive options and the recovery target select."""
     from neumann.cli.offline import open_state  # takes longer to import than a request to a node
 
     return open_state(call, archive, target, stale=stale)
@@ -194,6 +202,7 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
     total = sum(map(len, rows.pages(table, prefix)))
     if total:
         call.confirm(f"Delete {row_count(total)} of {what}?", yes)
+
     deleted = 0
     with output.progress("deleting", quiet=call.quiet) as advance:
         for page in rows.pages(table, prefix) if total else ():
@@ -264,6 +273,7 @@ def scan(
         for past_row in past.scan(table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse):
             output.write(_row_text(call, _row_json(past_row)))
         return
+
     params = {"prefix": prefix, "start": start, "stop": stop, "reverse": reverse, "stale": stale}
     remaining = limit
     while remaining is None or remaining > 0:

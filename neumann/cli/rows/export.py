@@ -1,4 +1,7 @@
-"""The export command: rows from a running node, from files, or from a point in time in the archive."""
+"""The export command, which writes rows from a running node, from files, or from the archive.
+
+This module chooses the source and opens the output. offline/tools/export_rows.py formats the rows.
+"""
 
 from __future__ import annotations
 
@@ -111,6 +114,7 @@ def _open_output(path: str | None) -> Iterator[TextIO]:
 
 
 def _note_other_format(call: Call, path: str, as_csv: bool) -> None:
+    """Tell the user if the file's extension suggests another format than the one that was written."""
     extension = PurePath(path).suffix.lower()
     written, fitting = ("CSV", (".csv",)) if as_csv else ("JSON Lines", _JSON_LINES)
     if extension in _FORMATS and extension not in fitting:
@@ -121,12 +125,14 @@ def _note_other_format(call: Call, path: str, as_csv: bool) -> None:
 
 
 def _for_terminal(line: str) -> str:
+    """Escape a line so that a terminal can show it safely, keeping its final newline."""
     return output.encodable(output.one_line(line[:-1]).replace("\x1b", "\\u001b")) + "\n"
 
 
 def _source(
     call: Call, *, data_dir: str | None, snapshot: str | None, archive: ArchiveOptions, target: TargetOptions
 ) -> Source:
+    """Return the running node, unless the options name files or a point in the archive."""
     if (data_dir is None or call.node_dir) and snapshot is None and not (archive.is_given or target.is_given):
         return NodeRows(call)
     return open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot).source()

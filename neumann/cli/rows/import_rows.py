@@ -1,4 +1,8 @@
-"""The import command."""
+"""The import command, which writes the rows of a JSON Lines or CSV file to a running node.
+
+offline/tools/import_rows.py reads the file and batches the rows, and `NodeRows` sends them. This module
+checks the options, and prints the problems of single lines and the totals.
+"""
 
 from __future__ import annotations
 
@@ -82,6 +86,7 @@ def import_(
         try:
             done = work.run(file, Reading(key=key[0] if key else "", **given), advance or no_progress)
         except (NeumannError, KeyboardInterrupt) as error:
+            # Running it again does not help if the file was rejected before any row was written.
             if work.counts.written or not isinstance(error, BadInput):
                 call.note(f"{path}: {row_count(work.counts.written)} written; run it again for the rest")
             if isinstance(error, BadInput):
@@ -89,6 +94,7 @@ def import_(
                     f"{path}: {error.message}", remedy=error.remedy, detail=error.detail
                 ) from error
             raise
+
     body = {"written": done.written, "kept": done.kept, "refused": done.refused, "dry_run": dry_run}
     call.show(body, lambda: _summary(done, dry_run))
     if done.refused:

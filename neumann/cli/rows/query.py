@@ -1,4 +1,4 @@
-"""The query command: SQL on a node, or on the files of a snapshot."""
+"""The query command, which runs SQL on a node, or locally on a data directory, snapshot or archive."""
 
 from __future__ import annotations
 
@@ -59,6 +59,7 @@ def query(
         body = {"columns": result.columns, "rows": rows, "index": result.index}
         if warnings := warnings_of(result):
             body["warnings"] = warnings
+
     call.show(body, lambda: _table(body))
     for warning in () if call.as_json else body.get("warnings", ()):
         output.remark(f"warning: {output.one_line(warning)}")
@@ -66,7 +67,10 @@ def query(
 
 
 def _deadline(timeout_s: float) -> Callable[[], None]:
-    """Counts CPU time, because a query of a past state also waits for the download of its blocks."""
+    """Return a function that raises TooLarge once the query has used `timeout_s` of CPU time.
+
+    It counts CPU time, because a query of a past state also waits for the download of its blocks.
+    """
     end = time.process_time() + timeout_s
 
     def check() -> None:
@@ -82,7 +86,7 @@ def _table(body: QueryReply) -> str:
 
 
 def _cell(value: object) -> str:
-    """The value as SQL writes it; text without quotes, and on one line."""
+    """Format a value as SQL writes it, but text without quotes and on one line."""
     match value:
         case None:
             return "NULL"
