@@ -100,14 +100,14 @@ def warn_before_prompt(config: Config, warnings: NameWarnings, yes: bool) -> Non
     Without a prompt, the later query of the peers prints the same warnings.
     """
     if _will_prompt(yes):
-        warnings.check(asyncio.run(_roster(config, warnings)).addresses)
+        warnings.check(asyncio.run(_find_roster(config, warnings)).addresses)
 
 
 def _will_prompt(yes: bool) -> bool:
     return sys.stdin.isatty() and not yes
 
 
-async def _roster(config: Config, warnings: NameWarnings) -> Roster:
+async def _find_roster(config: Config, warnings: NameWarnings) -> Roster:
     async with _patient_env(config, warnings) as env:
         return await find_roster(env, config)
 
@@ -136,7 +136,7 @@ async def _patient_env(config: Config, warnings: NameWarnings) -> AsyncIterator[
         await env.jobs.close()
 
 
-def begin(config: Config, warnings: NameWarnings, **more: Any) -> engine.InitReport:
+def begin(config: Config, warnings: NameWarnings, **request_fields: Any) -> engine.InitReport:
     """Bootstrap a cluster with this node as its only voter.
 
     The keyword arguments are further fields of `InitRequest`, such as `new_timeline=True`.
@@ -149,15 +149,15 @@ def begin(config: Config, warnings: NameWarnings, **more: Any) -> engine.InitRep
         config.store.block_bytes,
         config.wal.segment_bytes_max,
         backup=config.backup,
-        **more,
+        **request_fields,
     )
     with changing(config.node.data_dir):
-        report = asyncio.run(_init(request, config, warnings))
+        report = asyncio.run(_run_init(request, config, warnings))
         give_to_owner(config.node.data_dir)
     return report
 
 
-async def _init(request: engine.InitRequest, config: Config, warnings: NameWarnings) -> engine.InitReport:
+async def _run_init(request: engine.InitRequest, config: Config, warnings: NameWarnings) -> engine.InitReport:
     async with _patient_env(config, warnings) as env:
         try:
             return await engine.init_cluster(env, request)
@@ -205,20 +205,20 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
     if _is_running(paths):
         request = {"data_dir": root, "timeout_s": call.timeout_s}
         body = cast("RejoinReply", call.node.post("/admin/rejoin", request).body)
-        then = "the node joins as new"
+        next_step = "the node joins as new"
     else:
         with changing(root):
             aside_id = swap.rejoin(
                 RealDisk(),
                 root,
                 RealClock().wall_ns(),
-                lambda: notes.extend(asyncio.run(_may_rejoin(call, config, warnings))),
+                lambda: notes.extend(asyncio.run(_require_rejoin_consent(call, config, warnings))),
             )
             give_to_owner(root)
         body = {"aside": aside_id, "path": f"{paths.aside}/{aside_id}"}
-        then = "start the node: it joins as new"
+        next_step = "start the node: it joins as new"
 
-    lines = [f"set aside as {body['path']} ({output.size(size)}); {then}"]
+    lines = [f"set aside as {body['path']} ({output.size(size)}); {next_step}"]
     lines += [f"note  {note}" for note in notes]
     call.show({**body, "bytes": size, "notes": notes}, lambda: "\n".join(lines))
 
@@ -231,7 +231,7 @@ def _is_running(paths: Paths) -> bool:
     return False
 
 
-async def _may_rejoin(call: Call, config: Config, warnings: NameWarnings) -> tuple[str, ...]:
+async def _require_rejoin_consent(call: Call, config: Config, warnings: NameWarnings) -> tuple[str, ...]:
     """Check that the cluster can spare this stopped node's state, and return notes for the operator.
 
     Without a configuration, the TLS settings and the peers come from the data directory.

@@ -120,7 +120,7 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
     location is unreachable, full or was modified concurrently, 9 if the state forbids it, and 10 if a
     location is missing, or has no log although the log was archived.
     """
-    request, destination = _parse(call, dry_run=dry_run, **options)
+    request, destination = _parse_options(call, dry_run=dry_run, **options)
     with changing(destination.root), open_archive(call, request.repo) as (files, repository):
         if repository is not None and not options["archive"].repo:
             check_default_repository(call, repository, options["node"].data_dir)
@@ -135,7 +135,7 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
             if dry_run:
                 _preview(call, env, plan, options["node"], repository if make_latest else None)
                 return
-            summary, report = _run(call, env, plan, yes=yes, make_latest=make_latest)
+            summary, report = _confirm_and_restore(call, env, plan, yes=yes, make_latest=make_latest)
 
         give_to_owner(destination.root)
         if make_latest and repository is not None:
@@ -148,13 +148,13 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
         _compare_rows(call, report)
 
 
-def _parse(call: Call, *, dry_run: bool, **options: Any) -> tuple[Request, Destination]:
+def _parse_options(call: Call, *, dry_run: bool, **options: Any) -> tuple[Request, Destination]:
     """Combine the command's options and the configuration into what to restore, and where."""
     target, timeline = options["target"].parse(options["backup"]), options["target"].timeline
-    needed = not dry_run and not options["to"]
+    needs_node = not dry_run and not options["to"]
     archive, wal_dir = options["archive"], local(options["archive"].wal_dir)
     repo = source_repo(call, archive, options["node"].data_dir)
-    config = find_node(call, options["node"], needed=needed)
+    config = find_node(call, options["node"], needed=needs_node)
 
     request = Request(
         target,
@@ -203,8 +203,10 @@ def _preview(
         lines += [*output.labelled("next", *steps_after_preview(call, summary, command)), ""]
     lines.append(f"the same command without --dry-run will {outcome}")  # Scripts read the last line.
 
-    refused = refusal and {"error": refusal.message, "code": refusal.code, "remedy": refusal.remedy}
-    call.show({"dry_run": True, "plan": plan_json(summary), "refusal": refused}, lambda: "\n".join(lines))
+    refusal_json = refusal and {"error": refusal.message, "code": refusal.code, "remedy": refusal.remedy}
+    call.show(
+        {"dry_run": True, "plan": plan_json(summary), "refusal": refusal_json}, lambda: "\n".join(lines)
+    )
 
 
 def _forecast(
@@ -224,7 +226,7 @@ def _forecast(
     return forecast_restore(env, plan, outdated_peers=roster.refusal, make_latest_in=make_latest_in)
 
 
-def _run(
+def _confirm_and_restore(
     call: Call, env: Env, plan: RestorePlan, *, yes: bool, make_latest: bool
 ) -> tuple[PlanSummary, RestoreReport]:
     """Print the plan, ask for confirmation, and restore."""

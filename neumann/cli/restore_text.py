@@ -26,7 +26,7 @@ _TABLES_SHOWN = 5
 def plan_lines(summary: PlanSummary) -> list[str]:
     """Return the plan as text, with its warnings last."""
     plan, cut = summary.plan, summary.plan.path.cut
-    point = [_point(cut.index, cut.time_ns)]
+    point = [_point_text(cut.index, cut.time_ns)]
     if summary.taken is not None and summary.taken.is_write:
         point.append(f"last write kept: {summary.taken.what}")
     if cut.is_inside_frame:
@@ -35,8 +35,8 @@ def plan_lines(summary: PlanSummary) -> list[str]:
     lines = [
         *labelled("restores", *point),
         *_discarded_lines(summary),
-        *labelled("from", _source(plan.path)),
-        *labelled("into", _destination(plan)),
+        *labelled("from", _source_text(plan.path)),
+        *labelled("into", _destination_text(plan)),
     ]
     if plan.destination.as_new_cluster:
         lines += labelled("becomes", f"a new cluster, timeline 1, sole voter {plan.destination.node_id}")
@@ -48,11 +48,11 @@ def plan_lines(summary: PlanSummary) -> list[str]:
     return lines + _paragraph(warnings)
 
 
-def _point(index: int, time_ns: int) -> str:
+def _point_text(index: int, time_ns: int) -> str:
     return f"to {time_text(time_ns) if time_ns else 'the empty first state'} (index {index:,})"
 
 
-def _source(path: RecoveryPath) -> str:
+def _source_text(path: RecoveryPath) -> str:
     manifest = path.snapshot.manifest
     base = "the empty first state"
     if manifest.time_ns:
@@ -63,7 +63,7 @@ def _source(path: RecoveryPath) -> str:
     return f"{base} and {files} ({output.size(path.log_bytes)}, every byte checked, no gap)"
 
 
-def _destination(plan: RestorePlan) -> str:
+def _destination_text(plan: RestorePlan) -> str:
     old_data = "nothing is set aside"
     if plan.set_aside_bytes:
         old_data = f"its present data ({output.size(plan.set_aside_bytes)}) moves to aside/"
@@ -89,11 +89,11 @@ def _discarded_lines(summary: PlanSummary) -> list[str]:
             label.lower(), "no archived write; only writes that are not archived, if there are any"
         )
 
-    lines = [_span(later)]
+    lines = [_period_text(later)]
     if first := later.first:
         title = "first" if later.is_first_certain else "first found"
         lines.append(f"{title}: {first.what}, at {time_text(first.time_ns)} (index {first.index:,})")
-        lines.append(f"{'at least' if later.unread else 'in all'}: {_totals(later)}")
+        lines.append(f"{'at least' if later.unread else 'in all'}: {_totals_text(later)}")
     # Some of the later log was not read, so the totals are lower bounds.
     if later.unread:
         remarks = list(later.unread)
@@ -103,7 +103,7 @@ def _discarded_lines(summary: PlanSummary) -> list[str]:
     return labelled(label, *lines)
 
 
-def _span(later: LaterWrites) -> str:
+def _period_text(later: LaterWrites) -> str:
     """Describe the timelines and the period of the discarded writes."""
     timelines, since = " and ".join(map(str, later.timelines)), time_text(later.since_ns, 0)
     if len(later.timelines) > 1:
@@ -118,7 +118,7 @@ def _span(later: LaterWrites) -> str:
     return f"{writes}: {output.duration(later.seconds)} in the archive, up to {time_text(later.until_ns, 0)}"
 
 
-def _totals(later: LaterWrites) -> str:
+def _totals_text(later: LaterWrites) -> str:
     """Describe how many rows the discarded writes affect, and in which tables."""
     counts = {"deleted": later.deletes, "written": later.puts}
     rows = " and ".join(f"{row_count(count)} {verb}" for verb, count in counts.items() if count)
@@ -145,7 +145,7 @@ def report_text(call: Call, report: RestoreReport, summary: PlanSummary) -> str:
         identity = f"cluster {report.adopted.base.history.cluster_id.hex()}, {identity}"
     revisions = f"revisions continue above {restored.base_index:,}, so that none is used twice"
 
-    lines = labelled("restored", _point(restored.reached_index, restored.reached_time_ns))
+    lines = labelled("restored", _point_text(restored.reached_index, restored.reached_time_ns))
     if call.quiet:  # Otherwise the plan, just above, has these lines.
         lines += _discarded_lines(summary)
     lines += labelled("holds", f"{row_count(restored.rows)}, content digest {restored.digest.hex()}")
@@ -162,11 +162,13 @@ def report_text(call: Call, report: RestoreReport, summary: PlanSummary) -> str:
 
 def _already_restored(report: RestoreReport) -> str:
     """Explain that nothing was changed, because the directory was restored to this point before."""
-    destination, made = report.plan.destination, time_text(report.restored.made_ns, 3)
+    destination, restored_at = report.plan.destination, time_text(report.restored.made_ns, 3)
     if not report.has_advanced:
-        return f"already restored: {destination.root} is at this point since {made}; nothing was changed"
+        return (
+            f"already restored: {destination.root} is at this point since {restored_at}; nothing was changed"
+        )
     return (
-        f"already restored: {destination.root} was restored to this point at {made}, and has since advanced "
+        f"already restored: {destination.root} was restored to this point at {restored_at}, and has since advanced "
         f"to index {report.end_index:,}; nothing was changed. {how_to_repeat(report.plan)}"
     )
 

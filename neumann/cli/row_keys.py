@@ -18,10 +18,10 @@ from neumann.cli import output
 from neumann.errors import BadInput
 from neumann.format import tuple_keys
 
-_PARTS = 'strings, integers, {"$uuid": "..."} and {"$time": "2026-01-31T12:00:00Z"}'
+_PART_TYPES = 'strings, integers, {"$uuid": "..."} and {"$time": "2026-01-31T12:00:00Z"}'
 
 key_json_option = click.option(
-    "--key-json", metavar="ARRAY", help=f"A tuple key, such as '[\"ann\", 43]'. Its parts are {_PARTS}."
+    "--key-json", metavar="ARRAY", help=f"A tuple key, such as '[\"ann\", 43]'. Its parts are {_PART_TYPES}."
 )
 
 
@@ -56,7 +56,7 @@ def tuple_key(array: str, option: str) -> str:
         stored.encode()  # JSON can spell a lone surrogate, which no key may contain
     except (ValueError, RecursionError, BadInput) as error:
         reason = error.message if isinstance(error, BadInput) else error
-        raise BadInput(f"invalid {option}: {reason}", remedy=f"give a JSON array of {_PARTS}") from error
+        raise BadInput(f"invalid {option}: {reason}", remedy=f"give a JSON array of {_PART_TYPES}") from error
     return stored
 
 

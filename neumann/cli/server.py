@@ -51,12 +51,14 @@ def main() -> None:
         source = _Settings(arguments)
         config = source.read()
         for name in unknown_names(os.environ):
-            _complain(f"environment: {name} has no effect; keys are like NEUMANN_NODE__ID", logging.WARNING)
+            _print_problem(
+                f"environment: {name} has no effect; keys are like NEUMANN_NODE__ID", logging.WARNING
+            )
 
         if arguments.check_config:
             security.check_files(config)
             for warning in (*source.warnings, *address_warnings(config)):
-                _complain(warning, logging.WARNING)
+                _print_problem(warning, logging.WARNING)
             sys.stdout.write(f"the configuration of node {config.node.id} is correct\n")
             return
 
@@ -69,9 +71,9 @@ def main() -> None:
             uvloop.run(_serve(config, source, arguments.bootstrap))
     except NeumannError as error:
         error.remedy = config.node_flags.add_to(error.remedy)
-        _end(error)
+        _exit_with(error)
     except OSError as error:
-        _end(StorageFailed(f"{error.filename or 'this machine'}: {error.strerror or error}"))
+        _exit_with(StorageFailed(f"{error.filename or 'this machine'}: {error.strerror or error}"))
     except Exception:  # Python's own traceback would have neither a priority nor the log's format.
         log.critical("the node has crashed", exc_info=True)
         sys.exit(1)
@@ -79,12 +81,12 @@ def main() -> None:
         output.drop_unwritten()
 
 
-def _end(error: NeumannError) -> NoReturn:
-    _complain(output.one_line(error), logging.ERROR)
+def _exit_with(error: NeumannError) -> NoReturn:
+    _print_problem(output.one_line(error), logging.ERROR)
     sys.exit(error.exit_code)
 
 
-def _complain(text: str, level: int) -> None:
+def _print_problem(text: str, level: int) -> None:
     _write(sys.stderr, systemd.with_priority(f"neumann: {text}", level) + "\n")
 
 
@@ -205,10 +207,10 @@ async def _serve(config: Config, source: _Settings, bootstrap: bool) -> None:
             server.reload.on_sighup()
         daemon.tune_collector()
 
-        own = config.node
+        node = config.node
         ready = (
-            f"neumann {__version__} node {own.id} ready: rpc {own.listen}, admin {own.admin_listen}, "
-            f"data {own.data_dir}"
+            f"neumann {__version__} node {node.id} ready: rpc {node.listen}, admin {node.admin_listen}, "
+            f"data {node.data_dir}"
         )
         _write(sys.stdout, systemd.with_priority(ready, logging.INFO, systemd.STDOUT) + "\n")
         with reporting_status(server.node, notifier):

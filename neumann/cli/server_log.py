@@ -13,22 +13,22 @@ from neumann.env import systemd
 from neumann.format.times import time_text
 
 
-class _Text(logging.Formatter):
+class _TextFormatter(logging.Formatter):
     """Formats a record as one line of text, followed by its traceback if it has one."""
 
     def format(self, record: logging.LogRecord) -> str:
-        line = f"{_time(record)} {record.levelname:<7} {record.name}: {output.one_line(record.getMessage())}"
+        line = f"{_timestamp(record)} {record.levelname:<7} {record.name}: {output.one_line(record.getMessage())}"
         if not record.exc_info:
             return line
         return f"{line}\n{output.printable(self.formatException(record.exc_info))}"
 
 
-class _Json(logging.Formatter):
+class _JsonFormatter(logging.Formatter):
     """Formats a record, including its traceback, as a JSON object on one line."""
 
     def format(self, record: logging.LogRecord) -> str:
         line = {
-            "time": _time(record),
+            "time": _timestamp(record),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
@@ -38,7 +38,7 @@ class _Json(logging.Formatter):
         return json.dumps(line)
 
 
-class _Handler(logging.StreamHandler[TextIO]):
+class _PriorityHandler(logging.StreamHandler[TextIO]):
     """Adds the priority prefix from which systemd's journal reads a message's level."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -47,10 +47,10 @@ class _Handler(logging.StreamHandler[TextIO]):
 
 def begin_log(config: LogConfig) -> None:
     """Send the messages of this process to standard error, from `config.level` up."""
-    handler = _Handler(sys.stderr)
-    handler.setFormatter(_Json() if config.format == "json" else _Text())
+    handler = _PriorityHandler(sys.stderr)
+    handler.setFormatter(_JsonFormatter() if config.format == "json" else _TextFormatter())
     logging.basicConfig(handlers=[handler], level=config.level.upper(), force=True)
 
 
-def _time(record: logging.LogRecord) -> str:
+def _timestamp(record: logging.LogRecord) -> str:
     return time_text(int(record.created * 1_000_000_000), 3)

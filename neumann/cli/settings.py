@@ -50,11 +50,11 @@ def read_config(
     `overrides` has the values of flags, by keys such as "node.id". `warn` is called for each empty
     environment variable that clears a value of the file.
     """
-    given = config_path(path)
-    text = _read_text(given) if given else ""
-    loaded = config.load(text, given or DEFAULT_PATH, os.environ, overrides)
-    if given and warn is not None:
-        for warning in config.empty_variable_warnings(text, given, os.environ, overrides):
+    file_path = config_path(path)
+    text = _read_text(file_path) if file_path else ""
+    loaded = config.load(text, file_path or DEFAULT_PATH, os.environ, overrides)
+    if file_path and warn is not None:
+        for warning in config.empty_variable_warnings(text, file_path, os.environ, overrides):
             warn(warning)
 
     if loaded.backup.protect:
@@ -70,10 +70,10 @@ def with_node_flags(server: Config) -> Config:
 
     The commands that the server suggests in its errors then include these flags.
     """
-    own, default = server.node, Config()
-    url = admin_url(own.admin_listen, server.security.tls)
+    node, default = server.node, Config()
+    url = admin_url(node.admin_listen, server.security.tls)
     is_default = url == admin_url(default.node.admin_listen, default.security.tls)
-    return replace(server, flags=NodeFlags(own.data_dir, own.id, own.advertise, "" if is_default else url))
+    return replace(server, flags=NodeFlags(node.data_dir, node.id, node.advertise, "" if is_default else url))
 
 
 def admin_url(admin_listen: str, tls: str) -> str:

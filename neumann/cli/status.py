@@ -42,7 +42,7 @@ _READ_TIMEOUT_S = 5.0
 _EXPIRES_SOON_S = 30 * 86_400
 _NO_PROTECTION = "none; set [backup] protect or [wal] archive_command"
 _EMPTY_SNAPSHOT = "0-0"
-_EXIT = {"SAFE": 0, "DEGRADED": 1, "DOWN": 8}
+_EXIT_CODES = {"SAFE": 0, "DEGRADED": 1, "DOWN": 8}
 _wait_option = click.option(
     "--wait", "wait_s", type=click.FloatRange(0), default=0.0, metavar="S", help="Seconds to wait."
 )
@@ -56,7 +56,7 @@ def status(call: Call, wait_s: float) -> None:
     With --wait it waits for SAFE, and exits 8 on timeout. It does not wait for an off-site copy: if only that
     is overdue, it prints DEGRADED and exits 0.
     """
-    _report(call, wait_s, "healthy", _summary_text)
+    _wait_and_report(call, wait_s, "healthy", _summary_text)
 
 
 @subcommand("cluster-status")
@@ -71,12 +71,12 @@ def cluster_status(call: Call, wait_s: float, goal: str) -> None:
     With --wait it exits 8 on timeout. With --for leader or voters=N, success is 0 even if the cluster is
     DEGRADED. Like status, it does not wait for an off-site copy.
     """
-    _report(call, wait_s, goal, _status_text)
+    _wait_and_report(call, wait_s, goal, _status_text)
 
 
-def _report(call: Call, wait_s: float, goal: str, text_of: Callable[[StatusView], str]) -> None:
+def _wait_and_report(call: Call, wait_s: float, goal: str, text_of: Callable[[StatusView], str]) -> None:
     """Print the first status that reaches the goal, or the last one after `wait_s`, and exit."""
-    is_goal, deadline = _condition(goal), time.monotonic() + wait_s
+    meets_goal, deadline = _parse_goal(goal), time.monotonic() + wait_s
     while True:
         is_last, pause_s = time.monotonic() >= deadline, _POLL_S
         try:
@@ -85,18 +85,18 @@ def _report(call: Call, wait_s: float, goal: str, text_of: Callable[[StatusView]
             if time.monotonic() >= deadline:
                 raise
         else:
-            if is_last or is_goal(StatusView.from_json(reply)):
+            if is_last or meets_goal(StatusView.from_json(reply)):
                 _check_repo(call, reply)  # may turn SAFE into DEGRADED
                 report = StatusView.from_json(reply)
-                if is_last or is_goal(report):
+                if is_last or meets_goal(report):
                     break
                 pause_s = _REPOSITORY_POLL_S
         time.sleep(max(0.0, min(pause_s, deadline - time.monotonic())))
     call.show(reply, lambda: text_of(report))
-    if wait_s and not is_goal(report):
+    if wait_s and not meets_goal(report):
         raise Unavailable(f"the cluster has not reached {goal!r} after {wait_s:g} s")
     if not wait_s:
-        click.get_current_context().exit(_EXIT[report.verdict])
+        click.get_current_context().exit(_EXIT_CODES[report.verdict])
 
 
 def _request_status(call: Call) -> StatusReply:
@@ -114,7 +114,7 @@ def _request_status(call: Call) -> StatusReply:
         ) from error
 
 
-def _condition(goal: str) -> Callable[[StatusView], bool]:
+def _parse_goal(goal: str) -> Callable[[StatusView], bool]:
     """Parse the value of --for into a function that tells whether a status has reached that goal."""
     if goal == "leader":
         return lambda report: report.is_serving  # The leader of a fenced cluster does not count.
@@ -124,7 +124,9 @@ def _condition(goal: str) -> Callable[[StatusView], bool]:
     name, _, number = goal.partition("=")
     if name != "voters" or not number.isdecimal():
         raise BadInput(f"invalid --for {goal!r}", remedy="use leader, healthy or voters=3")
-    return lambda r: r.is_serving and sum(member.role != "learner" for member in r.members) == int(number)
+    return lambda report: (
+        report.is_serving and sum(member.role != "learner" for member in report.members) == int(number)
+    )
 
 
 def _is_healthy(report: StatusView) -> bool:
@@ -196,10 +198,10 @@ def _read_repo(call: Call, report: StatusView) -> _RepositoryCheck:
 
 def _summary_text(report: StatusView) -> str:
     """Return the output of `status`, in which each topic has a label."""
-    return "\n".join(f"{label:<12}{output.one_line(text)}" for label, text in _rows(report))
+    return "\n".join(f"{label:<12}{output.one_line(text)}" for label, text in _summary_rows(report))
 
 
-def _rows(report: StatusView) -> Iterator[tuple[str, str]]:
+def _summary_rows(report: StatusView) -> Iterator[tuple[str, str]]:
     """Yield the label and the text of each line of `status`. A continuation line has an empty label."""
     summary = report.reason if report.verdict == "SAFE" else report.redundancy
     headline = f"{report.verdict}, {summary}" if summary else report.verdict
@@ -209,18 +211,18 @@ def _rows(report: StatusView) -> Iterator[tuple[str, str]]:
 
     for number, member in enumerate(report.members):
         yield "" if number else "members:", _member_line(member)
-    if snapshot := _snapshot(report):
+    if snapshot := _snapshot_text(report):
         yield "snapshot:", snapshot
     protection = _protection(report)
     if protection is not None:
-        yield "protection:", f"{protection.repository}, {_reach(protection)}"
-        yield "backups:", _backups(protection)
+        yield "protection:", f"{protection.repository}, {_restorable_text(protection)}"
+        yield "backups:", _backups_text(protection)
         if protection.damage is not None:
-            yield "damage:", _damage(protection.damage)
+            yield "damage:", _damage_text(protection.damage)
         if protection.copy is not None:
-            yield "off-site:", _copy(protection.copy)
-    elif reach := _archive_reach(report):
-        yield "protection:", reach
+            yield "off-site:", _copy_text(protection.copy)
+    elif restorable := _archive_text(report):
+        yield "protection:", restorable
 
     yield from (("warning:", warning) for warning in _warnings(report))
     yield from (("note:", f"{note.cause}; {note.remedy}") for note in report.notes)
@@ -242,25 +244,27 @@ def _remedy_lines(report: StatusView) -> Iterator[str]:
 def _status_text(report: StatusView) -> str:
     """Return the output of `cluster-status`, whose first word is the verdict."""
     protection = _protection(report)
-    reach = f"{protection.repository} is {_reach(protection)}" if protection else _archive_reach(report)
+    restorable = (
+        f"{protection.repository} is {_restorable_text(protection)}" if protection else _archive_text(report)
+    )
     lines = [f"{report.verdict:<8} {report.reason}"]
     lines += [*_warnings(report), *map(_member_line, report.members)]
-    if snapshot := _snapshot(report):
+    if snapshot := _snapshot_text(report):
         lines.append(f"snapshot {snapshot}")
 
     if _has_no_archive(report):
         lines[0] += ", no archive"
-        lines.append(f"archive  {reach}")
-    elif reach:
-        lines[0] += f"; if all are lost: {reach}"
+        lines.append(f"archive  {restorable}")
+    elif restorable:
+        lines[0] += f"; if all are lost: {restorable}"
     lines += [f"archive  {line}" for line in _archive_lines(report)]
 
     if protection:
-        lines.append(f"backups  {_backups(protection)}")
+        lines.append(f"backups  {_backups_text(protection)}")
         if protection.damage is not None:
-            lines.append(f"damage   {_damage(protection.damage)}")
+            lines.append(f"damage   {_damage_text(protection.damage)}")
         if protection.copy is not None:
-            lines.append(f"off-site {_copy(protection.copy)}")
+            lines.append(f"off-site {_copy_text(protection.copy)}")
 
     lines += [f"note     {note.cause}; {note.remedy}" for note in report.notes]
     if report.remedy:
@@ -291,10 +295,10 @@ def _has_no_archive(report: StatusView) -> bool:
 
     An archive that is configured, but has not started yet, is not missing.
     """
-    return _protection(report) is None and _archive_reach(report) == _NO_PROTECTION
+    return _protection(report) is None and _archive_text(report) == _NO_PROTECTION
 
 
-def _snapshot(report: StatusView) -> str:
+def _snapshot_text(report: StatusView) -> str:
     """Describe the published snapshot. Returns "" if the node does not report it, as 0.9.0 does not."""
     if report.cluster is None or not report.cluster.reports_snapshot:
         return ""
@@ -304,38 +308,38 @@ def _snapshot(report: StatusView) -> str:
     return f"{what}, published {output.duration(snapshot.age_s)} ago on the node's own disk"
 
 
-def _reach(protection: ProtectionStatus) -> str:
+def _restorable_text(protection: ProtectionStatus) -> str:
     """Describe up to when the repository of `protect` can be restored."""
     if protection.window is None:
         return "not restorable" if protection.broken else "not known to be restorable"
     return f"restorable up to {f'{output.duration(protection.lag_s)} ago' if protection.lag_s else 'now'}"
 
 
-def _backups(protection: ProtectionStatus) -> str:
+def _backups_text(protection: ProtectionStatus) -> str:
     """Describe the last backup, verification and drill. The first two may concern different backups."""
     taken, verified, drill = protection.last_backup, protection.last_verification, protection.last_drill
     if verified is None or (taken is not None and taken.backup == verified.backup):
-        return f"taken {_when(taken)}, verified {_when(verified)}, drill {_when(drill)}"
+        return f"taken {_step_age_text(taken)}, verified {_step_age_text(verified)}, drill {_step_age_text(drill)}"
 
-    checks = f"verified {_when(verified)}; drill {_when(drill)}"
+    checks = f"verified {_step_age_text(verified)}; drill {_step_age_text(drill)}"
     if taken is None or taken.error:
-        return f"taken {_when(taken)}; {verified.backup} {checks}"
+        return f"taken {_step_age_text(taken)}; {verified.backup} {checks}"
 
-    newest = f"newest ({taken.backup}) taken {_when(taken)}"
+    newest = f"newest ({taken.backup}) taken {_step_age_text(taken)}"
     # Only the last checks are reported. If one is newer than the backup, an earlier one may have verified it.
     if all(check is None or check.time_ns < taken.time_ns for check in (verified, drill)):
         newest += ", not verified yet"
     return f"{newest}; another ({verified.backup}) {checks}"
 
 
-def _when(result: StepResult | None) -> str:
+def _step_age_text(result: StepResult | None) -> str:
     if result is None:
         return "never"
-    age = _age(result.time_ns)
+    age = _age_text(result.time_ns)
     return f"FAILED {age} ago" if result.error else f"{age} ago"
 
 
-def _damage(damage: DamageStatus) -> str:
+def _damage_text(damage: DamageStatus) -> str:
     corrupt = "1 backup is corrupt" if damage.backups == 1 else f"{damage.backups:,} backups are corrupt"
     if not damage.last_time_ns:
         return f"{corrupt}; none of the restorable window is lost"
@@ -347,18 +351,18 @@ def _damage(damage: DamageStatus) -> str:
     return f"{corrupt}; {lost} is lost, between {first} and {last}"
 
 
-def _copy(copy: CopyStatus) -> str:
+def _copy_text(copy: CopyStatus) -> str:
     if not copy.time_ns:
         return f"no successful copy is known; one is expected every {output.duration(copy.every_s)}"
-    data = f"{_age(copy.data_time_ns)} old" if copy.data_time_ns else "of unknown age"
-    return f"{copy.target}, copied {_age(copy.time_ns)} ago, newest data {data}"
+    data = f"{_age_text(copy.data_time_ns)} old" if copy.data_time_ns else "of unknown age"
+    return f"{copy.target}, copied {_age_text(copy.time_ns)} ago, newest data {data}"
 
 
-def _age(time_ns: int) -> str:
+def _age_text(time_ns: int) -> str:
     return output.duration(max(0.0, time.time() - time_ns / 1e9))
 
 
-def _archive_reach(report: StatusView) -> str:
+def _archive_text(report: StatusView) -> str:
     """Describe what a cluster without `protect` could restore if all nodes were lost.
 
     Returns "" if the node knows no leader, or if the repository's error is already listed as a problem.

@@ -15,12 +15,12 @@ from contextlib import contextmanager, suppress
 _SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 # The signals that are raised again after the cleanup, to end the process.
-_fatal: set[int] = set()
+_fatal_signals: set[int] = set()
 
 
 def exit_with_error_on_sigterm() -> None:
     """Make this command exit after SIGTERM as it does after Ctrl-C. Scripts may depend on that exit code."""
-    _fatal.discard(signal.SIGTERM)
+    _fatal_signals.discard(signal.SIGTERM)
 
 
 @contextmanager
@@ -35,16 +35,16 @@ def unwinding() -> Iterator[None]:
             received = number
             raise KeyboardInterrupt
 
-    def die() -> None:
-        if received in _fatal:
+    def die_of_signal() -> None:
+        if received in _fatal_signals:
             with suppress(OSError):  # the terminal may be gone
                 sys.stderr.flush()
             signal.signal(received, signal.SIG_DFL)
             signal.raise_signal(received)
 
-    _fatal.update(_SIGNALS)
+    _fatal_signals.update(_SIGNALS)
     # At exit, the newest finalizer runs first. So this one follows those of the command.
-    last_finalizer = weakref.finalize(sys, die)
+    last_finalizer = weakref.finalize(sys, die_of_signal)
 
     handled = [number for number in _SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     previous = {number: signal.signal(number, interrupt) for number in handled}

@@ -49,10 +49,10 @@ def diff(
             output.remark(f"warning: {warning}")
 
         if call.as_json and path is None:
-            print_lines(_counted(changes, quiet=call.quiet or sys.stdout.isatty()))
+            print_lines(_with_progress(changes, quiet=call.quiet or sys.stdout.isatty()))
             return
 
-        for change in _counted(changes, quiet=call.quiet or output.is_standard_output(path)):
+        for change in _with_progress(changes, quiet=call.quiet or output.is_standard_output(path)):
             counts[change.table][change.kind] += 1
             if len(listed) < limit:
                 listed.append(listed_row(change, change.kind))
@@ -78,7 +78,7 @@ def _line_writer(path: str | None) -> Iterator[Callable[[str], object] | None]:
             yield lambda line: file.write(line + "\n")
 
 
-def _counted(changes: Iterable[RowChange], *, quiet: bool) -> Iterator[RowChange]:
+def _with_progress(changes: Iterable[RowChange], *, quiet: bool) -> Iterator[RowChange]:
     """Yield the changes, and show their number as progress."""
     with output.progress("reading changes", quiet=quiet) as advance:
         for number, change in enumerate(changes, 1):

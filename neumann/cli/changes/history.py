@@ -62,7 +62,7 @@ def history(
     key_json: str | None,
     fields: tuple[str, ...],
     limit: int | None,
-    **given: Any,
+    **window_fields: Any,
 ) -> None:
     """Show who wrote to which tables, what they changed, or each change of one row.
 
@@ -87,7 +87,7 @@ def history(
     if len(fields) > 1:
         raise BadInput("history takes one --field", remedy="run the command once for each field")
 
-    window = Window(**given, field=fields[0] if fields else None)
+    window = Window(**window_fields, field=fields[0] if fields else None)
     key = None if key is None and key_json is None else key_of(key, key_json)
     selection = Selection(None if table is None else [table], key=key)
 
@@ -126,8 +126,14 @@ def _print_changes(call: Call, window: Window, selection: Selection) -> None:
             print_lines(changes)
             return
         rows = [
-            (one.index, time_text(one.time_ns), one.kind, exact_selector(one.writer or "-"), describe(one))
-            for one in changes
+            (
+                change.index,
+                time_text(change.time_ns),
+                change.kind,
+                exact_selector(change.writer or "-"),
+                describe(change),
+            )
+            for change in changes
         ]
 
     columns = "index", "time", "change", "writer", "details"

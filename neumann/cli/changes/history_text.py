@@ -37,9 +37,9 @@ def list_text(listing: WriterList, limit: int) -> str:
         return f"{bounds_text(listing)}\n\nno write was found"
     rows = []
     listed = folded(listing.runs, limit)
-    for one in listed:
-        heading = one.title, *_times(one.attempts.first_ns, one.attempts.last_ns)
-        for tables, puts, deletes in one.lines:
+    for writer in listed:
+        heading = writer.title, *_times(writer.attempts.first_ns, writer.attempts.last_ns)
+        for tables, puts, deletes in writer.lines:
             more = f" and {len(tables) - 1:,} more" if len(tables) > 1 else ""
             rows.append((*heading, tables[0] + more, puts, deletes))
             # Only a writer's first row shows its name and times.
@@ -49,7 +49,7 @@ def list_text(listing: WriterList, limit: int) -> str:
     advice = (
         "These are attempts, including those whose condition failed. --writer NAME shows the exact changes."
     )
-    if any(one.selector is None for one in listed):
+    if any(writer.selector is None for writer in listed):
         advice += "\n--limit N lists more of the unnamed sessions."
     return f"{bounds_text(listing)}\n\n{table}\n\n{advice}"
 
@@ -65,18 +65,18 @@ def summary_text(summary: Summary, *, names_timeline: bool, has_both_bounds: boo
         return f"{bounds_text(summary)}\n\nno change was found"
 
     # Each revert command repeats the options of this command that it needs.
-    shared = given_options(("--where", *STORE_OPTIONS))
+    shared_options = given_options(("--where", *STORE_OPTIONS))
     if names_timeline:
-        shared += ["--timeline", summary.until.timeline]
+        shared_options += ["--timeline", summary.until.timeline]
     field = summary.filter.field
-    changed = [] if field is None else given_options(("--changed",))
+    changed_options = [] if field is None else given_options(("--changed",))
 
     heading, *rows = (_group_table(summary) if field is None else _field_table(summary, field)).split("\n")
     lines = [bounds_text(summary), "", heading]
     for row, group in zip(rows, summary.groups, strict=True):
         lines.append(row)
         if options := revert_options(summary, group):
-            lines.append(f"    {command_text(['revert', *options, *changed, *shared])}")
+            lines.append(f"    {command_text(['revert', *options, *changed_options, *shared_options])}")
 
     lines += [*_omitted_lines(summary), "", *_hints(summary)]
     if any(group.may_be_older for group in summary.groups):
@@ -84,30 +84,30 @@ def summary_text(summary: Summary, *, names_timeline: bool, has_both_bounds: boo
         lines.append(f"A line with < begins at the start of this window, and may be older{advice}.")
 
     # End with the total, and the command for all changes of the selected writers.
-    used = [bucket for bucket in summary.buckets if bucket.counts]
-    since, until = min(bucket.since for bucket in used), max(bucket.until for bucket in used)
+    nonempty = [bucket for bucket in summary.buckets if bucket.counts]
+    since, until = min(bucket.since for bucket in nonempty), max(bucket.until for bucket in nonempty)
     lines.append(f"Changes in all: {summary.changes:,}, after index {since} and up to index {until}.")
     if options := writer_options(summary):
         lines.append(
-            f"    {command_text(['revert', *options, *given_options(('--only', '--changed')), *shared])}"
+            f"    {command_text(['revert', *options, *given_options(('--only', '--changed')), *shared_options])}"
         )
     return "\n".join(lines)
 
 
 def _omitted_lines(summary: Summary) -> Iterator[str]:
     """Yield the totals of the groups that --limit has omitted."""
-    if groups := sum(one.groups for one in summary.omitted):
-        changes = sum(one.changes for one in summary.omitted)
+    if groups := sum(omitted.groups for omitted in summary.omitted):
+        changes = sum(omitted.changes for omitted in summary.omitted)
         yield f"... and smaller groups ({groups:,}) with {changes:,} of the changes; --limit N lists more:"
-    for one in summary.omitted:
-        fields = ", ".join(map(shell_word, one.fields)) + (", ..." if one.has_more_fields else "")
-        yield f"    {output.one_line(one.table)}: {one.changes:,} {one.kind} {fields}".rstrip()
+    for omitted in summary.omitted:
+        fields = ", ".join(map(shell_word, omitted.fields)) + (", ..." if omitted.has_more_fields else "")
+        yield f"    {output.one_line(omitted.table)}: {omitted.changes:,} {omitted.kind} {fields}".rstrip()
 
 
 def _hints(summary: Summary) -> Iterator[str]:
     """Yield advice on how to narrow or extend this summary."""
     fields = {name for group in summary.groups for name in group.likeness.fields}
-    if len(fields.union(*(one.fields for one in summary.omitted))) > 1:
+    if len(fields.union(*(omitted.fields for omitted in summary.omitted))) > 1:
         yield "A command puts back all fields of its line. If only one is wrong, run history TABLE --field F."
     if summary.filter.field is not None and not all(group.usual for group in summary.groups):
         yield "Only the most frequent values that --where can name have a line; --limit N allows more."
@@ -166,19 +166,20 @@ def _change_text(group: Group) -> str:
         text = f"updated, such as row {key_text(sample.key)}: {_example(sample, fields)}"
     else:
         names = [
-            shell_word(condition_text(one, group.usual[one]) if one in group.usual else one) for one in fields
+            shell_word(condition_text(field, group.usual[field]) if field in group.usual else field)
+            for field in fields
         ]
-        text = f"{kind} {_listed(names)}".rstrip()
+        text = f"{kind} {_short_list(names)}".rstrip()
         if group.changes >= _BATCH_ROWS_MIN * group.entries and kind != "restored":
             text += f" (in {group.entries:,} batches)" if group.entries > 1 else " (in one batch)"
-        if sample and (varying := [one for one in fields if one not in group.usual]):
+        if sample and (varying := [field for field in fields if field not in group.usual]):
             example = _example(sample, varying)
             if len(fields) == 1:
                 example = example.removeprefix(f"{fields[0]}: ")
             text += f", such as {example}"
 
     if group.other_tables and kind != "expired":
-        text += f"; also wrote {_listed(group.other_tables)}"
+        text += f"; also wrote {_short_list(group.other_tables)}"
     return text
 
 
@@ -188,12 +189,12 @@ def _example(sample: RowChange, fields: Sequence[str]) -> str:
     Each field is shortened on its own, so that a long one, such as a timestamp, hides no other.
     """
     parts = field_changes(sample, fields) if fields else []
-    return _listed(
+    return _short_list(
         [shortened(part, _DETAIL_CHARACTERS) for part in sorted(parts, key=len) or [describe(sample)]]
     )
 
 
-def _listed(names: Sequence[str]) -> str:
+def _short_list(names: Sequence[str]) -> str:
     """Join the first few names, and count the rest: "a, b, c, d and 2 more"."""
     more = len(names) - _FIELDS_LISTED
     return ", ".join(names[:_FIELDS_LISTED]) + (f" and {more:,} more" if more > 0 else "")

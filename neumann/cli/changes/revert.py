@@ -71,7 +71,7 @@ def revert(
     skip_conflicts: bool,
     undo_file: str | None,
     addresses: str | None,
-    **given: Any,
+    **window_fields: Any,
 ) -> None:
     """Undo the changes of a writer or a span of time, and keep all later writes.
 
@@ -90,7 +90,7 @@ def revert(
     command in its error. It saves its own changes in a new file with mode 0600, and prints the command that
     undoes them.
     """
-    window = Window(**given)
+    window = Window(**window_fields)
     if path is not None and (window.since is not None or window.until is not None or window.timeline):
         raise BadInput("--input excludes --from, --to and --timeline", remedy="give the file or the bounds")
     if path is not None and window.is_filtered:

@@ -38,7 +38,7 @@ _REMARKS = {
     Action.REWRITTEN: "written again later, with the same value",
     Action.OLDER: "an older change, followed by a write that is not selected",
 }
-_SELECTION = (
+_SELECTION_PARAMETERS = (
     *("since", "until", "timeline", "repo", "key_option", "limit", "writers", "changed"),
     *("tables", "prefix", "prefix_json", "where", "only", "encoding", "skip_conflicts", "by_value"),
 )
@@ -55,13 +55,13 @@ class RevertRun:
         source: The changes that were read from the repository, or None if they come from a file.
     """
 
-    def __init__(self, call: Call, work: Revert, limit: int, *, is_stopped: bool) -> None:
+    def __init__(self, call: Call, revert: Revert, limit: int, *, is_stopped: bool) -> None:
         self.source: RowChanges | None = None
         self._call = call
-        self._work = work
+        self._revert = revert
         self._limit = limit
         self._is_stopped = is_stopped
-        self._report = work.report
+        self._report = revert.report
 
     @property
     def _bounds(self) -> dict[str, str]:
@@ -78,7 +78,7 @@ class RevertRun:
         rows = rows_text(
             listed, report.actions.total(), report.tables, list(dict.fromkeys(OUTCOMES.values()))
         )
-        fields = self._work.planned_by_field()
+        fields = self._revert.planned_by_field()
         lines = ["", rows, "", *self._field_lines(fields), *self._conflict_lines(), *self._warnings()]
         if self.source is None and report.planned:
             lines.append("A file does not show whether its changes are only a part of their transactions.")
@@ -95,22 +95,22 @@ class RevertRun:
 
     def write(self, undo_path: str) -> None:
         """Write the revert, save its own changes in `undo_path`, and print the result."""
-        work = self._work
+        revert = self._revert
         with (
             open_journal(undo_path) as journal,
             output.progress("reverting", quiet=self._call.quiet) as advance,
         ):
             try:
-                work.write(advance or no_progress, UndoFile(journal))
+                revert.write(advance or no_progress, UndoFile(journal))
             except KeyboardInterrupt:
-                interrupted = OutcomeUnknown(f"interrupted; {work.how_far(is_in_doubt=True)}")
-                raise self._stopped(interrupted, journal) from None
+                interrupted = OutcomeUnknown(f"interrupted; {revert.how_far(is_in_doubt=True)}")
+                raise self._resumable_error(interrupted, journal) from None
             except OSError as error:
                 problem = f"cannot write {undo_path}: {error.strerror}"
-                failure = StorageFailed(f"{problem}; {work.how_far(is_in_doubt=False)}")
-                raise self._stopped(failure, journal) from error
+                failure = StorageFailed(f"{problem}; {revert.how_far(is_in_doubt=False)}")
+                raise self._resumable_error(failure, journal) from error
             except NeumannError as error:
-                raise self._stopped(error, journal) from error
+                raise self._resumable_error(error, journal) from error
 
         reverted = self._report.reverted
         lines = [*self._conflict_lines(), *self._warnings(), f"{row_count(reverted)} reverted"]
@@ -121,7 +121,7 @@ class RevertRun:
             lines.append(f"To undo this revert, run:\n  {undo}")
         self._show({"confirmed": True, "undo_file": undo_path if reverted else None}, lines)
 
-    def _stopped(self, error: NeumannError, journal: LineJournal) -> NeumannError:
+    def _resumable_error(self, error: NeumannError, journal: LineJournal) -> NeumannError:
         """Return a copy of `error` with the command that continues the revert, and the undo file so far.
 
         That command has absolute bounds, because relative ones would select other changes by then.
@@ -149,13 +149,13 @@ class RevertRun:
         """Return this command with `--input path` in place of the options that select changes."""
         # --writer and --changed imply --merge, which a command without them must spell out.
         merge = self._report.rules.merge or None
-        return this_command(**dict.fromkeys(_SELECTION), path=path, merge=merge, **replaced)
+        return this_command(**dict.fromkeys(_SELECTION_PARAMETERS), path=path, merge=merge, **replaced)
 
     def _listed_row(self, step: Step, decision: Decision) -> tuple[str, str, str]:
         """Return the preview's cells for one row: its name, the outcome, and details."""
         action = decision.action
         # Show the change that the revert would make, but with the write count of the original change.
-        shown = step.own_change(now_ns=0).public(self._work.cluster_id)._replace(writes=step.change.writes)
+        shown = step.own_change(now_ns=0).public(self._revert.cluster_id)._replace(writes=step.change.writes)
 
         remark = _REMARKS.get(action) or describe(shown)
         if action is Action.CONFLICT and step.current is None:

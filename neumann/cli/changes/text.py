@@ -56,9 +56,9 @@ def row_name(change: RowChange | Change) -> str:
 def describe(change: RowChange) -> str:
     """Return the changed fields, or the whole value of an inserted or deleted row."""
     if change.before is None:
-        return _whole(change.after, change.after_expires_ns)
+        return _value_and_expiry(change.after, change.after_expires_ns)
     if change.after is None:
-        return _whole(change.before, change.before_expires_ns)
+        return _value_and_expiry(change.before, change.before_expires_ns)
 
     parts = field_changes(change)
     if change.before_expires_ns != change.after_expires_ns:
@@ -95,6 +95,6 @@ def typical(changes: Sequence[RowChange], names: Collection[str] = ()) -> RowCha
     return changes[patterns.index(statistics.mode(patterns))]
 
 
-def _whole(row: Row | None, expires_ns: int | None) -> str:
+def _value_and_expiry(row: Row | None, expires_ns: int | None) -> str:
     value = value_text(row.value if row else MISSING)
     return value if expires_ns is None else f"{value}, expires {expiry_text(expires_ns)}"

@@ -175,12 +175,12 @@ class Window(NamedTuple):
             raise BadInput(
                 "--from is missing", remedy='name the earlier state, as in --from "15 minutes ago"'
             )
-        with self._reading(call) as (files, running, steps):
-            env = file_env(files.files)
+        with self._reading(call) as (repository, running, steps):
+            env = file_env(repository.files)
             changes = diff(
-                env, files, since, until, tables or None, prefix, self.timeline, running, steps.replaying
+                env, repository, since, until, tables or None, prefix, self.timeline, running, steps.replaying
             )
-        return _noted(changes)
+        return _print_notes(changes)
 
     def read(
         self,
@@ -200,9 +200,9 @@ class Window(NamedTuple):
             until = parse_target(self.until)
 
         query = Query(selection, self._filter(), since, until, self.timeline, command_options=options)
-        with self._reading(call) as (files, running, steps):
-            result = read(file_env(files.files), files, query._replace(running=running), steps)
-        return _noted(result)
+        with self._reading(call) as (repository, running, steps):
+            result = read(file_env(repository.files), repository, query._replace(running=running), steps)
+        return _print_notes(result)
 
     def _filter(self) -> Filter:
         fields = [field for field in self.changed if field]
@@ -225,11 +225,11 @@ class Window(NamedTuple):
         """Yield the repository, the timeline of a running store, and the progress bar."""
         running = self._upload_log(call)
         with (
-            open_repository(call, self.repo) as files,
+            open_repository(call, self.repo) as repository,
             _showing_progress(call) as steps,
             _offering_oldest(),
         ):
-            yield files, running, steps
+            yield repository, running, steps
 
     def _upload_log(self, call: Call) -> Running:
         """Have a running store upload its log, and return its timeline.
@@ -251,7 +251,7 @@ class Window(NamedTuple):
         # An upload only helps if the store is on the requested timeline. No --timeline matches any.
         if cluster.is_running and cluster.running.timeline.startswith(self.timeline):
             try:
-                _upload(call)
+                _request_upload(call)
                 return Running(cluster.running.timeline)  # It serves, even if its status met an election.
             except RefusedByState as error:  # The store does not upload, but wal-receive may.
                 failure = error
@@ -304,7 +304,7 @@ def _offering_oldest() -> Iterator[None]:
         raise
 
 
-def _noted(result: _Result) -> _Result:
+def _print_notes(result: _Result) -> _Result:
     """Print the notes of a result that are not warnings, and return the result."""
     for note in result.notes:
         if note not in result.warnings:
@@ -312,7 +312,7 @@ def _noted(result: _Result) -> _Result:
     return result
 
 
-def _upload(call: Call) -> None:
+def _request_upload(call: Call) -> None:
     """Make the running store upload its log, and wait for that.
 
     A flush is preferred: it adds an entry, so the log of an idle store reaches the present. It needs the role

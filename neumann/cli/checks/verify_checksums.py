@@ -122,26 +122,28 @@ def _verify_directory(call: Call, root: str, content: bool, reference: Reference
     with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
         report = verify_directory(RealDisk(), root, advance, content)
 
-    holder = lock_holder(Paths(root).lock)
+    holder_pid = lock_holder(Paths(root).lock)
     body = {
         "data_dir": report.data_dir,
-        "in_use_by": holder or None,
+        "in_use_by": holder_pid or None,
         "scope": {kind: asdict(scope) for kind, scope in report.scopes.items()},
         "not_read": report.not_read,
         "content": _state_json(report.state),
         "damage": [corruption._asdict() for corruption in report.corruption],
     }
-    _finish(call, body, _directory_text(report, holder), bool(report.corruption))
+    _show_result(call, body, _directory_text(report, holder_pid), bool(report.corruption))
     if reference is not None:
         check_directory(RealDisk(), root, report.state, reference)
         call.note(f"matches {reference.where}")
 
 
-def _directory_text(report: Report, holder: int) -> str:
-    kinds = [[kind, s.files, s.entries, output.size(s.bytes)] for kind, s in report.scopes.items()]
+def _directory_text(report: Report, holder_pid: int) -> str:
+    kinds = [
+        [kind, scope.files, scope.entries, output.size(scope.bytes)] for kind, scope in report.scopes.items()
+    ]
     lines = [report.data_dir, output.table(("read", "files", "entries", "bytes"), kinds)]
-    if holder:
-        lines.append(f"in use by process {holder}: read up to the last synced entry")
+    if holder_pid:
+        lines.append(f"in use by process {holder_pid}: read up to the last synced entry")
     lines += [f"not read  {what}" for what in report.not_read]
     lines += _state_lines(report.state)
 
@@ -172,8 +174,8 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
     ranges, snapshots = report.log.check.ranges, []
     log = {
         "files": report.log.check.files_read,
-        "entries": sum(run.entries for run in ranges),
-        "bytes": sum(run.bytes for run in ranges),
+        "entries": sum(log_range.entries for log_range in ranges),
+        "bytes": sum(log_range.bytes for log_range in ranges),
     }
     lines = [f"log       {log['files']} files, {output.size(log['bytes'])}, every byte"]
 
@@ -185,14 +187,15 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
         lines += [_snapshot_line(summary), *_state_lines(state)]
 
     corruption = [
-        Corruption(str(one.detail.get("path", repo)), one.message, one.remedy) for one in report.problems
+        Corruption(str(problem.detail.get("path", repo)), problem.message, problem.remedy)
+        for problem in report.problems
     ]
     body = {
         "repo": repo,
         "scope": {"log": log},
         "snapshots": snapshots,
         "not_read": report.log.catalog.unknown,
-        "damage": [one._asdict() for one in corruption],
+        "damage": [problem._asdict() for problem in corruption],
     }
     finish(call, report, body, lines)
 
@@ -234,7 +237,7 @@ def _verify_node(call: Call, content: bool, reference: Reference | None) -> None
 
     body = {**status, "content": _state_json(state)}
     is_corrupt = bool(status["damaged"] or status["unrepaired"])
-    _finish(call, body, _node_text(call.node.url, status, state), is_corrupt)
+    _show_result(call, body, _node_text(call.node.url, status, state), is_corrupt)
     if reference is not None:
         if state is not None and reference.content:
             check_content(reference, state, call.node.url)
@@ -254,13 +257,13 @@ def _layouts_at(call: Call, wanted: str) -> dict[str, bytes]:
 
 
 def _node_text(url: str, status: ScrubReply, state: State | None) -> str:
-    kinds = [[kind, s["files"], output.size(s["bytes"])] for kind, s in status["scope"].items()]
+    kinds = [[kind, scope["files"], output.size(scope["bytes"])] for kind, scope in status["scope"].items()]
     lines = [url, output.table(("read", "files", "bytes"), kinds), f"since     {status['begun']}"]
     lines += [f"not read  {what}" for what in status["not_read"]]
     lines += _state_lines(state)
 
-    for one in status["damage"]:
-        lines += [f"CORRUPT {one['error']}", f"        {one['outcome']}; {one['remedy']}"]
+    for damage in status["damage"]:
+        lines += [f"CORRUPT {damage['error']}", f"        {damage['outcome']}; {damage['remedy']}"]
     if status["damaged"] > len(status["damage"]):
         lines.append(f"... and {status['damaged'] - len(status['damage'])} more")
 
@@ -272,7 +275,7 @@ def _node_text(url: str, status: ScrubReply, state: State | None) -> str:
 # --- the result -----------------------------------------------------------------------------------
 
 
-def _finish(call: Call, body: Mapping[str, object], text: str, is_corrupt: bool) -> None:
+def _show_result(call: Call, body: Mapping[str, object], text: str, is_corrupt: bool) -> None:
     """Print the result, and exit with the code of `Corrupt` if the check found corruption."""
     call.show(body, lambda: text)
     if is_corrupt:

@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from neumann.format.data_replies import RowJson, ScanReply, TablesReply, WriteReply
     from neumann.offline.past import PastState
 
-_PAGE = 1000
+_PAGE_ROWS = 1000
 
 
-def _conditions(if_absent: bool, if_revision: int | None) -> dict[str, str]:
+def _condition_headers(if_absent: bool, if_revision: int | None) -> dict[str, str]:
     """Return the HTTP headers for --if-absent or --if-revision."""
     if if_absent and if_revision is not None:
         raise BadInput("--if-absent and --if-revision are mutually exclusive", remedy="give one")
@@ -68,7 +68,7 @@ def get(
     """
     key = key_of(key, key_json)
     if archive.is_given or target.is_given:
-        if (past_row := _past(call, archive, target, stale).get(table, key)) is None:
+        if (past_row := _open_past_state(call, archive, target, stale).get(table, key)) is None:
             raise NotFound(f"{table}/{key} did not exist at that point")
         row = _row_json(past_row)
     else:
@@ -111,7 +111,7 @@ def _stored_row(data_dir: str, table: str, key: str) -> RowJson:
     return _row_json(row)
 
 
-def _past(call: Call, archive: ArchiveOptions, target: TargetOptions, stale: bool) -> PastState:
+def _open_past_state(call: Call, archive: ArchiveOptions, target: TargetOptions, stale: bool) -> PastState:
     """Open the earlier state that the archive options and the recovery target select."""
     from neumann.cli.offline import open_state  # takes longer to import than a request to a node
 
@@ -166,7 +166,7 @@ def put(
         path_of(table, key),
         params={} if expires_in is None else {"expires_in": expires_in},
         body=body,
-        headers=_conditions(if_absent, if_revision),
+        headers=_condition_headers(if_absent, if_revision),
     )
     written = cast("WriteReply", reply.body)
     call.show(written, lambda: f"revision {written['revision']}")
@@ -182,7 +182,7 @@ def delete(call: Call, table: str, key: str | None, key_json: str | None, if_rev
     reply = call.node.request(
         "DELETE",
         path_of(table, key_of(key, key_json)),
-        headers=_conditions(False, if_revision),
+        headers=_condition_headers(False, if_revision),
     )
     written = cast("WriteReply", reply.body)
     call.show(written, lambda: f"revision {written['revision']}")
@@ -197,11 +197,13 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
 
     Rows are deleted in batches. Rows written concurrently may remain.
     """
-    what = f"{output.one_line(table)}" + (f" with the prefix {output.one_line(prefix)}" if prefix else "")
+    selection = f"{output.one_line(table)}" + (
+        f" with the prefix {output.one_line(prefix)}" if prefix else ""
+    )
     rows = NodeRows(call, "delete-all")
     total = sum(map(len, rows.pages(table, prefix)))
     if total:
-        call.confirm(f"Delete {row_count(total)} of {what}?", yes)
+        call.confirm(f"Delete {row_count(total)} of {selection}?", yes)
 
     deleted = 0
     with output.progress("deleting", quiet=call.quiet) as advance:
@@ -210,7 +212,7 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
             deleted += len(page)
             if advance is not None:
                 advance(deleted, total)
-    call.show({"deleted": deleted}, lambda: f"deleted {row_count(deleted)} of {what}")
+    call.show({"deleted": deleted}, lambda: f"deleted {row_count(deleted)} of {selection}")
 
 
 @subcommand("tables")
@@ -269,7 +271,7 @@ def scan(
     With --format json each line is a JSON object. A terminal shows the parts of a tuple key.
     """
     if archive.is_given or target.is_given:
-        past = _past(call, archive, target, stale)
+        past = _open_past_state(call, archive, target, stale)
         for past_row in past.scan(table, start=start, stop=stop, prefix=prefix, limit=limit, reverse=reverse):
             output.write(_row_text(call, _row_json(past_row)))
         return
@@ -277,7 +279,7 @@ def scan(
     params = {"prefix": prefix, "start": start, "stop": stop, "reverse": reverse, "stale": stale}
     remaining = limit
     while remaining is None or remaining > 0:
-        params["limit"] = _PAGE if remaining is None else min(remaining, _PAGE)
+        params["limit"] = _PAGE_ROWS if remaining is None else min(remaining, _PAGE_ROWS)
         page = cast("ScanReply", call.node.get(path_of(table), params).body)
         for row in page["rows"]:
             output.write(_row_text(call, row))

@@ -31,9 +31,21 @@ from neumann.offline.tools.export_sources import Source
 from neumann.offline.tools.streams import private_output
 from neumann.progress import no_progress
 
-_JSON_LINES = (".jsonl", ".ndjson")
-_FORMATS = (
-    *(*_JSON_LINES, ".csv", ".json", ".tsv", ".xml", ".yaml", ".yml", ".html", ".xls", ".xlsx", ".ods"),
+_JSON_LINES_EXTENSIONS = (".jsonl", ".ndjson")
+_FORMAT_EXTENSIONS = (
+    *(
+        *_JSON_LINES_EXTENSIONS,
+        ".csv",
+        ".json",
+        ".tsv",
+        ".xml",
+        ".yaml",
+        ".yml",
+        ".html",
+        ".xls",
+        ".xlsx",
+        ".ods",
+    ),
     *(".parquet", ".arrow", ".feather", ".avro", ".sql", ".sqlite", ".sqlite3", ".db"),
     *(".gz", ".bz2", ".xz", ".zst", ".lz4", ".zip", ".tar", ".tgz"),
 )
@@ -67,7 +79,7 @@ def export(
     as_csv: bool,
     raw: bool,
     path: str | None,
-    **given: Any,
+    **source_options: Any,
 ) -> None:
     """Write rows as JSON Lines for import: from a running node, from files, or as of a point in time.
 
@@ -83,7 +95,7 @@ def export(
     """
     as_csv = as_csv or (path or "").endswith(".csv")
     exit_with_error_on_sigterm()
-    source = _source(call, **given)
+    source = _open_source(call, **source_options)
 
     with (
         _open_output(path) as file,
@@ -91,15 +103,17 @@ def export(
     ):
         write = (lambda line: file.write(_for_terminal(line))) if file.isatty() else file.write
         progress = advance or no_progress
-        done = export_rows(source, tables, write, prefix=prefix, as_csv=as_csv, raw=raw, progress=progress)
+        exported = export_rows(
+            source, tables, write, prefix=prefix, as_csv=as_csv, raw=raw, progress=progress
+        )
         file.flush()
 
     if path is not None:
         _note_other_format(call, path, as_csv)
-        expiring = f"; {done.expiring:,} of them expire" if done.expiring else ""
+        expiring = f"; {exported.expiring:,} of them expire" if exported.expiring else ""
         where = "on standard output" if output.is_standard_output(path) else f"in {path}"
-        body = {"rows": done.rows, "file": path}
-        call.show_summary(path, body, lambda: f"{row_count(done.rows)} {where}{expiring}")
+        body = {"rows": exported.rows, "file": path}
+        call.show_summary(path, body, lambda: f"{row_count(exported.rows)} {where}{expiring}")
 
 
 @contextlib.contextmanager
@@ -116,8 +130,8 @@ def _open_output(path: str | None) -> Iterator[TextIO]:
 def _note_other_format(call: Call, path: str, as_csv: bool) -> None:
     """Tell the user if the file's extension suggests another format than the one that was written."""
     extension = PurePath(path).suffix.lower()
-    written, fitting = ("CSV", (".csv",)) if as_csv else ("JSON Lines", _JSON_LINES)
-    if extension in _FORMATS and extension not in fitting:
+    written, fitting = ("CSV", (".csv",)) if as_csv else ("JSON Lines", _JSON_LINES_EXTENSIONS)
+    if extension in _FORMAT_EXTENSIONS and extension not in fitting:
         call.note(
             f"{path} holds uncompressed {written}, despite its extension; convert it, or rename it to "
             f"*{fitting[0]}; export writes only JSON Lines, or CSV with --csv"
@@ -129,7 +143,7 @@ def _for_terminal(line: str) -> str:
     return output.encodable(output.one_line(line[:-1]).replace("\x1b", "\\u001b")) + "\n"
 
 
-def _source(
+def _open_source(
     call: Call, *, data_dir: str | None, snapshot: str | None, archive: ArchiveOptions, target: TargetOptions
 ) -> Source:
     """Return the running node, unless the options name files or a point in the archive."""

@@ -23,7 +23,7 @@ from neumann.offline.tools.import_records import Notice, Reading
 from neumann.offline.tools.import_rows import Counts, Import
 from neumann.progress import no_progress
 
-_BATCH = click.IntRange(1, limits.BATCH_ROWS_MAX)
+_BATCH_SIZES = click.IntRange(1, limits.BATCH_ROWS_MAX)
 
 
 @subcommand("import")
@@ -31,7 +31,7 @@ _BATCH = click.IntRange(1, limits.BATCH_ROWS_MAX)
 @click.option("--if-absent", is_flag=True, help="Keep existing rows. This is the default.")
 @click.option("--overwrite", is_flag=True, help="Replace existing rows.")
 @click.option("--dry-run", is_flag=True, help="Read and check the whole file, and write nothing.")
-@click.option("--batch", type=_BATCH, default=1000, metavar="N", help="Rows per batch.")
+@click.option("--batch", type=_BATCH_SIZES, default=1000, metavar="N", help="Rows per batch.")
 @click.option("--table", default="", metavar="TABLE", help="Write to this table. Required for CSV.")
 @click.option("--key", multiple=True, metavar="NAME", help="The field or column with the keys. CSV: key.")
 @click.option("--text", multiple=True, metavar="COLUMN", help="CSV: read this column as text, not numbers.")
@@ -47,7 +47,7 @@ def import_(
     dry_run: bool,
     batch: int,
     key: tuple[str, ...],
-    **given: Any,
+    **reading_options: Any,
 ) -> None:
     """Write the rows of FILE: JSON Lines from export, or CSV, plain or gzipped. FILE - is standard input.
 
@@ -76,7 +76,7 @@ def import_(
         else:
             output.remark(f"{path}, line {line}: {'warning: ' if level == 'warning' else ''}{message}")
 
-    work = Import(
+    importer = Import(
         None if dry_run else NodeRows(call, "import"), notify, overwrite=overwrite, batch_rows=batch
     )
     with (
@@ -84,32 +84,34 @@ def import_(
         output.progress("importing", quiet=call.quiet, in_bytes=True) as advance,
     ):
         try:
-            done = work.run(file, Reading(key=key[0] if key else "", **given), advance or no_progress)
+            counts = importer.run(
+                file, Reading(key=key[0] if key else "", **reading_options), advance or no_progress
+            )
         except (NeumannError, KeyboardInterrupt) as error:
             # Running it again does not help if the file was rejected before any row was written.
-            if work.counts.written or not isinstance(error, BadInput):
-                call.note(f"{path}: {row_count(work.counts.written)} written; run it again for the rest")
+            if importer.counts.written or not isinstance(error, BadInput):
+                call.note(f"{path}: {row_count(importer.counts.written)} written; run it again for the rest")
             if isinstance(error, BadInput):
                 raise BadInput(
                     f"{path}: {error.message}", remedy=error.remedy, detail=error.detail
                 ) from error
             raise
 
-    body = {"written": done.written, "kept": done.kept, "refused": done.refused, "dry_run": dry_run}
-    call.show(body, lambda: _summary(done, dry_run))
-    if done.refused:
+    body = {"written": counts.written, "kept": counts.kept, "refused": counts.refused, "dry_run": dry_run}
+    call.show(body, lambda: _summary(counts, dry_run))
+    if counts.refused:
         raise NeumannError(
-            f"{row_count(done.refused)} of {path} refused", remedy="fix these lines and import again"
+            f"{row_count(counts.refused)} of {path} refused", remedy="fix these lines and import again"
         )
 
 
-def _summary(done: Counts, dry_run: bool) -> str:
-    duplicates = f" ({row_count(done.duplicates)} with a duplicate key)" if done.duplicates else ""
+def _summary(counts: Counts, dry_run: bool) -> str:
+    duplicates = f" ({row_count(counts.duplicates)} with a duplicate key)" if counts.duplicates else ""
     if dry_run:
-        importable = f"{row_count(done.written)} can be imported{duplicates}"
-        return f"{importable}, {done.refused:,} not; nothing was written"
+        importable = f"{row_count(counts.written)} can be imported{duplicates}"
+        return f"{importable}, {counts.refused:,} not; nothing was written"
     return (
-        f"{row_count(done.written)} written"
-        + (f", {done.kept:,} already there" if done.kept else "")
+        f"{row_count(counts.written)} written"
+        + (f", {counts.kept:,} already there" if counts.kept else "")
         + duplicates
     )
