@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from neumann.cli.security import check_files, insecure_settings
-from neumann.cli.status import _status_text
+from neumann.cli.status_text import cluster_status_text
 from neumann.config import Config, NodeConfig, SecurityConfig
 from neumann.errors import ConfigError
 from neumann.format.status_view import StatusView
@@ -52,7 +52,7 @@ def test_config_check_refuses_what_a_start_refuses(tmp_path: Path) -> None:
 def test_a_certificate_that_ends_soon_has_a_line() -> None:
     def shown(days: float) -> str:
         expires = (datetime.now(UTC) + timedelta(days=days)).isoformat(timespec="seconds")
-        return _status_text(StatusView.from_json(leader_status() | {"certificate_expires": expires}))
+        return cluster_status_text(StatusView.from_json(leader_status() | {"certificate_expires": expires}))
 
     assert "certificate" not in shown(31)
     assert "the certificate chain of this node ends at 20" in shown(29)
