@@ -80,7 +80,11 @@ def init_cluster(
     report = begin(
         config, warnings, snapshot_id=snapshot_id, new_timeline=new_timeline, if_log_end=if_log_end
     )
-    body = {
+    call.show(_report_json(report), lambda: "\n".join(report_lines(call, report, config)))
+
+
+def _report_json(report: engine.InitReport) -> dict[str, object]:
+    return {
         "did": report.outcome.value,
         "text": report.text,
         "cluster_id": report.base.history.cluster_id.hex(),
@@ -91,7 +95,6 @@ def init_cluster(
         "aside": report.adopted.aside_id if report.adopted else "",
         "notes": list(report.notes),
     }
-    call.show(body, lambda: "\n".join(report_lines(call, report, config)))
 
 
 def warn_before_prompt(config: Config, warnings: NameWarnings, yes: bool) -> None:
@@ -192,13 +195,10 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
     paths = Paths(root)
     size = sum(swap.tree_bytes(RealDisk(), directory) for directory in (paths.raft, paths.store))
     warnings = NameWarnings(config.node.others)
-    if not lock_holder(paths.lock):  # A running node never concludes that its cluster is stopped.
-        if call.config is not None:
-            warn_before_prompt(config, warnings, yes)
-        elif _will_prompt(yes):
-            members = recorded_members(real_env(), paths)
-            if len(members) > 1:  # A sole member queries no node, and may have no address.
-                warnings.check(members)
+
+    # An unresolved peer looks stopped, but a running node never concludes that its cluster is stopped.
+    if not lock_holder(paths.lock):
+        _warn_before_rejoin(call, config, warnings, yes=yes)
     call.confirm(f"Set raft/ and store/ of {root} ({output.size(size)}) aside?", yes)
 
     notes: list[str] = []
@@ -221,6 +221,16 @@ def rejoin(call: Call, data_dir: str | None, yes: bool) -> None:
     lines = [f"set aside as {body['path']} ({output.size(size)}); {next_step}"]
     lines += [f"note  {note}" for note in notes]
     call.show({**body, "bytes": size, "notes": notes}, lambda: "\n".join(lines))
+
+
+def _warn_before_rejoin(call: Call, config: Config, warnings: NameWarnings, *, yes: bool) -> None:
+    """Warn like `warn_before_prompt`, but without a configuration check the recorded members instead."""
+    if call.config is not None:
+        warn_before_prompt(config, warnings, yes)
+    elif _will_prompt(yes):
+        members = recorded_members(real_env(), Paths(config.node.data_dir))
+        if len(members) > 1:  # A sole member queries no node, and may have no address.
+            warnings.check(members)
 
 
 def _is_running(paths: Paths) -> bool:

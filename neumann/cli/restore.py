@@ -126,7 +126,8 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
             check_default_repository(call, repository, options["node"].data_dir)
 
         env = file_env(files)
-        cluster = _query_cluster(call, dry_run) if dry_run or destination.is_restore_test else NO_CLUSTER
+        compares_with_cluster = dry_run or destination.is_restore_test
+        cluster = _query_cluster(call, dry_run=dry_run) if compares_with_cluster else NO_CLUSTER
         with planned_restore(
             env, request, destination, repository, cluster=cluster, dry_run=dry_run, make_latest=make_latest
         ) as plan:
@@ -150,9 +151,10 @@ def wal_replay(call: Call, *, dry_run: bool, yes: bool, make_latest: bool, **opt
 
 def _parse_options(call: Call, *, dry_run: bool, **options: Any) -> tuple[Request, Destination]:
     """Combine the command's options and the configuration into what to restore, and where."""
-    target, timeline = options["target"].parse(options["backup"]), options["target"].timeline
+    target = options["target"].parse(options["backup"])
     needs_node = not dry_run and not options["to"]
-    archive, wal_dir = options["archive"], local(options["archive"].wal_dir)
+    archive = options["archive"]
+    wal_dir = local(archive.wal_dir)
     repo = source_repo(call, archive, options["node"].data_dir)
     config = find_node(call, options["node"], needed=needs_node)
 
@@ -163,7 +165,7 @@ def _parse_options(call: Call, *, dry_run: bool, **options: Any) -> tuple[Reques
         snapshot_dir=local(archive.snapshot_dir),
         include_tail=local(options["include_tail"]),
         data_dir=config.node.data_dir,
-        timeline=timeline,
+        timeline=options["target"].timeline,
         block_bytes=config.store.block_bytes,
         jobs=options["jobs"] or 0,
     )
@@ -253,7 +255,7 @@ def _print_plan(call: Call, summary: PlanSummary) -> None:
     call.note("\n".join([*plan_lines(summary), ""]))
 
 
-def _query_cluster(call: Call, dry_run: bool) -> ClusterView:
+def _query_cluster(call: Call, *, dry_run: bool) -> ClusterView:
     """Query the running cluster, so that the plan can be compared with it.
 
     A proxy that reaches no node counts as a cluster that is down, which must not prevent its restore.

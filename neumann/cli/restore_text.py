@@ -105,7 +105,8 @@ def _discarded_lines(summary: PlanSummary) -> list[str]:
 
 def _period_text(later: LaterWrites) -> str:
     """Describe the timelines and the period of the discarded writes."""
-    timelines, since = " and ".join(map(str, later.timelines)), time_text(later.since_ns, 0)
+    timelines = " and ".join(map(str, later.timelines))
+    since = time_text(later.since_ns, 0)
     if len(later.timelines) > 1:
         writes = f"all other writes of the conflicting timelines {timelines} after {since}"
     elif later.is_other_branch:
@@ -162,14 +163,16 @@ def report_text(call: Call, report: RestoreReport, summary: PlanSummary) -> str:
 
 def _already_restored(report: RestoreReport) -> str:
     """Explain that nothing was changed, because the directory was restored to this point before."""
-    destination, restored_at = report.plan.destination, time_text(report.restored.made_ns, 3)
+    destination = report.plan.destination
+    restored_at = time_text(report.restored.made_ns, 3)
     if not report.has_advanced:
         return (
             f"already restored: {destination.root} is at this point since {restored_at}; nothing was changed"
         )
     return (
-        f"already restored: {destination.root} was restored to this point at {restored_at}, and has since advanced "
-        f"to index {report.end_index:,}; nothing was changed. {how_to_repeat(report.plan)}"
+        f"already restored: {destination.root} was restored to this point at {restored_at}, "
+        f"and has since advanced to index {report.end_index:,}; nothing was changed. "
+        f"{how_to_repeat(report.plan)}"
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
 
 from neumann.config import Config, is_loopback, split_address
 from neumann.env.disk import RealDisk
@@ -11,6 +12,8 @@ from neumann.env.tls import check_fit_for_peers
 from neumann.server.access import load
 
 _TOKEN_BYTES_MIN = 16
+_MOUNTED_SECRET_MODE = 0o440
+"""A mounted secret belongs to root, and is read through its group."""
 
 
 def check_files(config: Config) -> None:
@@ -30,24 +33,47 @@ def check_files(config: Config) -> None:
 
 def insecure_settings(config: Config) -> list[str]:
     """Return a one-line warning for each insecure setting."""
-    own, warnings = config.security, []
-    (host, port), (http_host, http_port) = map(split_address, (config.node.listen, config.node.admin_listen))
-    if own.insecure and own.tls != "require":
-        has_token = own.token_file or own.tokens_file
-        open_ports = [str(port)] if not is_loopback(host) else []
-        open_ports += [str(http_port)] if not is_loopback(http_host) and not has_token else []
-        if open_ports:
-            who = f"any client that reaches port {' or '.join(open_ports)}"
-            text = "can read, write and administer this cluster; docs/guides/security.md closes it"
-            warnings.append(f"insecure = true: {who} {text}")
-    for path in filter(None, (own.token_file, own.tls_key_file, config.backup.encryption_key_file)):
+    return [*_open_port_warnings(config), *_file_mode_warnings(config), *_short_token_warnings(config)]
+
+
+def _open_port_warnings(config: Config) -> Iterator[str]:
+    """Warn if `insecure = true` leaves a port open to other machines without authentication."""
+    security = config.security
+    rpc_host, rpc_port = split_address(config.node.listen)
+    http_host, http_port = split_address(config.node.admin_listen)
+    if not security.insecure or security.tls == "require":
+        return
+
+    has_token = security.token_file or security.tokens_file
+    open_ports = []
+    if not is_loopback(rpc_host):
+        open_ports.append(str(rpc_port))
+    if not is_loopback(http_host) and not has_token:
+        open_ports.append(str(http_port))
+
+    if open_ports:
+        yield (
+            f"insecure = true: any client that reaches port {' or '.join(open_ports)} "
+            "can read, write and administer this cluster; docs/guides/security.md closes it"
+        )
+
+
+def _file_mode_warnings(config: Config) -> Iterator[str]:
+    """Warn of secret files that other users can access."""
+    paths = (config.security.token_file, config.security.tls_key_file, config.backup.encryption_key_file)
+    for path in filter(None, paths):
         with contextlib.suppress(OSError):  # check_files reports that it can't be read
             mode = os.stat(path).st_mode & 0o777
-            if mode & 0o077 and mode != 0o440:  # a mounted secret is root's, and is read through its group
-                warnings.append(f"other users can read {path}: chmod 600 {path}")
-    if own.token_file:
-        with contextlib.suppress(OSError), open(own.token_file, "rb") as file:
-            if len(file.read(_TOKEN_BYTES_MIN + 2).strip()) < _TOKEN_BYTES_MIN:
-                text = "is short, and can be guessed: openssl rand -hex 32 makes a good one"
-                warnings.append(f"the token in {own.token_file} {text}")
-    return warnings
+            if mode & 0o077 and mode != _MOUNTED_SECRET_MODE:
+                yield f"other users can read {path}: chmod 600 {path}"
+
+
+def _short_token_warnings(config: Config) -> Iterator[str]:
+    path = config.security.token_file
+    if not path:
+        return
+
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        token_start = file.read(_TOKEN_BYTES_MIN + 2).strip()
+        if len(token_start) < _TOKEN_BYTES_MIN:
+            yield f"the token in {path} is short, and can be guessed: openssl rand -hex 32 makes a good one"

@@ -17,7 +17,8 @@ class _TextFormatter(logging.Formatter):
     """Formats a record as one line of text, followed by its traceback if it has one."""
 
     def format(self, record: logging.LogRecord) -> str:
-        line = f"{_timestamp(record)} {record.levelname:<7} {record.name}: {output.one_line(record.getMessage())}"
+        message = output.one_line(record.getMessage())
+        line = f"{_timestamp(record)} {record.levelname:<7} {record.name}: {message}"
         if not record.exc_info:
             return line
         return f"{line}\n{output.printable(self.formatException(record.exc_info))}"

@@ -156,7 +156,8 @@ def _backups_text(protection: ProtectionStatus) -> str:
     """Describe the last backup, verification and drill. The first two may concern different backups."""
     taken, verified, drill = protection.last_backup, protection.last_verification, protection.last_drill
     if verified is None or (taken is not None and taken.backup == verified.backup):
-        return f"taken {_step_age_text(taken)}, verified {_step_age_text(verified)}, drill {_step_age_text(drill)}"
+        checks = f"verified {_step_age_text(verified)}, drill {_step_age_text(drill)}"
+        return f"taken {_step_age_text(taken)}, {checks}"
 
     checks = f"verified {_step_age_text(verified)}; drill {_step_age_text(drill)}"
     if taken is None or taken.error:

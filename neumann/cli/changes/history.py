@@ -88,17 +88,14 @@ def history(
         raise BadInput("history takes one --field", remedy="run the command once for each field")
 
     window = Window(**window_fields, field=fields[0] if fields else None)
-    key = None if key is None and key_json is None else key_of(key, key_json)
+    if key is not None or key_json is not None:
+        key = key_of(key, key_json)
     selection = Selection(None if table is None else [table], key=key)
 
     if table is None and not window.writers:
         _print_writers(call, window, limit or LINES_LISTED)
     elif key is None and not call.as_json:
-        summary = window.read(call, selection, partial(summarize, limit=limit))
-        _warn(summary.warnings)
-        names_timeline = bool(window.timeline) or window.until == str(summary.until)
-        has_both_bounds = window.since is not None and window.until is not None
-        output.write(summary_text(summary, names_timeline=names_timeline, has_both_bounds=has_both_bounds))
+        _print_summary(call, window, selection, limit)
     else:
         _print_changes(call, window, selection)
 
@@ -119,6 +116,16 @@ def _print_writers(call: Call, window: Window, limit: int) -> None:
         output.write(list_text(listing, limit))
 
 
+def _print_summary(call: Call, window: Window, selection: Selection, limit: int | None) -> None:
+    summary = window.read(call, selection, partial(summarize, limit=limit))
+    _warn(summary.warnings)
+
+    # The user has chosen a timeline either with --timeline, or with --to INDEX@TIMELINE.
+    names_timeline = bool(window.timeline) or window.until == str(summary.until)
+    has_both_bounds = window.since is not None and window.until is not None
+    output.write(summary_text(summary, names_timeline=names_timeline, has_both_bounds=has_both_bounds))
+
+
 def _print_changes(call: Call, window: Window, selection: Selection) -> None:
     with window.read(call, selection, read_changes) as changes:
         _warn(changes.warnings)
@@ -137,9 +144,8 @@ def _print_changes(call: Call, window: Window, selection: Selection) -> None:
         ]
 
     columns = "index", "time", "change", "writer", "details"
-    output.write(
-        f"{bounds_text(changes)}\n\n{output.table(columns, rows) if rows else 'no change was found'}"
-    )
+    table = output.table(columns, rows) if rows else "no change was found"
+    output.write(f"{bounds_text(changes)}\n\n{table}")
 
 
 def _warn(warnings: Iterable[str]) -> None:

@@ -71,7 +71,8 @@ def summary_text(summary: Summary, *, names_timeline: bool, has_both_bounds: boo
     field = summary.filter.field
     changed_options = [] if field is None else given_options(("--changed",))
 
-    heading, *rows = (_group_table(summary) if field is None else _field_table(summary, field)).split("\n")
+    table = _group_table(summary) if field is None else _field_table(summary, field)
+    heading, *rows = table.split("\n")
     lines = [bounds_text(summary), "", heading]
     for row, group in zip(rows, summary.groups, strict=True):
         lines.append(row)
@@ -83,15 +84,20 @@ def summary_text(summary: Summary, *, names_timeline: bool, has_both_bounds: boo
         advice = "" if has_both_bounds else "; run history with an earlier --from"
         lines.append(f"A line with < begins at the start of this window, and may be older{advice}.")
 
-    # End with the total, and the command for all changes of the selected writers.
-    nonempty = [bucket for bucket in summary.buckets if bucket.counts]
-    since, until = min(bucket.since for bucket in nonempty), max(bucket.until for bucket in nonempty)
-    lines.append(f"Changes in all: {summary.changes:,}, after index {since} and up to index {until}.")
-    if options := writer_options(summary):
-        lines.append(
-            f"    {command_text(['revert', *options, *given_options(('--only', '--changed')), *shared_options])}"
-        )
+    lines += _total_lines(summary, shared_options)
     return "\n".join(lines)
+
+
+def _total_lines(summary: Summary, shared_options: Sequence[str]) -> Iterator[str]:
+    """Yield the total of all changes, and with --writer the command that reverts them all."""
+    nonempty = [bucket for bucket in summary.buckets if bucket.counts]
+    since = min(bucket.since for bucket in nonempty)
+    until = max(bucket.until for bucket in nonempty)
+    yield f"Changes in all: {summary.changes:,}, after index {since} and up to index {until}."
+
+    if options := writer_options(summary):
+        filters = given_options(("--only", "--changed"))
+        yield f"    {command_text(['revert', *options, *filters, *shared_options])}"
 
 
 def _omitted_lines(summary: Summary) -> Iterator[str]:
@@ -165,21 +171,29 @@ def _change_text(group: Group) -> str:
     elif sample and kind == "updated" and not fields:
         text = f"updated, such as row {key_text(sample.key)}: {_example(sample, fields)}"
     else:
-        names = [
-            shell_word(condition_text(field, group.usual[field]) if field in group.usual else field)
-            for field in fields
-        ]
-        text = f"{kind} {_short_list(names)}".rstrip()
-        if group.changes >= _BATCH_ROWS_MIN * group.entries and kind != "restored":
-            text += f" (in {group.entries:,} batches)" if group.entries > 1 else " (in one batch)"
-        if sample and (varying := [field for field in fields if field not in group.usual]):
-            example = _example(sample, varying)
-            if len(fields) == 1:
-                example = example.removeprefix(f"{fields[0]}: ")
-            text += f", such as {example}"
+        text = _fields_text(group, sample)
 
     if group.other_tables and kind != "expired":
         text += f"; also wrote {_short_list(group.other_tables)}"
+    return text
+
+
+def _fields_text(group: Group, sample: RowChange | None) -> str:
+    """List the changed fields with their usual values, and give an example of those that vary."""
+    _, _, kind, fields = group.likeness
+    names = [
+        shell_word(condition_text(field, group.usual[field]) if field in group.usual else field)
+        for field in fields
+    ]
+    text = f"{kind} {_short_list(names)}".rstrip()
+    if group.changes >= _BATCH_ROWS_MIN * group.entries and kind != "restored":
+        text += f" (in {group.entries:,} batches)" if group.entries > 1 else " (in one batch)"
+
+    if sample and (varying := [field for field in fields if field not in group.usual]):
+        example = _example(sample, varying)
+        if len(fields) == 1:
+            example = example.removeprefix(f"{fields[0]}: ")
+        text += f", such as {example}"
     return text
 
 
@@ -189,9 +203,8 @@ def _example(sample: RowChange, fields: Sequence[str]) -> str:
     Each field is shortened on its own, so that a long one, such as a timestamp, hides no other.
     """
     parts = field_changes(sample, fields) if fields else []
-    return _short_list(
-        [shortened(part, _DETAIL_CHARACTERS) for part in sorted(parts, key=len) or [describe(sample)]]
-    )
+    parts = sorted(parts, key=len) or [describe(sample)]
+    return _short_list([shortened(part, _DETAIL_CHARACTERS) for part in parts])
 
 
 def _short_list(names: Sequence[str]) -> str:

@@ -91,17 +91,7 @@ def revert(
     undoes them.
     """
     window = Window(**window_fields)
-    if path is not None and (window.since is not None or window.until is not None or window.timeline):
-        raise BadInput("--input excludes --from, --to and --timeline", remedy="give the file or the bounds")
-    if path is not None and window.is_filtered:
-        raise BadInput(
-            "--input excludes --writer, --changed, --where and --only",
-            remedy="delete the other lines from the file",
-        )
-    if path is None and window.since is None and not window.writers:
-        raise BadInput(
-            "no changes are selected", remedy='give --writer NAME, --from "15 minutes ago", or --input FILE'
-        )
+    _check_selection(window, path)
     if call.admin is None and call.config is None and call.node_dir is None:
         call = replace(call, admin=call.node.url)  # The node on the default port must upload its log too.
     exit_with_error_on_sigterm()
@@ -112,10 +102,10 @@ def revert(
         work = Revert(
             store.transport,
             lambda start: finish(start()),
-            skip_conflicts,
-            fields or None,
-            by_value,
-            merge or window.implies_merge,
+            skip_conflicts=skip_conflicts,
+            fields=fields or None,
+            by_value=by_value,
+            merge=merge or window.implies_merge,
             listed_max=0 if confirm else limit,
         )
         run = RevertRun(call, work, limit, is_stopped=is_stopped)
@@ -123,7 +113,8 @@ def revert(
         changes: Iterable[RowChange]
         if path is None:
             window = window._replace(is_stopped=is_stopped)
-            changes = run.source = stack.enter_context(window.changes(call, tables, prefix, fields))
+            changes = stack.enter_context(window.changes(call, tables, prefix, fields))
+            run.source = changes
             if not call.as_json:
                 output.write(bounds_text(changes))
         else:
@@ -139,6 +130,21 @@ def revert(
             run.write(settings.absolute(undo_file or f"revert-{stamp}.jsonl"))
         else:
             run.preview()
+
+
+def _check_selection(window: Window, path: str | None) -> None:
+    """Raise BadInput unless the changes come either from the file at `path` or from the window."""
+    if path is not None and (window.since is not None or window.until is not None or window.timeline):
+        raise BadInput("--input excludes --from, --to and --timeline", remedy="give the file or the bounds")
+    if path is not None and window.is_filtered:
+        raise BadInput(
+            "--input excludes --writer, --changed, --where and --only",
+            remedy="delete the other lines from the file",
+        )
+    if path is None and window.since is None and not window.writers:
+        raise BadInput(
+            "no changes are selected", remedy='give --writer NAME, --from "15 minutes ago", or --input FILE'
+        )
 
 
 def _selected(changes: Iterable[RowChange], tables: tuple[str, ...], prefix: str) -> Iterator[RowChange]:

@@ -75,9 +75,8 @@ class RevertRun:
         command = this_command(**self._bounds, limit=None, confirm=True)
 
         listed = [self._listed_row(step, decision) for step, decision in report.listed]
-        rows = rows_text(
-            listed, report.actions.total(), report.tables, list(dict.fromkeys(OUTCOMES.values()))
-        )
+        outcomes = list(dict.fromkeys(OUTCOMES.values()))
+        rows = rows_text(listed, report.actions.total(), report.tables, outcomes)
         fields = self._revert.planned_by_field()
         lines = ["", rows, "", *self._field_lines(fields), *self._conflict_lines(), *self._warnings()]
         if self.source is None and report.planned:
@@ -128,11 +127,15 @@ class RevertRun:
         """
         if isinstance(error, ConditionFailed):
             command = this_command(**self._bounds, undo_file=None, skip_conflicts=True)
-            causes = ("a preview lists the conflicts", self._by_value_hint())
-            remedy = "; ".join(filter(None, (*causes, f"to revert only the other rows, run {command}")))
+            advice = [
+                "a preview lists the conflicts",
+                self._by_value_hint(),
+                f"to revert only the other rows, run {command}",
+            ]
         else:
             command = this_command(**self._bounds, undo_file=None)
-            remedy = "; ".join(filter(None, (error.remedy, f"to continue, run {command}")))
+            advice = [error.remedy, f"to continue, run {command}"]
+        remedy = "; ".join(filter(None, advice))
 
         detail = {**error.detail, "reverted": self._report.reverted, "command": command}
         if not journal.is_empty:
@@ -228,7 +231,8 @@ class RevertRun:
         )
 
     def _show(self, fields: dict[str, object], lines: list[str]) -> None:
-        self._call.show(fields | self._report_json() if self._call.as_json else {}, lambda: "\n".join(lines))
+        body = (fields | self._report_json()) if self._call.as_json else {}
+        self._call.show(body, lambda: "\n".join(lines))
 
     def _report_json(self) -> dict[str, object]:
         report = self._report

@@ -83,16 +83,16 @@ def typical(changes: Sequence[RowChange], names: Collection[str] = ()) -> RowCha
 
     `pattern_of` classifies an update by its differences. `names` limits the top-level fields that count.
     """
-    patterns = [
-        pattern_of(
-            differences(change.before.value, change.after.value, names),
-            change.before_expires_ns != change.after_expires_ns,
-        )
-        if change.before and change.after
-        else ""
-        for change in changes
-    ]
+    patterns = [_pattern(change, names) for change in changes]
     return changes[patterns.index(statistics.mode(patterns))]
+
+
+def _pattern(change: RowChange, names: Collection[str]) -> str:
+    """Return the pattern of an update, or "" for an insert or a delete."""
+    if not (change.before and change.after):
+        return ""
+    expiry_changed = change.before_expires_ns != change.after_expires_ns
+    return pattern_of(differences(change.before.value, change.after.value, names), expiry_changed)
 
 
 def _value_and_expiry(row: Row | None, expires_ns: int | None) -> str:

@@ -40,9 +40,9 @@ def _inspection_text(kind: str, fields: Fields, items: list[Fields]) -> str:
     """Return the kind of file, its fields in aligned columns, and one line for each item."""
     width = max(map(len, fields))
     lines = [kind, *(f"  {name:<{width}}  {_value(value)}" for name, value in fields.items())]
-    return "\n".join(
-        lines + ["  ".join(f"{name} {_value(value)}" for name, value in i.items()) for i in items]
-    )
+    for item in items:
+        lines.append("  ".join(f"{name} {_value(value)}" for name, value in item.items()))
+    return "\n".join(lines)
 
 
 def _value(value: object) -> str:

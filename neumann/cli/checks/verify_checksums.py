@@ -131,7 +131,7 @@ def _verify_directory(call: Call, root: str, content: bool, reference: Reference
         "content": _state_json(report.state),
         "damage": [corruption._asdict() for corruption in report.corruption],
     }
-    _show_result(call, body, _directory_text(report, holder_pid), bool(report.corruption))
+    _show_result(call, body, _directory_text(report, holder_pid), is_corrupt=bool(report.corruption))
     if reference is not None:
         check_directory(RealDisk(), root, report.state, reference)
         call.note(f"matches {reference.where}")
@@ -171,7 +171,7 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
         report = check(call, repository, CHECKSUMS._replace(every_backup=content))
     assert report.log is not None
 
-    ranges, snapshots = report.log.check.ranges, []
+    ranges = report.log.check.ranges
     log = {
         "files": report.log.check.files_read,
         "entries": sum(log_range.entries for log_range in ranges),
@@ -179,9 +179,11 @@ def _verify_repository(call: Call, repo: str, content: bool) -> None:
     }
     lines = [f"log       {log['files']} files, {output.size(log['bytes'])}, every byte"]
 
+    snapshots = []
     for backup in report.intact_backups():
         assert backup.manifest is not None
-        summary, rows = summarize(backup.manifest, backup.published.bytes), report.contents.get(backup.id)
+        summary = summarize(backup.manifest, backup.published.bytes)
+        rows = report.contents.get(backup.id)
         state = State(summary.id, summary.index, rows, frozenset()) if rows is not None else None
         snapshots.append({**_snapshot_json(summary), "content": _state_json(state)})
         lines += [_snapshot_line(summary), *_state_lines(state)]
@@ -218,16 +220,7 @@ def _snapshot_line(summary: Summary) -> str:
 
 
 def _verify_node(call: Call, content: bool, reference: Reference | None) -> None:
-    """Let the node read its files, and wait until it has read them all."""
-    status = initial = cast("ScrubReply", call.node.post("/admin/verify", {}).body)
-    with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
-        while status["running"]:
-            time.sleep(_POLL_S)
-            status = cast("ScrubReply", call.node.get("/admin/verify").body)
-            if advance is not None:
-                advance(status["bytes"], status["expected_bytes"])
-    if status["begun"] != initial["begun"]:
-        raise Unavailable("the node restarted the check before it finished", remedy="run it again")
+    status = _run_scrub(call)
 
     state = None
     if content:
@@ -237,13 +230,28 @@ def _verify_node(call: Call, content: bool, reference: Reference | None) -> None
 
     body = {**status, "content": _state_json(state)}
     is_corrupt = bool(status["damaged"] or status["unrepaired"])
-    _show_result(call, body, _node_text(call.node.url, status, state), is_corrupt)
+    _show_result(call, body, _node_text(call.node.url, status, state), is_corrupt=is_corrupt)
     if reference is not None:
         if state is not None and reference.content:
             check_content(reference, state, call.node.url)
         else:
             check_layout(reference, _layouts_at(call, reference.id), call.node.url)
         call.note(f"matches {reference.where}")
+
+
+def _run_scrub(call: Call) -> ScrubReply:
+    """Let the node read its files, and wait until it has read them all."""
+    status = initial = cast("ScrubReply", call.node.post("/admin/verify", {}).body)
+    with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
+        while status["running"]:
+            time.sleep(_POLL_S)
+            status = cast("ScrubReply", call.node.get("/admin/verify").body)
+            if advance is not None:
+                advance(status["bytes"], status["expected_bytes"])
+
+    if status["begun"] != initial["begun"]:
+        raise Unavailable("the node restarted the check before it finished", remedy="run it again")
+    return status
 
 
 def _layouts_at(call: Call, wanted: str) -> dict[str, bytes]:
@@ -275,7 +283,7 @@ def _node_text(url: str, status: ScrubReply, state: State | None) -> str:
 # --- the result -----------------------------------------------------------------------------------
 
 
-def _show_result(call: Call, body: Mapping[str, object], text: str, is_corrupt: bool) -> None:
+def _show_result(call: Call, body: Mapping[str, object], text: str, *, is_corrupt: bool) -> None:
     """Print the result, and exit with the code of `Corrupt` if the check found corruption."""
     call.show(body, lambda: text)
     if is_corrupt:

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _PAGE_ROWS = 1000
 
 
-def _condition_headers(if_absent: bool, if_revision: int | None) -> dict[str, str]:
+def _condition_headers(*, if_absent: bool, if_revision: int | None) -> dict[str, str]:
     """Return the HTTP headers for --if-absent or --if-revision."""
     if if_absent and if_revision is not None:
         raise BadInput("--if-absent and --if-revision are mutually exclusive", remedy="give one")
@@ -146,30 +146,42 @@ def put(
         value = key
         key = None
     key = key_of(key, key_json)
-    from_input = value is None or value == "-"
+
     if value is None and sys.stdin.isatty():
         call.note(
             f"reading the JSON value of key {key!r} in table {table!r} from the terminal; end it with Ctrl-D"
         )
-    most = HTTP_BODY_BYTES_MAX
-    # It may be UTF-16 from Windows.
-    body = sys.stdin.buffer.read(most + 1) if from_input else os.fsencode(value or "")
-    if len(body) > most:
-        raise TooLarge(f"a value of more than {most} bytes", remedy=f"split the value: {VALUE_LIMIT_TEXT}")
-    try:
-        values.parse(body)
-    except BadInput as error:
-        text = body.decode(errors="replace")
-        raise BadInput(f"{text!r:.60}: {error}", remedy="text needs quotes: '\"Berlin\"'") from error
+    body = _read_value(value)
+
     reply = call.node.request(
         "PUT",
         path_of(table, key),
         params={} if expires_in is None else {"expires_in": expires_in},
         body=body,
-        headers=_condition_headers(if_absent, if_revision),
+        headers=_condition_headers(if_absent=if_absent, if_revision=if_revision),
     )
     written = cast("WriteReply", reply.body)
     call.show(written, lambda: f"revision {written['revision']}")
+
+
+def _read_value(argument: str | None) -> bytes:
+    """Return the JSON for put, from its argument or standard input, after checking its size and syntax."""
+    if argument is None or argument == "-":
+        # Read bytes, because the input may be UTF-16 from Windows.
+        body = sys.stdin.buffer.read(HTTP_BODY_BYTES_MAX + 1)
+    else:
+        body = os.fsencode(argument)
+
+    if len(body) > HTTP_BODY_BYTES_MAX:
+        raise TooLarge(
+            f"a value of more than {HTTP_BODY_BYTES_MAX} bytes", remedy=f"split the value: {VALUE_LIMIT_TEXT}"
+        )
+    try:
+        values.parse(body)
+    except BadInput as error:
+        text = body.decode(errors="replace")
+        raise BadInput(f"{text!r:.60}: {error}", remedy="text needs quotes: '\"Berlin\"'") from error
+    return body
 
 
 @subcommand("delete")
@@ -182,7 +194,7 @@ def delete(call: Call, table: str, key: str | None, key_json: str | None, if_rev
     reply = call.node.request(
         "DELETE",
         path_of(table, key_of(key, key_json)),
-        headers=_condition_headers(False, if_revision),
+        headers=_condition_headers(if_absent=False, if_revision=if_revision),
     )
     written = cast("WriteReply", reply.body)
     call.show(written, lambda: f"revision {written['revision']}")
@@ -197,9 +209,10 @@ def delete_all(call: Call, table: str, prefix: str, yes: bool) -> None:
 
     Rows are deleted in batches. Rows written concurrently may remain.
     """
-    selection = f"{output.one_line(table)}" + (
-        f" with the prefix {output.one_line(prefix)}" if prefix else ""
-    )
+    selection = output.one_line(table)
+    if prefix:
+        selection += f" with the prefix {output.one_line(prefix)}"
+
     rows = NodeRows(call, "delete-all")
     total = sum(map(len, rows.pages(table, prefix)))
     if total:
@@ -238,7 +251,10 @@ def tables(call: Call, stale: bool) -> None:
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Exit after N changes.")
 def watch(call: Call, table: str, prefix: str, since: int | None, limit: int | None) -> None:
     """Print each put and delete in a table as it happens, one JSON object per line, until interrupted."""
-    params: dict[str, object] = {"watch": True, "prefix": prefix} | ({"since": since} if since else {})
+    params: dict[str, object] = {"watch": True, "prefix": prefix}
+    if since:
+        params["since"] = since
+
     events = call.node.events(path_of(table), params)
     for kind, data in islice(events, limit):
         output.write(json.dumps({"op": kind} | data, ensure_ascii=False))
@@ -286,7 +302,8 @@ def scan(
         if page["cursor"] is None:
             return
         params["cursor"] = page["cursor"]
-        remaining = None if remaining is None else remaining - len(page["rows"])
+        if remaining is not None:
+            remaining -= len(page["rows"])
 
 
 def _row_text(call: Call, row: RowJson) -> str:

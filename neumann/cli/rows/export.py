@@ -147,6 +147,9 @@ def _open_source(
     call: Call, *, data_dir: str | None, snapshot: str | None, archive: ArchiveOptions, target: TargetOptions
 ) -> Source:
     """Return the running node, unless the options name files or a point in the archive."""
-    if (data_dir is None or call.node_dir) and snapshot is None and not (archive.is_given or target.is_given):
+    # `node_dir` is set if --data-dir holds the socket of a shared store, whose node then reads the rows.
+    reads_directory = data_dir is not None and not call.node_dir
+    reads_files = reads_directory or snapshot is not None or archive.is_given or target.is_given
+    if not reads_files:
         return NodeRows(call)
     return open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot).source()

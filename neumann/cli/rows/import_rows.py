@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import sys
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import click
@@ -67,18 +68,8 @@ def import_(
             remedy="for a composite key, add a column that joins these fields, and name that one",
         )
 
-    def notify(notice: Notice) -> None:
-        level, line, message = notice
-        if level == "note":
-            call.note(f"{path}, line {line}: {output.one_line(message)}")
-        elif call.as_json:
-            output.remark(json.dumps({"file": path, "line": line, level: message}, ensure_ascii=False))
-        else:
-            output.remark(f"{path}, line {line}: {'warning: ' if level == 'warning' else ''}{message}")
-
-    importer = Import(
-        None if dry_run else NodeRows(call, "import"), notify, overwrite=overwrite, batch_rows=batch
-    )
+    destination = None if dry_run else NodeRows(call, "import")
+    importer = Import(destination, partial(_print_notice, call, path), overwrite=overwrite, batch_rows=batch)
     with (
         nullcontext(sys.stdin.buffer) if path == "-" else open(settings.absolute(path), "rb") as file,
         output.progress("importing", quiet=call.quiet, in_bytes=True) as advance,
@@ -105,13 +96,22 @@ def import_(
         )
 
 
+def _print_notice(call: Call, path: str, notice: Notice) -> None:
+    """Print a note, a warning or an error about one line of the file."""
+    level, line, message = notice
+    if level == "note":
+        call.note(f"{path}, line {line}: {output.one_line(message)}")
+    elif call.as_json:
+        output.remark(json.dumps({"file": path, "line": line, level: message}, ensure_ascii=False))
+    else:
+        output.remark(f"{path}, line {line}: {'warning: ' if level == 'warning' else ''}{message}")
+
+
 def _summary(counts: Counts, dry_run: bool) -> str:
     duplicates = f" ({row_count(counts.duplicates)} with a duplicate key)" if counts.duplicates else ""
     if dry_run:
         importable = f"{row_count(counts.written)} can be imported{duplicates}"
         return f"{importable}, {counts.refused:,} not; nothing was written"
-    return (
-        f"{row_count(counts.written)} written"
-        + (f", {counts.kept:,} already there" if counts.kept else "")
-        + duplicates
-    )
+
+    kept = f", {counts.kept:,} already there" if counts.kept else ""
+    return f"{row_count(counts.written)} written{kept}{duplicates}"

@@ -49,7 +49,10 @@ def query(
     a map is in the column value. A field named key, revision or time is the column _key, _revision or _time.
     For example: neumann-admin query "SELECT COUNT(*) FROM cities"
     """
-    if (data_dir is None or call.node_dir) and snapshot is None and not (archive.is_given or target.is_given):
+    # `node_dir` is set if --data-dir holds the socket of a shared store, whose node then reads the rows.
+    reads_directory = data_dir is not None and not call.node_dir
+    reads_files = reads_directory or snapshot is not None or archive.is_given or target.is_given
+    if not reads_files:
         request = {"sql": sql, "stale": stale, "rows_max": rows_max}
         body = cast("QueryReply", call.node.post("/query", request).body)
     else:
@@ -61,8 +64,9 @@ def query(
             body["warnings"] = warnings
 
     call.show(body, lambda: _table(body))
-    for warning in () if call.as_json else body.get("warnings", ()):
-        output.remark(f"warning: {output.one_line(warning)}")
+    if not call.as_json:
+        for warning in body.get("warnings", ()):
+            output.remark(f"warning: {output.one_line(warning)}")
     call.note(f"{row_count(len(body['rows']))} at index {body['index']}")
 
 
