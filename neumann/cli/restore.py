@@ -2,8 +2,8 @@
 
 The options become a `Request` (what to read) and a `Destination` (where to write), from which backup/restore/
 builds a plan. A dry run prints the plan and predicts its outcome. A real run prints the plan, asks for
-confirmation, queries the peers, and restores. After a restore test (--to or
---as-new-cluster), the result is also compared with the running cluster.
+confirmation, queries the peers, and restores. After a restore test (--to or --as-new-cluster), the result is
+also compared with the running cluster.
 
 A roster lists the other nodes that a restore must query (backup/restore/roster.py). The output is built in
 restore_summary.py (JSON) and restore_text.py.

@@ -1,8 +1,8 @@
 """The status and cluster-status commands, which print the leader's verdict: SAFE, DEGRADED or DOWN.
 
 Both request /admin/status, and with --wait poll it until the cluster reaches a goal. If the cluster uses an
-archive_command, they also check the repository themselves, which may turn SAFE into DEGRADED.
-status_text.py renders the result.
+archive_command and [backup] repo is set, they also check that repository themselves, which may turn SAFE into
+DEGRADED. status_text.py renders the result.
 """
 
 from __future__ import annotations

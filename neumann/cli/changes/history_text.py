@@ -4,7 +4,7 @@ A summary (offline/changes/summary.py) consists of groups. A group is the change
 share a `likeness`: the writer, the table, the kind of change and the changed fields. It keeps some of them as
 `samples`, and `usual` maps a field to the new value that most samples have.
 
-Each group becomes one row of a table, followed by the revert command that previews its undo.
+Each group becomes one row of a table, followed by the revert command that previews its undo, if there is one.
 """
 
 from __future__ import annotations

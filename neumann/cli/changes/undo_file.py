@@ -42,7 +42,7 @@ class UndoFile:
         self._journal.commit(committed_line(line, index) for line in self._pending)
 
     def abort(self) -> None:
-        """Discard the pending batch, which the store has refused."""
+        """Discard the pending batch, which is known not to have been applied."""
         self._journal.abort()
 
 

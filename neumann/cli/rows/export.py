@@ -33,19 +33,8 @@ from neumann.progress import no_progress
 
 _JSON_LINES_EXTENSIONS = (".jsonl", ".ndjson")
 _FORMAT_EXTENSIONS = (
-    *(
-        *_JSON_LINES_EXTENSIONS,
-        ".csv",
-        ".json",
-        ".tsv",
-        ".xml",
-        ".yaml",
-        ".yml",
-        ".html",
-        ".xls",
-        ".xlsx",
-        ".ods",
-    ),
+    *_JSON_LINES_EXTENSIONS,
+    *(".csv", ".json", ".tsv", ".xml", ".yaml", ".yml", ".html", ".xls", ".xlsx", ".ods"),
     *(".parquet", ".arrow", ".feather", ".avro", ".sql", ".sqlite", ".sqlite3", ".db"),
     *(".gz", ".bz2", ".xz", ".zst", ".lz4", ".zip", ".tar", ".tgz"),
 )
