@@ -101,7 +101,7 @@ def open_backends(profile: str = "") -> contextlib.closing[Backends]:
     return contextlib.closing(Backends(RealDisk(), profile=profile))
 
 
-def local(path: str | None) -> str:
+def checked_location(path: str | None) -> str:
     """Resolve a location to read from, like `resolve_location`, and check it if it is a local directory.
 
     Its content is untrusted, so this raises RefusedByState if a link in it leads out of it.
@@ -117,7 +117,7 @@ def local(path: str | None) -> str:
 _ARCHIVE_ENTRIES = re.compile(
     r"wal|snapshots|tables|records|raft|store|encrypted|latest|manifest|\d+-\d+|.+\.(wal|part|history|table|manifest)"
 )
-"""The directory entries whose links `local` checks. An operator may keep other things beside them."""
+"""The directory entries whose links are checked. An operator may keep other things beside them."""
 
 
 def resolve_location(path: str | None) -> str:
@@ -175,7 +175,7 @@ def configured_repo(call: Call, archive: ArchiveOptions) -> str:
     That is --repo, or the default of `Call.backup` if neither --repo nor --wal-dir is given.
     """
     if archive.repo or archive.wal_dir:
-        return local(archive.repo)
+        return checked_location(archive.repo)
     # The default repository is the operator's own and may be built with links, so they are not checked.
     return resolve_location(call.backup.repo)
 
@@ -209,7 +209,12 @@ def find_source(call: Call, files: Backends, archive: ArchiveOptions) -> Source:
     repo = source_repo(call, archive, call.node_dir)
     if repo:
         files.repository(repo, call.key_file)  # From now on, `files` uses the key for paths in `repo`.
-    return source(files, repo=repo, wal_dir=local(archive.wal_dir), snapshot_dir=local(archive.snapshot_dir))
+    return source(
+        files,
+        repo=repo,
+        wal_dir=checked_location(archive.wal_dir),
+        snapshot_dir=checked_location(archive.snapshot_dir),
+    )
 
 
 def repo_option(function: Any) -> Any:

@@ -36,9 +36,9 @@ from neumann.cli.options import (
     archive_options,
     changing,
     check_default_repository,
+    checked_location,
     find_node,
     if_log_end_option,
-    local,
     node_options,
     open_archive,
     query_cluster,
@@ -154,7 +154,7 @@ def _parse_options(call: Call, *, dry_run: bool, **options: Any) -> tuple[Reques
     target = options["target"].parse(options["backup"])
     needs_node = not dry_run and not options["to"]
     archive = options["archive"]
-    wal_dir = local(archive.wal_dir)
+    wal_dir = checked_location(archive.wal_dir)
     repo = source_repo(call, archive, options["node"].data_dir)
     config = find_node(call, options["node"], needed=needs_node)
 
@@ -162,8 +162,8 @@ def _parse_options(call: Call, *, dry_run: bool, **options: Any) -> tuple[Reques
         target,
         repo=repo,
         wal_dir=wal_dir,
-        snapshot_dir=local(archive.snapshot_dir),
-        include_tail=local(options["include_tail"]),
+        snapshot_dir=checked_location(archive.snapshot_dir),
+        include_tail=checked_location(options["include_tail"]),
         data_dir=config.node.data_dir,
         timeline=options["target"].timeline,
         block_bytes=config.store.block_bytes,

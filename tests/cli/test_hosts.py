@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.cli.options import local
+from neumann.cli.options import checked_location
 from tests.support.cli import NEUMANN, Server, run_admin
 from tests.support.polling import wait_until
 from tests.support.process import StartFailed
@@ -88,7 +88,7 @@ def test_a_path_may_begin_with_the_home_directory(tmp_path: Path, monkeypatch: p
     assert run_admin((*words, "--data-dir=~/data"), {}, monkeypatch).code == 0
     assert (tmp_path / "data" / "raft").is_dir()
     assert run_admin((*words, "--data-dir=~nobody-at-all/data"), {}, monkeypatch).code == 2
-    assert local("backup:~/wal") == "backup:wal"
+    assert checked_location("backup:~/wal") == "backup:wal"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])

@@ -25,7 +25,7 @@ from neumann.backup.retention import limits
 from neumann.backup.retention.limits import Limit
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import local, open_repository, repo_option, running_timeline
+from neumann.cli.options import checked_location, open_repository, repo_option, running_timeline
 from neumann.config.keys import Config
 from neumann.errors import BadInput
 from neumann.format import names
@@ -233,7 +233,7 @@ def backup_copy(
     with (
         open_repository(call, repo) as source,
         open_repository(
-            target_call, local(target), may_be_new=True, profile=target_profile or ""
+            target_call, checked_location(target), may_be_new=True, profile=target_profile or ""
         ) as destination,
         output.progress("copying", quiet=call.quiet) as advance,
     ):

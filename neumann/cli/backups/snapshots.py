@@ -11,7 +11,7 @@ from neumann.backup.archive import sources
 from neumann.backup.files.repository import without_deleted
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import local, open_backends
+from neumann.cli.options import checked_location, open_backends
 from neumann.storage.snapshot import listing
 from neumann.storage.snapshot.publish import list_published
 
@@ -49,7 +49,7 @@ def snapshot_list(call: Call, directory: str | None) -> None:
         snapshots = cast("SnapshotListReply", call.node.get("/admin/snapshots").body)["snapshots"]
     else:
         with open_backends() as files:
-            path = sources.directory(files, local(directory), "--dir")
+            path = sources.directory(files, checked_location(directory), "--dir")
             published = without_deleted(files, path, list_published(files, path))
             snapshots = [listing.summary(copy) for copy in published]
     call.show({"snapshots": snapshots}, lambda: _list_text(snapshots))

@@ -23,7 +23,7 @@ from neumann.cli import output, settings
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, key_option, subcommand
 from neumann.cli.options import (
-    local,
+    checked_location,
     open_backends,
     open_repository,
 )
@@ -98,7 +98,7 @@ def verify_checksums(
     content = content or (reference is not None and bool(reference.content))
 
     if snapshot_dir is not None:
-        _verify_snapshot(call, local(snapshot_dir), content, reference)
+        _verify_snapshot(call, checked_location(snapshot_dir), content, reference)
     elif repo is not None:
         if reference is not None:
             raise BadInput("--against compares one state", remedy="--snapshot names one of the repository's")
@@ -167,7 +167,7 @@ def _verify_snapshot(call: Call, path: str, content: bool, reference: Reference 
 
 
 def _verify_repository(call: Call, repo: str, content: bool) -> None:
-    with open_repository(call, local(repo)) as repository:
+    with open_repository(call, checked_location(repo)) as repository:
         report = check(call, repository, CHECKSUMS._replace(every_backup=content))
     assert report.log is not None
 
