@@ -12,8 +12,29 @@ How `neumann-admin` runs a command, in this order:
     parsing.py           parses the command's arguments
     call.py              passes the options that all commands share, as a `Call`
 
+The commands, which parse and print, and leave most logic to the library:
+    status.py            status and cluster-status
+    cluster.py           members and configuration
+    credentials.py       cert-create and token-create
+    rows/                reading and writing rows
+    jobs.py              job queues
+    compact.py           reclaiming disk space
+    changes/             history, diff and revert
+    backups/             snapshots and backup repositories
+    archive.py           wal-list, wal-verify and wal-search
+    archiving.py         archive-flush, archive-check and archive-stop
+    push.py              wal-push
+    receive.py           wal-receive
+    restore.py           restoring a backup or a point in time
+    recovery.py          init-cluster and rejoin
+    aside.py             state that was set aside
+    checks/              verify-checksums and inspect
+
 What commands work on:
-    options.py           --repo, --data-dir and recovery targets
+    options.py           declares --repo, --data-dir and recovery targets
+    locations.py         resolves locations, and opens a repository or an archive
+    data_directory.py    finds a node's data directory, and guards changes to it
+    running_cluster.py   queries the running cluster for its timeline and archive
     store_repository.py  the repository of a stopped store in --data-dir
     row_keys.py          --key-json, and how tuple keys are shown
     http_client.py       the client of a node's HTTP port
@@ -25,6 +46,9 @@ What commands print:
     output.py            tables, numbers and progress bars
     option_groups.py     the order and the headings of the options in a command's help
     command_line.py      commands for the user to paste
+    status_text.py       the text of status and cluster-status
+    restore_summary.py   the plan and the result of a restore, and their JSON
+    restore_text.py      the same as text
     next_steps.py        the steps that follow a restore
     peer_names.py        warnings about peers whose names do not resolve
 
@@ -34,8 +58,6 @@ Configuration and process:
     addresses.py         checks the addresses of [node]
     termination.py       SIGTERM and SIGHUP
     extras.py            the message for a package that is not installed
-
-The other modules hold commands. They parse and print, and leave most logic to the library.
 """
 
 import sys

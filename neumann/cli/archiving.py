@@ -28,13 +28,8 @@ from neumann.cli import output
 from neumann.cli.archive import open_catalog
 from neumann.cli.call import Call, subcommand
 from neumann.cli.http_client import describe_cluster
-from neumann.cli.options import (
-    ArchiveOptions,
-    archive_options,
-    configured_repo,
-    find_source,
-    open_backends,
-)
+from neumann.cli.locations import configured_repo, find_source, open_backends
+from neumann.cli.options import ArchiveOptions, archive_options
 from neumann.env import Files
 from neumann.errors import ArchiveGap, NotFound
 from neumann.format import backup_setup, names

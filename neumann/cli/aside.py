@@ -12,7 +12,8 @@ from neumann.backup.data_directory import swap
 from neumann.backup.restore.init_cluster import left_by
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import NodeOptions, changing, find_node
+from neumann.cli.data_directory import changing, find_node
+from neumann.cli.options import NodeOptions
 from neumann.cli.peer_names import NameWarnings
 from neumann.cli.recovery import begin, report_lines, warn_before_prompt, with_recorded_tls
 from neumann.env.clock import RealClock

@@ -12,16 +12,10 @@ from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned
 from neumann.cli import output, settings
 from neumann.cli.call import Call
-from neumann.cli.options import (
-    ArchiveOptions,
-    NodeOptions,
-    TargetOptions,
-    checked_location,
-    find_node,
-    open_archive,
-    running_timeline,
-    source_repo,
-)
+from neumann.cli.data_directory import find_node
+from neumann.cli.locations import checked_location, open_archive, source_repo
+from neumann.cli.options import ArchiveOptions, NodeOptions, TargetOptions
+from neumann.cli.running_cluster import running_timeline
 from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput

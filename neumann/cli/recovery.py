@@ -23,8 +23,9 @@ from neumann.backup.restore import init_cluster as engine
 from neumann.backup.restore.roster import Roster
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
+from neumann.cli.data_directory import changing, find_node
 from neumann.cli.next_steps import steps_to_start
-from neumann.cli.options import NodeOptions, changing, find_node, if_log_end_option, node_options
+from neumann.cli.options import NodeOptions, if_log_end_option, node_options
 from neumann.cli.peer_names import NameWarnings
 from neumann.config import Config
 from neumann.embedded import tls_note

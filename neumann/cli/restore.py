@@ -30,25 +30,20 @@ from neumann.backup.restore.preview import Forecast, forecast_restore
 from neumann.backup.restore.roster import Roster, roster_of_restore
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.next_steps import restore_command, steps_after_preview
-from neumann.cli.options import (
-    NodeOptions,
-    archive_options,
-    changing,
+from neumann.cli.data_directory import changing, find_node
+from neumann.cli.locations import (
     check_default_repository,
     checked_location,
-    find_node,
-    if_log_end_option,
-    node_options,
     open_archive,
-    query_cluster,
     resolve_location,
     source_repo,
-    target_options,
 )
+from neumann.cli.next_steps import restore_command, steps_after_preview
+from neumann.cli.options import NodeOptions, archive_options, if_log_end_option, node_options, target_options
 from neumann.cli.peer_names import NameWarnings
 from neumann.cli.restore_summary import PlanSummary, plan_json, report_json, summarize
 from neumann.cli.restore_text import how_to_repeat, plan_lines, report_text
+from neumann.cli.running_cluster import query_cluster
 from neumann.env import Env
 from neumann.env.owner import give_to_owner
 from neumann.errors import ConfigError, NeumannError

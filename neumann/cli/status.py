@@ -181,7 +181,8 @@ def _read_repo(call: Call, report: StatusView) -> _RepositoryCheck:
     """Find the repository's restorable windows, and check that it has the log reported as archived."""
     from neumann.backup.restorable.coverage import archived_in, recoverable
     from neumann.backup.restorable.summary import window_json
-    from neumann.cli.options import ArchiveOptions, find_source, open_backends
+    from neumann.cli.locations import find_source, open_backends
+    from neumann.cli.options import ArchiveOptions
 
     try:
         with open_backends() as files:

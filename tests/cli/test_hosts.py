@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.cli.options import checked_location
+from neumann.cli.locations import checked_location
 from tests.support.cli import NEUMANN, Server, run_admin
 from tests.support.polling import wait_until
 from tests.support.process import StartFailed

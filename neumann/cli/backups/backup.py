@@ -15,7 +15,8 @@ from neumann.backup.take import BackupResult, take_backup
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.http_client import Endpoint
-from neumann.cli.options import open_repository, repo_option
+from neumann.cli.locations import open_repository
+from neumann.cli.options import repo_option
 from neumann.env import priority
 from neumann.env.clock import RealClock
 from neumann.format.counts import row_count

@@ -8,7 +8,8 @@ from neumann.backends.keys import create_key_file
 from neumann.backup.files.repository import COPY
 from neumann.cli import settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import open_repository, repo_option
+from neumann.cli.locations import open_repository
+from neumann.cli.options import repo_option
 from neumann.errors import WrongKey
 from neumann.remedy import admin_command
 

@@ -21,7 +21,8 @@ from neumann.cli.backups.retention import configured_limits, expiry_lines
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, subcommand
 from neumann.cli.command_line import STORE_OPTIONS, given_options
-from neumann.cli.options import open_repository, repo_option
+from neumann.cli.locations import open_repository
+from neumann.cli.options import repo_option
 from neumann.format.history import History
 from neumann.format.times import NS_PER_S, time_text
 from neumann.remedy import admin_command

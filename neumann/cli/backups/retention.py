@@ -25,7 +25,9 @@ from neumann.backup.retention import limits
 from neumann.backup.retention.limits import Limit
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import checked_location, open_repository, repo_option, running_timeline
+from neumann.cli.locations import checked_location, open_repository
+from neumann.cli.options import repo_option
+from neumann.cli.running_cluster import running_timeline
 from neumann.config.keys import Config
 from neumann.errors import BadInput
 from neumann.format import names

@@ -11,7 +11,7 @@ from neumann.backup.archive import sources
 from neumann.backup.files.repository import without_deleted
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.options import checked_location, open_backends
+from neumann.cli.locations import checked_location, open_backends
 from neumann.storage.snapshot import listing
 from neumann.storage.snapshot.publish import list_published
 

@@ -23,8 +23,10 @@ from neumann.cli.call import Call
 from neumann.cli.command_line import STORE_OPTIONS, given_options, this_command
 from neumann.cli.connecting import connect
 from neumann.cli.http_client import is_unanswered
-from neumann.cli.options import open_repository, query_cluster, repo_option
+from neumann.cli.locations import open_repository
+from neumann.cli.options import repo_option
 from neumann.cli.row_keys import tuple_key
+from neumann.cli.running_cluster import query_cluster
 from neumann.client.undo.conditions import parse_conditions
 from neumann.env.interfaces import Env
 from neumann.error_flags import OLDEST

@@ -22,11 +22,7 @@ from neumann.backup.verify import CHECKSUMS
 from neumann.cli import output, settings
 from neumann.cli.backups.verify import check, finish
 from neumann.cli.call import Call, key_option, subcommand
-from neumann.cli.options import (
-    checked_location,
-    open_backends,
-    open_repository,
-)
+from neumann.cli.locations import checked_location, open_backends, open_repository
 from neumann.env.disk import RealDisk
 from neumann.env.lock import lock_holder
 from neumann.errors import (

@@ -16,12 +16,7 @@ import click
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
 from neumann.cli.offline import open_state
-from neumann.cli.options import (
-    ArchiveOptions,
-    TargetOptions,
-    archive_options,
-    target_options,
-)
+from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env.files import naming_full_disk

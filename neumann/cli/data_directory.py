@@ -1,0 +1,87 @@
+"""Finds the data directory that a command works on, and guards the replacement of its state.
+
+The directory and the node's name come from the flags (options.py), or else from the configuration. The name
+may also come from the directory itself. None of this needs a server.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import replace
+
+from neumann.cli import settings
+from neumann.cli.call import Call
+from neumann.cli.options import NodeOptions
+from neumann.config import Config, NodeConfig
+from neumann.env.disk import RealDisk
+from neumann.env.files import read_file
+from neumann.env.owner import check_links, giving_leftovers_to_owner
+from neumann.errors import ConfigError, Corrupt, NeumannError
+from neumann.format.names import Paths
+
+
+def find_node(call: Call, node: NodeOptions, *, needed: bool = True) -> Config:
+    """Return the configuration of the node to work on, with these options applied.
+
+    Raises ConfigError if the node is `needed`, and its directory or name is unknown. Otherwise defaults fill
+    the gaps.
+    """
+    config = call.config or Config(node=NodeConfig(id=""))
+    if needed and node.data_dir is None and call.config is None:
+        raise ConfigError("no data directory is named", remedy="give --data-dir, or --config FILE")
+
+    root = settings.absolute(node.data_dir or config.node.data_dir)
+    node_id = node.node_id or config.node.id or _node_id_in(root)
+    if needed and not node_id:
+        raise ConfigError("this node has no name", remedy="give --node-id, or --config FILE")
+
+    advertise = node.advertise or config.node.advertise
+    node_config = replace(config.node, id=node_id or "n1", data_dir=root, advertise=advertise)
+    return replace(config, node=node_config)
+
+
+@contextlib.contextmanager
+def changing(root: str) -> Iterator[None]:
+    """Guard a block that replaces the state in the data directory `root`.
+
+    The directory is refused if a link leads out of it. Ctrl-C becomes an error that says whether the state
+    was replaced.
+    """
+    check_links(root)
+    identity_before = _read_identity(root)
+    try:
+        with giving_leftovers_to_owner(root):
+            yield
+    except KeyboardInterrupt:
+        raise _interruption_error(root, identity_before) from None
+
+
+def _interruption_error(root: str, identity_before: bytes) -> NeumannError:
+    """Return an error that says how far the replacement of the state has come, and how to continue."""
+    identity_now = _read_identity(root)
+    if RealDisk().exists(Paths(root).journal):  # The renames that install the new state are unfinished.
+        outcome = f"the state in {root} is being replaced"
+        remedy = "start the node: it finishes that first"
+    elif identity_now == identity_before:
+        outcome = f"raft/ and store/ of {root} are unchanged"
+        remedy = "run the command again"
+    else:
+        outcome = f"it was done: raft/ and store/ of {root} are replaced"
+        remedy = "start the node to continue; neumann-admin aside-list shows what was there before"
+    return NeumannError(f"interrupted; {outcome}", remedy=remedy)
+
+
+def _read_identity(root: str) -> bytes:
+    """Return the identity of the member in `root`, or b"" if none is readable. Each new state has its own."""
+    paths = Paths(root)
+    try:
+        return read_file(RealDisk(), paths.identity) if RealDisk().exists(paths.vote) else b""
+    except (OSError, Corrupt):
+        return b""
+
+
+def _node_id_in(root: str) -> str:
+    from neumann.backup.data_directory.adopt import stored_node_id
+
+    return stored_node_id(RealDisk(), root)
