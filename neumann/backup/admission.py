@@ -24,7 +24,7 @@ from neumann.errors import NeumannError, WrongHistory, WrongKey
 from neumann.format import names
 from neumann.format.ids import LogPoint
 from neumann.format.manifest import Manifest
-from neumann.format.status_view import StatusView
+from neumann.format.status import StatusView
 from neumann.format.system_files import has_content
 from neumann.remedy import admin_command
 

@@ -12,7 +12,7 @@ from neumann.backup.take import RowCount
 from neumann.env.clock import RealClock, sleep
 from neumann.errors import BadInput, Forbidden, NotFound, Unavailable
 from neumann.format.ids import LogPoint
-from neumann.format.status_view import StatusView
+from neumann.format.status import StatusView
 from neumann.format.times import NS_PER_S
 from neumann.storage.snapshot.transfer import CHUNK_BYTES_MAX
 

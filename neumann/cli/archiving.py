@@ -33,8 +33,7 @@ from neumann.cli.options import ArchiveOptions, archive_options
 from neumann.env import Files
 from neumann.errors import ArchiveGap, NotFound
 from neumann.format import backup_setup, names
-from neumann.format.status import Problem
-from neumann.format.status_view import StatusView
+from neumann.format.status import Problem, StatusView
 from neumann.remedy import admin_command
 
 if TYPE_CHECKING:

@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 
     from neumann.cli.http_client import Endpoint
     from neumann.env.tls import Tls
+    from neumann.format.status import StatusView
     from neumann.format.status_replies import BackupSettingsJson
-    from neumann.format.status_view import StatusView
 
 DEFAULT_TIMEOUT_S = 60.0
 
@@ -206,7 +206,7 @@ class Call:
 
     def status(self) -> StatusView:
         """Request the node's status."""
-        from neumann.format.status_view import StatusView
+        from neumann.format.status import StatusView
 
         reply = self.node.get("/admin/status").body
         if not isinstance(reply, dict) or "verdict" not in reply:

@@ -14,7 +14,7 @@ from neumann.env import local
 from neumann.env.tls import Credentials
 from neumann.errors import RefusedByState
 from neumann.format.names import Paths
-from neumann.format.status_view import StatusView
+from neumann.format.status import StatusView
 from neumann.sync.store import Store
 
 connect_option = click.option(

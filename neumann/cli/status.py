@@ -21,10 +21,10 @@ from neumann.errors import BadInput, NeumannError, Unavailable
 from neumann.format.status import (
     COPY_STEP,
     Problem,
+    StatusView,
     as_reply,
     assess,
 )
-from neumann.format.status_view import StatusView
 
 if TYPE_CHECKING:
     from neumann.format.status_replies import StatusReply, WindowJson

@@ -17,10 +17,11 @@ from neumann.cli.cluster import position
 from neumann.format.status import (
     CopyStatus,
     DamageStatus,
+    MemberPart,
     ProtectionStatus,
+    StatusView,
     StepResult,
 )
-from neumann.format.status_view import MemberPart, StatusView
 from neumann.format.times import time_text
 
 REPOSITORY_STEP = "repository"

@@ -16,7 +16,7 @@ from neumann.env.owner import PathLike, absolute_path, path_text
 from neumann.env.threads import Bridge
 from neumann.errors import NeumannError, NotFound
 from neumann.format.names import SNAPSHOTS
-from neumann.format.status_view import StatusView
+from neumann.format.status import StatusView
 from neumann.progress import Progress
 
 AdminCall = Callable[[str, Mapping[str, object]], Coroutine[Any, Any, Mapping[str, Any]]]

@@ -2,7 +2,7 @@
 
 A node starts its reply with `assess` or `down`, and an application reads it as a `Status`. *Protection* is
 the automatic archiving and backing up that `[backup] protect` turns on. status_replies.py declares the keys
-of the JSON, and commands read it through status_view.py.
+of the JSON, and commands read it through the private `StatusView` at the end of this file.
 
 Times are nanoseconds since 1970, with 0 for "never". In JSON they are RFC 3339 text, or null.
 """
@@ -20,10 +20,13 @@ from neumann.pickling import accepts_older_pickles
 
 if TYPE_CHECKING:
     from neumann.format.status_replies import (
+        BackupSettingsJson,
         CopyJson,
         DamageJson,
+        MemberJson,
         ProblemJson,
         ProtectionJson,
+        RepositoryJson,
         StatusReply,
         StepResultJson,
         WindowJson,
@@ -32,6 +35,9 @@ if TYPE_CHECKING:
 Verdict = Literal["SAFE", "DEGRADED", "DOWN"]
 COPY_STEP = "copy"
 """The step of an overdue off-site copy. No procedure waits for it, because the next may be days away."""
+
+
+# --- the public types --------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,8 +145,8 @@ class ProtectionStatus:
             lag_s=fields["lag_seconds"],
             lag_limit_s=fields["lag_limit_seconds"],
             broken=fields["broken"],
-            last_upload_ns=time_from_json(fields["last_upload"]),
-            last_probe_ns=time_from_json(fields["last_probe"]),
+            last_upload_ns=_time_from_json(fields["last_upload"]),
+            last_probe_ns=_time_from_json(fields["last_probe"]),
             last_backup=_result_from_json(fields["last_backup"]),
             last_verification=_result_from_json(fields["last_verification"]),
             last_drill=_result_from_json(fields["last_drill"]),
@@ -216,6 +222,9 @@ class Status(dict[str, Any]):
         """The state of `[backup] protect`. None without `protect`, and while there is no leader."""
         body = as_reply(self).get("protection")
         return ProtectionStatus.from_json(body) if body else None
+
+
+# --- building a reply, and converting its parts ------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,8 +313,8 @@ def _window_from_json(body: WindowJson | None) -> RestorableWindow | None:
         body["timeline"],
         body["first_index"],
         body["last_index"],
-        time_from_json(body["first_time"]),
-        time_from_json(body["last_time"]),
+        _time_from_json(body["first_time"]),
+        _time_from_json(body["last_time"]),
     )
 
 
@@ -316,7 +325,7 @@ def _result_to_json(result: StepResult | None) -> StepResultJson | None:
 
 
 def _result_from_json(body: StepResultJson | None) -> StepResult | None:
-    return StepResult(body["backup"], time_from_json(body["time"]), body["error"]) if body else None
+    return StepResult(body["backup"], _time_from_json(body["time"]), body["error"]) if body else None
 
 
 def _damage_to_json(damage: DamageStatus | None) -> DamageJson | None:
@@ -336,8 +345,8 @@ def _damage_from_json(body: DamageJson | None) -> DamageStatus | None:
     return DamageStatus(
         body["backups"],
         body["lost_seconds"],
-        time_from_json(body["first_time"]),
-        time_from_json(body["last_time"]),
+        _time_from_json(body["first_time"]),
+        _time_from_json(body["last_time"]),
     )
 
 
@@ -360,9 +369,9 @@ def _copy_from_json(body: CopyJson | None) -> CopyStatus | None:
     return CopyStatus(
         body["every_seconds"],
         body["target"],
-        time_from_json(body["time"]),
+        _time_from_json(body["time"]),
         body["backup"],
-        time_from_json(body["data_time"]),
+        _time_from_json(body["data_time"]),
         _problems_from_json([body["problem"]])[0] if body["problem"] else None,
     )
 
@@ -371,7 +380,7 @@ def _time_to_json(time_ns: int) -> str | None:
     return time_text(time_ns) if time_ns else None
 
 
-def time_from_json(text: str | None) -> int:
+def _time_from_json(text: str | None) -> int:
     """Parse the result of `_time_to_json` into nanoseconds, with 0 for "never"."""
     if text is None:
         return 0
@@ -379,3 +388,215 @@ def time_from_json(text: str | None) -> int:
     # Parse the fraction separately, because a datetime holds only microseconds.
     seconds, _, fraction = text.removesuffix("Z").partition(".")
     return int(datetime.fromisoformat(f"{seconds}Z").timestamp()) * NS_PER_S + int(fraction)
+
+
+# --- the private view for commands -------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class MemberPart:
+    """A member, as the reporting node knows it. A number that it does not know is None."""
+
+    node_id: str
+    role: str
+    address: str
+    has_joined: bool
+    has_successor: bool
+    """Whether it has lost its disk, and a new one is catching up."""
+    match_index: int | None
+    lag_entries: int | None
+    contact_age_s: float | None
+    free_bytes: int | None
+
+    @classmethod
+    def from_json(cls, member: MemberJson) -> MemberPart:
+        """Parse a member in a reply of `/admin/status` or `/admin/members`."""
+        return cls(
+            node_id=member["node_id"],
+            role=member["role"],
+            address=member["address"],
+            has_joined=member["joined"],
+            has_successor=bool(member["successor"]),
+            match_index=member["match"],
+            lag_entries=member["lag_entries"],
+            contact_age_s=member["contact_age_s"],
+            free_bytes=member["free_bytes"],
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class PausePart:
+    """A pause of writes."""
+
+    owner: str
+    until: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotPart:
+    """The newest published snapshot."""
+
+    id: str
+    age_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterPart:
+    """What every member reports. Without a leader, it may be out of date."""
+
+    cluster_id: str
+    timeline: str
+    commit_index: int
+    members: tuple[MemberPart, ...]
+    is_archiving: bool
+    archived_index: int
+    pause: PausePart | None
+    snapshot: SnapshotPart | None
+    reports_snapshot: bool
+    """False up to release 0.9.0. `snapshot` is then None even if there is one."""
+
+    @classmethod
+    def from_json(cls, reply: StatusReply) -> ClusterPart:
+        pause, snapshot = reply["paused"], reply.get("snapshot")
+        return cls(
+            cluster_id=reply["cluster_id"],
+            timeline=reply["timeline"],
+            commit_index=reply["commit_index"],
+            members=tuple(map(MemberPart.from_json, reply["members"])),
+            is_archiving=reply["archive"]["on"],
+            archived_index=reply["archive"]["through"],
+            pause=PausePart(pause["owner"], pause["until"], pause["reason"]) if pause else None,
+            snapshot=SnapshotPart(snapshot["id"], snapshot["age_s"]) if snapshot else None,
+            reports_snapshot="snapshot" in reply,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RepositoryPart:
+    """What the leader, or the command itself, has found in the repository."""
+
+    location: str
+    restorable_until: str | None
+    error: str
+
+    @classmethod
+    def from_json(cls, repo: RepositoryJson) -> RepositoryPart:
+        windows = repo["windows"]
+        return cls(repo["place"], windows[-1]["last_time"] if windows else None, repo["error"])
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderPart:
+    """What only a leader knows, which is mostly the progress of the archive."""
+
+    archive_command: str
+    archive_trouble: str
+    backlog_segments: int
+    lag_entries: int
+    lag_s: float
+    recoverable_age_s: float | None
+    """None while nothing is archived."""
+    last_file: str
+    last_success: str | None
+    last_error: str
+    last_failure: str | None
+    # Older releases lack these.
+    archived_chain: int | None
+    protect: str | None
+    protection: ProtectionStatus | None
+    repository: RepositoryPart | None
+    time_ns: int | None
+    batch_rows_max: int | None
+
+    @classmethod
+    def from_json(cls, reply: StatusReply) -> LeaderPart:
+        archive = reply["archive"]
+        protect, repo = archive.get("protect"), archive.get("repo")
+        return cls(
+            archive_command=archive["command"],
+            archive_trouble=archive["trouble"],
+            backlog_segments=archive["backlog_segments"],
+            lag_entries=archive["lag_entries"],
+            lag_s=archive["lag_seconds"],
+            recoverable_age_s=archive["recoverable_age_s"],
+            last_file=archive["last_file"],
+            last_success=archive["last_success"],
+            last_error=archive["last_error"],
+            last_failure=archive["last_failure"],
+            archived_chain=archive.get("chain"),
+            protect=protect["place"] if protect else None,
+            protection=Status(reply).protection,
+            repository=RepositoryPart.from_json(repo) if repo else None,
+            time_ns=_time_from_json(reply.get("leader_time")) or None,
+            batch_rows_max=reply.get("batch_rows_max"),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class StatusView:
+    """A parsed reply of `/admin/status` from any release. Unknown keys are ignored.
+
+    How much a reply contains depends on the node's state, so it is divided into parts:
+
+        any node         the verdict, with its reason and remedy
+        a member         also the `ClusterPart`
+        with a leader    also the `LeaderPart`
+
+    Whatever a node may not know, or an older release may not report, is optional. The type checker therefore
+    rejects code that works only with a healthy cluster.
+    """
+
+    verdict: Verdict
+    reason: str
+    remedy: str
+    problems: tuple[Problem, ...]
+    notes: tuple[Problem, ...]
+    cluster: ClusterPart | None
+    """None if the node is not a member."""
+    leader: LeaderPart | None
+    """None if the verdict is DOWN."""
+    # Older releases lack these.
+    remedy_steps: tuple[RemedyStep, ...]
+    """The steps of `remedy`. Empty if the node has it only as a sentence."""
+    redundancy: str | None
+    served_by: str | None
+    is_embedded: bool | None
+    encryption_key_file: str | None
+    """Empty if the node has no key."""
+    certificate_expires: str | None
+    backup_settings: BackupSettingsJson | None
+    """Keys of `[backup]`. Only an embedded store reports them, because it has no configuration file."""
+
+    @property
+    def is_serving(self) -> bool:
+        return self.verdict != "DOWN"
+
+    @property
+    def members(self) -> tuple[MemberPart, ...]:
+        """The members that the node knows of."""
+        return self.cluster.members if self.cluster is not None else ()
+
+    @classmethod
+    def from_json(cls, body: Mapping[str, object]) -> StatusView:
+        reply = as_reply(body)
+        status = Status(reply)
+        is_member = "cluster_id" in reply
+        return cls(
+            verdict=status.verdict,
+            reason=status.reason,
+            remedy=status.remedy,
+            problems=status.problems,
+            notes=status.notes,
+            cluster=ClusterPart.from_json(reply) if is_member else None,
+            leader=LeaderPart.from_json(reply) if is_member and status.verdict != "DOWN" else None,
+            remedy_steps=tuple(
+                RemedyStep(step["text"], step["condition"]) for step in reply.get("remedy_steps", ())
+            ),
+            redundancy=reply.get("redundancy"),
+            served_by=reply.get("served_by"),
+            is_embedded=reply.get("is_embedded"),
+            encryption_key_file=reply.get("encryption_key_file"),
+            certificate_expires=reply.get("certificate_expires"),
+            backup_settings=reply.get("backup_settings"),
+        )

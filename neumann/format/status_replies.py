@@ -4,7 +4,7 @@ The types are plain dictionaries at run time, and times are RFC 3339 text. The r
 than the node, so never rename or remove a key, and make a new one optional. admin_replies.py has the other
 conventions.
 
-Commands read this reply through `StatusView` (status_view.py), because most keys can be absent, and mypy does
+Commands read this reply through `StatusView` (status.py), because most keys can be absent, and mypy does
 not report code that indexes an optional key.
 """
 

@@ -13,7 +13,7 @@ from neumann.cli.security import check_files, insecure_settings
 from neumann.cli.status_text import cluster_status_text
 from neumann.config import Config, NodeConfig, SecurityConfig
 from neumann.errors import ConfigError
-from neumann.format.status_view import StatusView
+from neumann.format.status import StatusView
 from tests.support.statuses import leader_status
 
 pytestmark = pytest.mark.integration

@@ -14,7 +14,7 @@ from neumann.backup.admission import refuse_clear_text
 from neumann.backup.archive.writer import ensure_history
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable, WrongKey
-from neumann.format.status_view import StatusView
+from neumann.format.status import StatusView
 from tests.sim.disk import SimDisk
 from tests.support.cli import run_admin
 from tests.support.histories import Cluster

@@ -2,7 +2,7 @@
 
 import pytest
 
-from neumann.format.status_view import StatusView
+from neumann.format.status import StatusView
 from tests.support.cli import run_admin
 from tests.support.cluster import Cluster
 from tests.support.polling import wait_until

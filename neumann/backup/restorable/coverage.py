@@ -21,7 +21,7 @@ from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
 from neumann.format.counts import row_count
 from neumann.format.names import Paths
 from neumann.format.restored import Restored
-from neumann.format.status_view import StatusView
+from neumann.format.status import StatusView
 from neumann.remedy import admin_command
 from neumann.storage.store.manifests import load_newest
 

@@ -40,7 +40,7 @@ from neumann.errors import (
 )
 from neumann.format import command, limits
 from neumann.format.counts import row_count
-from neumann.format.status_view import StatusView
+from neumann.format.status import StatusView
 from neumann.format.times import NS_PER_S
 from neumann.progress import UNKNOWN, Progress, no_progress
 

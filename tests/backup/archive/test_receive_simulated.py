@@ -10,7 +10,7 @@ from neumann.backup.archive.receive import ReceiverLag, UnknownLag, receive
 from neumann.backup.archive.receive_source import Source
 from neumann.errors import Unavailable, WrongHistory
 from neumann.format.command import encode_put, pack_value
-from neumann.format.status_view import StatusView
+from neumann.format.status import StatusView
 from tests.sim.disk import SimDisk
 from tests.sim.formed import LIMIT_S, formed, write
 from tests.sim.world import World
