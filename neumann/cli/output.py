@@ -45,7 +45,7 @@ def keep_standard_streams() -> None:
     """
     # `os.open` returns the lowest free descriptor.
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
-        os.set_inheritable(descriptor, True)  # noqa: FBT003, RUF100
+        os.set_inheritable(descriptor, True)  # noqa: FBT003
     os.close(descriptor)
 
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115

@@ -167,7 +167,7 @@ class Replay:
             self._state.ended = None
             self._state.sessions.clear()
             if self._state.archiving.on:
-                self._state.archiving = Archiving(True, self._state.applied.index)
+                self._state.archiving = Archiving(on=True, through=self._state.applied.index)
 
     def _run_frame(self, part: LogPart, offset: int, header: FrameHeader, frame: bytes) -> None:
         """Check that a frame continues the log, and apply its entries up to the end of `part`."""
