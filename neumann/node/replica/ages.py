@@ -1,7 +1,6 @@
-"""How long ago this node applied an entry, on the clock that never jumps.
+"""Measures how long ago this node applied an entry, on the clock that never jumps.
 
-It keeps one time for all entries of 0.2 s, and merges neighbours when there are too many. So an age is never
-too long, and too short by a small part of itself.
+The applier records the times, and expiry.py uses the ages to decide when a row expires.
 """
 
 from __future__ import annotations
@@ -14,18 +13,26 @@ _SAMPLES_MAX = 20_000
 
 
 class EntryAges:
-    """The entries that were applied since the start of this replica."""
+    """The times at which entries were applied since the start of this replica.
+
+    To bound the memory, all entries of 0.2 s share one sample, and neighbouring samples are merged when there
+    are too many. A sample has the time of its last entry. So an age is never too long, and too short only by
+    a small part of itself.
+    """
 
     def __init__(self) -> None:
+        # Parallel arrays with one item for each sample, oldest first.
         self._last_indexes = array("Q")
         self._times_ns = array("q")
         self._begun_ns = 0
+        """When the newest sample began."""
 
     def note(self, last_index: int, now_ns: int) -> None:
-        """The entries up to this one are applied now."""
+        """Record that the entries up to `last_index` are applied now."""
         if self._times_ns and now_ns - self._begun_ns < _SAMPLE_NS:
             self._last_indexes[-1], self._times_ns[-1] = last_index, now_ns
             return
+
         if len(self._times_ns) >= _SAMPLES_MAX:
             self._last_indexes, self._times_ns = self._last_indexes[1::2], self._times_ns[1::2]
         self._last_indexes.append(last_index)
@@ -33,6 +40,9 @@ class EntryAges:
         self._begun_ns = now_ns
 
     def of(self, index: int, now_ns: int) -> int:
-        """How long ago it was applied. For an entry from before the start, how long ago that was."""
+        """Return how long ago an entry was applied, in nanoseconds, or 0 if no sample reaches it.
+
+        An entry from before the start of this replica gets the age of the first sample.
+        """
         position = bisect_left(self._last_indexes, index)
         return now_ns - self._times_ns[position] if position < len(self._times_ns) else 0

@@ -1,6 +1,15 @@
-"""Applies committed frames, in order, on the event loop: they become rows and replies.
+"""Applies committed frames, in order, on the event loop: they become rows and replies to clients.
 
-`ArchiveLag` measures how far the archive is behind the log.
+The replica hands over new frames with `appended`, and reports their commit with `committed`. A data frame
+holds client commands, which go into the store's memtable. Any other frame holds one *special* entry, such as
+a marker or a configuration. If this node proposed the frame, its requests wait in proposer.py, and each reply
+goes to the request's `Sink` (responses.py).
+
+Applying never blocks the event loop, so a slow node falls behind, but does not diverge. It waits while:
+
+- an I/O thread reads *cold* rows, which a condition needs but which are not in memory;
+- an I/O thread reads frames back from the log, because they are no longer in memory;
+- the store's flushes are too far behind (flush_limits.py).
 """
 
 from __future__ import annotations
@@ -33,7 +42,9 @@ from neumann.storage.wal import SegmentInfo
 
 _SECOND_NS = 1_000_000_000
 _TAIL_BYTES_MAX = 32 * 1024 * 1024
+"""The memory for appended frames that wait to be applied."""
 _ENTRIES_PER_TURN = 20_000
+"""After this many entries, applying yields to the other work of the event loop."""
 _READ_BACK_BYTES_MAX = 4 * 1024 * 1024
 _READ_BACK_FRAMES_MAX = 4096
 _LAG_SAMPLE_NS = 200_000_000
@@ -42,17 +53,20 @@ _LAG_SAMPLES_MAX = 20_000
 
 
 class Applier:
-    """Applies committed frames to the replica's state and the store's memtable, and replies to clients.
+    """Applies committed frames to the replica's state and the memtable. Use it on the event loop.
 
-    It never blocks the event loop. An I/O thread reads the rows that a condition needs if they are not in
-    memory, and reads frames back from the log if they no longer are. If the store's flushes are too far
-    behind, it waits. So a slow node falls behind, but does not diverge.
-
-    `ages` knows how long ago each entry was applied. On the leader, `expiring` collects the newly written
-    rows that will expire, as (deadline on the elapsed-time clock, row, revision), for replica/expiry.py.
-
-    `unsealed_entries` counts the entries of the open segment. During a pause of writes, no client entry
-    follows `pause_index`.
+    Attributes:
+        lag: How far the archive is behind the applied entries.
+        unsealed_entries: The entries of the open segment, without those that only manage the log.
+        pause_index: The index of the last pause of writes, or that of the snapshot in which one was in force.
+            During a pause, no client entry follows it.
+        visible_index: For other threads: the memtable has all rows up to here. `applied_index` rises before
+            the rows are there.
+        ages: How long ago each entry was applied.
+        changes: The recently applied frames, for watches and transactions.
+        indexes: The indexes of `find`.
+        expiring: (deadline on the elapsed-time clock, row key, revision) of each expiry record that this
+            leader has applied since expiry.py last took them.
     """
 
     def __init__(
@@ -62,16 +76,14 @@ class Applier:
         self.lag = lag
         self.unsealed_entries = unsealed_entries
         self.pause_index = state.applied.index if state.pause is not None else 0
-        """The index of the last pause of writes, or that of the snapshot in which one was in force."""
         self.visible_index = state.applied.index
-        """For other threads: the memtable has all rows up to here. `applied_index` rises before them."""
         self.ages = EntryAges()
         self.changes = RecentChanges(state.applied.index, context.config.limits.watch_bytes_max)
         self.indexes = Indexes(context, repair)
         self.expiring: list[tuple[int, str, int]] = []
-        """(deadline, row, index) of each expiry that this leader applied since expiry.py last took them."""
         self.rows_since_snapshot = 0
         self.bytes_since_snapshot = 0
+
         self._context = context
         self._repair = repair
         self._proposer = proposer
@@ -79,6 +91,7 @@ class Applier:
         self._store = context.store
         self._clock = context.env.clock
         self._metrics = context.metrics
+
         self._commit_index = state.applied.index
         self._tail: dict[int, Frame] = {}
         """Frames that wait to be applied, by first index. A frame that is not here is read from the log."""
@@ -97,11 +110,12 @@ class Applier:
         return self._state.applied.index
 
     def appended(self, frames: Sequence[Frame], truncate_after: int | None) -> None:
-        """Keep frames in memory until they are applied, within _TAIL_BYTES_MAX."""
+        """Forget the frames after `truncate_after`, and keep the new ones in memory as far as they fit."""
         if truncate_after is not None:
             self._truncations += 1
             for first in [f for f in self._tail if f > truncate_after]:
                 self._tail_bytes -= len(self._tail.pop(first).data)
+
         for frame in frames:
             if self._tail_bytes < _TAIL_BYTES_MAX:
                 self._keep(frame)
@@ -116,12 +130,13 @@ class Applier:
                 self._run()
 
     def apply_now(self, frame: Frame) -> None:
-        """`appended` and `committed` for one frame, which skips the queue unless earlier ones still wait."""
+        """Apply a frame that was appended and committed in one step. It queues if earlier ones wait."""
         first_index, last_index = frame.header[:2]
         if self._busy or first_index != self._state.applied.index + 1:
             self._keep(frame)
             self.committed(last_index, soon=False)
             return
+
         self._commit_index = last_index
         started_ns = self._clock.monotonic_ns()
         touched: dict[Sink, None] = {}
@@ -129,7 +144,7 @@ class Applier:
             self._applied(touched, started_ns)
 
     def wake(self) -> None:
-        """Continue: the store has flushed a memtable."""
+        """Continue applying, after the store has flushed a memtable."""
         self._run()
 
     def stop(self) -> None:
@@ -148,17 +163,20 @@ class Applier:
                 raise
 
     def _apply_committed(self) -> None:
+        """Apply committed frames until none is left, one has to wait, or this turn's budget is used up."""
         budget = _ENTRIES_PER_TURN
         started_ns = self._clock.monotonic_ns()
         state = self._state
         applied_before = state.applied.index
         touched: dict[Sink, None] = {}
+
         while state.applied.index < self._commit_index and not self._stopped:
             if budget <= 0:
                 self._schedule()
                 break
             if flush_limits.stops_applying(self._store):
                 break
+
             frame = self._tail.get(state.applied.index + 1)
             if frame is None:
                 self._read_back()
@@ -166,10 +184,12 @@ class Applier:
             if not self._apply(frame, touched):
                 break
             budget -= frame.header.last_index - frame.header.first_index + 1
+
         if state.applied.index > applied_before:
             self._applied(touched, started_ns)
 
     def _applied(self, touched: dict[Sink, None], started_ns: int) -> None:
+        """Send the replies that the sinks have collected, and tell the replica how far it has applied."""
         self._metrics.apply_seconds.observe_ns(self._clock.monotonic_ns() - started_ns)
         for sink in touched:
             sink.flush()
@@ -181,8 +201,10 @@ class Applier:
             asyncio.get_running_loop().call_soon(self._run)
 
     def _apply(self, frame: Frame, touched: dict[Sink, None]) -> bool:
-        """Apply one frame. False if it must wait: for rows that its conditions need, or for ever, because
-        the replica has ended."""
+        """Apply one frame, and add the sinks that got replies to an ordered set, which the caller flushes.
+
+        Returns False if the frame was not applied: it waits for cold rows, or the replica has ended.
+        """
         header = frame.header
         if header.kind is not Kind.DATA:
             self._forget(frame)
@@ -198,10 +220,14 @@ class Applier:
             self._reply_to_special(header)
             self._context.special_applied(header, entry)
             return True
+
+        # A frame that this node has proposed need not be decoded again.
         waiting = self._proposer.pending.get(header.first_index)
         is_own = waiting is not None and waiting.term == header.term
         commands: Sequence[Any] | None
         commands = waiting.commands if waiting and is_own else command_format.decode_body(frame.body)
+
+        # Look up the rows that the conditions need, so that applying itself does not read from disk.
         rows: dict[str, Version | None] = {}
         if suspects := batches_and_conditionals(commands):
             cold = [row for row in needed_rows(suspects) if not self._peek(row, rows)]
@@ -210,18 +236,19 @@ class Applier:
             if cold:
                 self._read_cold(frame, commands, rows, cold)
                 return False
+
         self._apply_data(frame, commands, rows, touched)
         return True
 
     def _note_expiring(self, header: FrameHeader, commands: Sequence[Any]) -> None:
-        """Remember when rows of this leadership expire."""
+        """Add the frame's expiry records to `expiring`, if this node leads the frame's term."""
         raft, now_ns = self._context.raft, self._clock.elapsed_ns()
         if raft.role == "leader" and header.term == raft.term:
             expiring = _expiring(header.first_index, commands)
             self.expiring += [(now_ns + round(s * _SECOND_NS), row, index) for s, row, index in expiring]
 
     def _supports(self, header: FrameHeader, marker: Marker) -> bool:
-        """False if the cluster has raised its feature level above this node's. That ends the replica."""
+        """Return whether this node supports the marker's feature level. If not, end the replica."""
         try:
             special.check_level(marker.feature_level, f"the marker at index {header.first_index}")
         except FormatTooNew as error:
@@ -230,6 +257,7 @@ class Applier:
         return True
 
     def _peek(self, row: str, rows: dict[str, Version | None]) -> bool:
+        """Add a row's version to `rows` and return True, unless that would need a read from disk."""
         peeked = self._store.peek(row)
         if peeked is COLD:
             return False
@@ -243,27 +271,39 @@ class Applier:
         rows: dict[str, Version | None],
         touched: dict[Sink, None],
     ) -> None:
+        """Apply a data frame, and reply to its clients. `rows` has the versions that its conditions need.
+
+        Every put passes through here, so the steps are not separate calls.
+        """
         header = frame.header
         index, last_index, term = header[:3]
         if self._tail:
             self._forget(frame)
         self.lag.note(header, self._clock.monotonic_ns())
+
+        # Invalidate what applications have cached of these rows, before the rows change.
         if (page := self._context.page) is not None:
             page.note(commands or (), index, header.time_ns)
+
+        # Unless a condition or a reader needs the rows now, the memtable only keeps the frame.
         memtable = self._store.active
         written = memtable.rows if rows or memtable.is_read else None
         result = apply_data(self._state, header, commands, written, rows.get)
         skipped = result.skipped
         memtable.note(frame, skipped, is_written=written is not None)
         self.visible_index = last_index
+
         self.changes.add(frame, skipped)
         if self.indexes.by_table:
             self.indexes.applied(frame, commands, skipped)
         self.ages.note(last_index, self._clock.elapsed_ns())
+
         entries = last_index - index + 1
         self.unsealed_entries += entries
         self.bytes_since_snapshot += header.body_bytes
         self.rows_since_snapshot += entries
+
+        # Reply, if this node has proposed the frame. Each slice is a run of entries from one sink.
         waiting = self._proposer.take_pending(index)
         if waiting is None or waiting.term != term:
             return
@@ -277,10 +317,12 @@ class Applier:
                 sink.wrote(ids, index + position, own_outcomes)
             touched[sink] = None
             position += count
+
         self._metrics.proposals["ok"] += position
         self._metrics.put_seconds.observe_ns(self._clock.monotonic_ns() - waiting.created_ns, position)
 
     def _reply_to_special(self, header: FrameHeader) -> None:
+        """Give the entry's index to the caller that proposed it on this node, if one waits."""
         entry = self._proposer.pending_specials.pop(header.first_index, None)
         if entry is not None:
             term, future = entry
@@ -327,12 +369,14 @@ class Applier:
         cold_rows: dict[str, Version | None],
         error: BaseException | None,
     ) -> None:
+        """Apply the frame that has waited for `cold_rows`, and continue with the later ones."""
         self._busy = False
         if error is not None:
             self._context.fail(error)
             return
         if self._stopped:
             return
+
         touched: dict[Sink, None] = {}
         with self._context.fail_on_error:
             self._apply_data(frame, commands, rows | cold_rows, touched)
@@ -354,6 +398,7 @@ class Applier:
         )
 
     def _frames_read(self, truncations: int, frames: Sequence[Frame], error: BaseException | None) -> None:
+        """Continue with the frames that were read back. `truncations` is the count from before the read."""
         self._busy = False
         if isinstance(error, Unavailable) and truncations != self._truncations:
             self._run()  # The truncation of later frames blocked the read, so try again.
@@ -362,6 +407,7 @@ class Applier:
             missing = Corrupt(f"committed entries after {self.applied_index} can't be read back from the log")
             self._context.fail(error or missing)
             return
+
         for frame in frames:
             self._keep(frame)
         self._run()
@@ -370,14 +416,16 @@ class Applier:
 def _reply_singly(
     sink: Sink, ids: Sequence[int], first_index: int, outcomes: Sequence[int], repeats: Mapping[int, int]
 ) -> None:
-    """Reply to commands of which some are repetitions: these have the index of their first copy."""
+    """Reply to each command separately, because a repeated command gets the index of its first copy."""
     for index, (call_id, outcome) in enumerate(zip(ids, outcomes, strict=True), first_index):
         sink.wrote((call_id,), repeats.get(index, index), (outcome,))
 
 
 def _expiring(first_index: int, commands: Sequence[Any]) -> Iterator[tuple[float, str, int]]:
-    """(seconds, address, revision) of the new records of expiring rows, which are at the end of a batch. What
-    is malformed has no effect."""
+    """Yield (seconds to live, row key, revision) of each expiry record that the commands write.
+
+    These records are the last operations of a batch. A malformed command has no effect, and is skipped.
+    """
     for index, command in enumerate(commands, first_index):
         try:
             if command[0] != command_format.BATCH:
@@ -392,32 +440,39 @@ def _expiring(first_index: int, commands: Sequence[Any]) -> Iterator[tuple[float
 
 
 def holds_content(kind: Kind) -> bool:
-    """Whether an entry is worth sealing a segment for. Those that only manage the log are not."""
+    """Return whether an entry is worth sealing a segment for. Those that only manage the log are not."""
     return kind not in (Kind.NOOP, Kind.ARCHIVED, Kind.MARKER)
 
 
 class ArchiveLag:
-    """How far the archive is behind, in seconds and in client entries.
+    """How far the archive is behind, in seconds and in client entries. Use it on the event loop.
 
-    For seconds, it samples the times of client entries every 0.2 s. The number of entries is recorded at each
-    special entry. A segment ends with one, so the count is exact wherever an archive can end.
+    For seconds, it samples the times of client entries every 0.2 s. When there are too many samples, it
+    merges each two neighbours, so the oldest unarchived entry stays known through a long outage. An entry's
+    age counts from when this node applied it, on a clock that never jumps. For an entry from before this
+    start, its timestamp in the log gives the initial age.
 
-    When there are too many samples, it merges each two neighbours. So the oldest unarchived entry stays known
-    through a long outage.
+    For entries, it records their running count at each special entry, that is, one that is not a client
+    command. A segment ends with such an entry, so the count is exact wherever an archive can end.
 
-    The age counts from when this node applied the entry, on a clock that never jumps. For an entry from
-    before this start, log time says how old it was at first.
+    Attributes:
+        break_index: The index of the last BREAK entry, which declares a gap in the archive or its end, or 0.
+        break_term: The term of that entry.
+        last_write_index: The last client entry, unless it was archived and in a snapshot before this start.
+        archived_time_ns: The timestamp of the last archived frame, as far as it is known.
     """
 
     def __init__(self) -> None:
         self.break_index = 0
         self.break_term = 0
         self.last_write_index = 0
-        """The last client entry, unless it was archived and in a snapshot before this start."""
+
         self.archived_time_ns = 0
         self._samples: deque[_Sample] = deque()
         self._entries = 0
+        """The running count of client entries."""
         self._entries_at: deque[tuple[int, int]] = deque()
+        """(index, running count) at special entries, oldest first."""
 
     def note(self, header: FrameHeader, applied_ns: int = 0) -> None:
         """Count a frame. `applied_ns` is the monotonic time when it was applied, 0 for one found at start."""
@@ -436,6 +491,7 @@ class ArchiveLag:
             else:
                 newest.through = header.last_index
             return
+
         if header.kind is Kind.BREAK:
             self.break_index = header.first_index
             self.break_term = header.term
@@ -452,8 +508,7 @@ class ArchiveLag:
         self._samples = deque(samples[::2])
 
     def archived(self, segments: Sequence[SegmentInfo], through: int) -> None:
-        """Everything through this index is archived. The time of that comes from the log's segments, if they
-        still have it."""
+        """Record that the log is archived through this index, and its time if a segment ends there."""
         for segment in segments:
             if segment.last_index == through:
                 self.archived_time_ns = segment.last_time_ns
@@ -464,16 +519,17 @@ class ArchiveLag:
             self._samples.popleft()
 
     def age_after_ns(self, index: int, wall_ns: int, monotonic_ns: int) -> int:
-        """Age of the oldest client entry after `index`; 0 if there is none. Forgets earlier entries."""
+        """Return the age of the oldest client entry after `index`, or 0. This forgets earlier entries."""
         self._forget_samples(index)
         if not self._samples:
             return 0
+
         oldest = self._samples[0]
         oldest.applied_ns = oldest.applied_ns or monotonic_ns - max(0, wall_ns - oldest.time_ns)
         return monotonic_ns - oldest.applied_ns
 
     def entries_after(self, index: int) -> int:
-        """Number of client entries after `index`, an end of a segment. Forgets earlier entries."""
+        """Count the client entries after `index`, the end of a segment. This forgets earlier entries."""
         known = self._entries_at
         while len(known) > 1 and known[1][0] <= index:
             known.popleft()
@@ -482,8 +538,13 @@ class ArchiveLag:
 
 @dataclass(slots=True)
 class _Sample:
-    """The client entries of 0.2 s: log time of the first frame, monotonic time when it was applied here (0 if
-    before this start), and the last index."""
+    """The client entries of 0.2 s, or of a longer period after a merge.
+
+    Attributes:
+        time_ns: The timestamp of the first frame.
+        applied_ns: The monotonic time when that frame was applied here, or 0 if that was before this start.
+        through: The last index.
+    """
 
     time_ns: int
     applied_ns: int

@@ -36,7 +36,7 @@ def write(disk: Disk, paths: Paths, timeline: Timeline, point: LogPoint) -> None
 
 
 def read(disk: Disk, paths: Paths, timeline: Timeline, wal: Log) -> int:
-    """The noted index if the log holds exactly that entry, or else 0."""
+    """Return the noted index if the log holds exactly that entry, or else 0."""
     try:
         noted_timeline, point = decode_committed(read_file(disk, paths.committed), paths.committed)
     except FileNotFoundError:
@@ -44,4 +44,5 @@ def read(disk: Disk, paths: Paths, timeline: Timeline, wal: Log) -> int:
     except (OSError, Corrupt) as error:
         log.warning("stale reads may go back to the last snapshot until there is a leader: %s", error)
         return 0
+
     return point.index if noted_timeline == str(timeline) and wal.end_at(point.index) == point else 0

@@ -1,8 +1,11 @@
-"""`Context`: what all parts of a replica share, and the replica's interface to its parts.
+"""`Context`: what the components of a replica share, and their interface to the replica.
 
-A part queries state and reports events here. `Replica` (replica/replica.py) implements both. So a part
-needs no callbacks, and refers only to parts that are created before it. The exception is `Proposer`, which
-gets `changes` and `expiry` afterwards. Call everything here on the event loop; only `wait_until` waits.
+A component, such as the applier or the reader, queries state and reports events here. `Replica` (replica.py)
+implements both. So a component needs no callbacks, and refers only to components that are created before it.
+The exception is `Proposer`, which gets `changes` and `expiry` afterwards.
+
+Call everything here on the event loop; only `wait_until` waits. The *core* is the Raft state machine of
+raft/, which does no I/O. R5 and R9 are rules of docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -34,8 +37,16 @@ from neumann.storage.wal import Log, Synced
 
 
 class IoThreads(NamedTuple):
-    """The replica's worker threads. Only `wal` writes the log and the vote. Only `io` writes manifests and
-    published snapshots."""
+    """The replica's worker threads, with their main work.
+
+    Attributes:
+        wal: Writes the log and the vote. No other thread does.
+        io: Writes manifests and published snapshots. No other thread does.
+        read: Reads the rows and frames that are not in memory.
+        send: Reads the log for followers that are far behind.
+        mark: Writes the sync mark (sync_mark.py).
+        sample: Samples the table files, to estimate what a full merge would free.
+    """
 
     wal: IoThread
     io: IoThread
@@ -46,7 +57,7 @@ class IoThreads(NamedTuple):
 
 
 class Context(ABC):
-    """The replica as its parts see it. A reload of the configuration replaces `config`."""
+    """The replica as its components see it. A reload of the configuration replaces `config`."""
 
     env: Env
     config: Config
@@ -59,46 +70,56 @@ class Context(ABC):
     store: LsmTree
     state: MachineState
     waiters: Waiters
+
     reported_members: ReportedMembers = NONE_REPORTED
+    """The newest committed membership that other nodes have reported."""
     has_ended = False
+    """Whether the replica has stopped or failed. That is final."""
     remedy_if_both_fenced = ""
-    """Set while the probes show that the successor of this fenced timeline has in turn ended for it."""
+    """Set while the other nodes report that the timeline which fenced this one was in turn fenced by it."""
     steps_to_reach_successor: tuple[str, ...] = ()
     """Set while this timeline is fenced, and the probes reach no node of another one."""
     page: ChangePage | None = None
-    """In a node process: what validates the rows that applications have cached."""
+    """In the node process of a shared store: the page by which applications validate their cached rows."""
     fail_on_error: AbstractContextManager[None]
     """Use `with context.fail_on_error:` for work that must not end half way. An error there leaves an unknown
     state, so it ends the replica. The caller gets the error too."""
 
-    # --- questions -------------------------------------------------------------------------------
+    # --- queries ---------------------------------------------------------------------------------
 
     @property
     @abstractmethod
     def serves(self) -> bool:
-        """False until the formation guard has passed."""
+        """Whether the check against split brain has passed (the guard of discovery/split_brain.py)."""
 
     @property
     @abstractmethod
     def leads(self) -> bool:
-        """Whether this replica leads and has applied everything that earlier leaders committed. Only then may
-        it decide by its state."""
+        """Whether this replica leads, and has applied everything that earlier leaders committed.
+
+        Only then may it base decisions on its state.
+        """
 
     @property
     @abstractmethod
     def has_stalled(self) -> bool:
-        """Whether this process was suspended for an election timeout and a second, and has not acted on it
-        yet. Others may have decided in the meantime, so a leader creates no frame before it has stepped
-        down."""
+        """Whether this process was suspended, and has not reacted to that yet.
+
+        A suspension counts if it lasts both an election timeout and a second. Others may have made decisions
+        in the meantime, so a leader creates no frame before it has stepped down.
+        """
 
     @property
     def reads_alone(self) -> bool:
-        """Whether the applied state is linearizable without a read round; any thread may ask. Without other
-        members no other leader can exist, and no client learns of a write before it is applied here."""
+        """Whether the applied state is linearizable without a read round (reader.py). Any thread may ask.
+
+        Without other members no other leader can exist, and no client learns of a write before it is applied
+        here.
+        """
         return self.raft.is_alone and self.leads and self.state.ended is None
 
     def timeline_error(self) -> NeumannError | None:
-        """Why this timeline takes no writes and confirms no reads any more; None while it lives."""
+        """Return why this timeline no longer takes writes or confirms reads, or None while it is live."""
         ended = self.state.ended
         if ended is None:
             return None
@@ -111,6 +132,7 @@ class Context(ABC):
             {own, *self.config.node.peers, *(m.node_id for m in self.raft.configuration.members)}
         )
         others = ", ".join(node_id for node_id in node_ids if node_id != own)
+
         bootstrap = admin_command("init-cluster", "--bootstrap", "--new-timeline")
         overturn = f"stop {', '.join(node_ids)}; {bootstrap} on {own}; start {own}"
         flags = self.config.node_flags
@@ -118,6 +140,7 @@ class Context(ABC):
             overturn += f", {others}; follow the remedy in the status of {others}"
         elif others:
             overturn += f", {others}; neumann-admin rejoin on {others}"
+
         rejoin = flags.add_to(
             f"neumann-admin rejoin on {own}, which joins the other timeline and sets its own writes aside"
         )
@@ -126,24 +149,26 @@ class Context(ABC):
 
     @abstractmethod
     def write_gate(self) -> NeumannError | None:
-        """Why client writes are refused now, or None."""
+        """Return the error with which client writes are refused now, or None."""
 
     @abstractmethod
     def expiry_gate(self) -> NeumannError | None:
-        """`write_gate` for the deletes of expired rows, which may use half of the disk's reserve."""
+        """Return the same for the deletes of expired rows, which may use half of the disk's reserve."""
 
     @abstractmethod
     def status(self) -> MemberReport:
-        """What this replica reports to its peers."""
+        """Return what this replica reports to its peers."""
 
     @abstractmethod
     def silent_ns(self, node_id: str) -> int:
-        """Time since the last message from that member."""
+        """Return the time since the last message from that member."""
 
     def address_of(self, node_id: str) -> str:
-        """The address of that node, or "". It comes from the replicated configuration. A follower far behind
-        may lack the entry that gave the leader its address, so `peers` and the reports of other nodes are the
-        fallbacks."""
+        """Return the address of a node, or "" if it is unknown.
+
+        It comes from the replicated configuration. A follower far behind may lack the entry that gave the
+        leader its address, so the setting `peers` and the reports of other nodes are the fallbacks.
+        """
         known = self.raft.configuration.member(node_id)
         address = (known.address if known else "") or self.config.node.peers.get(node_id, "")
         return address or self.newer_members.get(node_id, "")
@@ -159,8 +184,10 @@ class Context(ABC):
         return self.address_of(self.raft.leader) if self.raft.role != "leader" else ""
 
     async def wait_until(self, condition: Condition, timeout_s: float | None = None) -> bool:
-        """Wait until `condition()` is true, this replica has ended, or the time is over. Return whether the
-        condition is true. An error that it raises ends the wait."""
+        """Wait until `condition()` is true, this replica has ended, or the time is over.
+
+        Returns whether the condition is true. An error that it raises ends the wait.
+        """
         await self.waiters.until(lambda: self.has_ended or condition(), timeout_s)
         return bool(condition())
 
@@ -176,35 +203,39 @@ class Context(ABC):
 
     @abstractmethod
     def durable(self, synced: Synced | None, vote: tuple[int, Candidate] | None, truncations: int) -> None:
-        """This log and vote are durable now. `truncations`: the core's count when they were staged."""
+        """Report that this log and vote are durable.
+
+        `truncations` is the core's count of log truncations when they were staged, by which it recognizes an
+        outdated sync.
+        """
 
     @abstractmethod
     def disk_full(self, error: DiskFull) -> None:
-        """The log has no disk space for its next segment, and retries. The leader steps down."""
+        """Report that the log has no disk space for its next segment, and retries. A leader steps down."""
 
     @abstractmethod
     def special_applied(self, header: FrameHeader, entry: Special | None) -> None:
-        """A special entry was applied."""
+        """Report that an entry other than a client command was applied, such as a marker."""
 
     @abstractmethod
     def applied(self, index: int) -> None:
-        """Everything up to this index was applied."""
+        """Report that everything up to this index was applied."""
 
     @abstractmethod
     def flushed(self) -> None:
-        """The store has flushed a frozen memtable: writes that waited for that may continue."""
+        """Report that the store has flushed a frozen memtable, so that waiting writes may continue."""
 
     @abstractmethod
     def snapshot_done(self, manifest: Manifest) -> None:
-        """A snapshot is durable, and published if its marker demands it."""
+        """Report that a snapshot is durable, and published if its marker demands it."""
 
     @abstractmethod
     def changed(self) -> None:
-        """Role, leader, members or free disk space changed, or a segment was sealed."""
+        """Report that the role, leader, members or free disk space changed, or that a segment was sealed."""
 
     @abstractmethod
     def diverged(self, text: str) -> None:
-        """This replica differs from the others (R5): it ends, and records why for the next start."""
+        """End this replica because it differs from the others (R5), and record why for the next start."""
 
     @abstractmethod
     def fail(self, error: BaseException) -> None:

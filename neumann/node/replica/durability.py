@@ -1,7 +1,10 @@
-"""Makes the vote and the log durable, and sends the replies that promise it only afterwards.
+"""Makes the vote and the log durable, and only then sends the replies that promise it.
 
-These are steps 3 and 4 of `Replica._handle_ready`. `write` starts a batch on the event loop,
-`_write_and_sync` writes it in the I/O thread, and `_batch_written` continues on the event loop.
+These are steps 3 and 4 of a write (replica.py). `write` starts a batch on the event loop, `_write_and_sync`
+writes it in the I/O thread, and `_batch_written` continues on the event loop.
+
+The *core* is the Raft state machine of raft/. The *sync mark* is a file that records how far the log is
+durable (sync_mark.py). R9 and R16 are rules of docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -23,8 +26,10 @@ from neumann.storage.wal import Synced, TwoSlotFile, WriteBatch
 
 _DISK_FULL_RETRY_S = 1.0
 _SHORT_BYTES = 4096
+"""The largest write that may be synced on the event loop instead of in the I/O thread."""
 _FRAME_OVERHEAD_BYTES = HEADER_BYTES + ARRAY_HEADER_BYTES
 _Addressed = tuple[str, Message]
+"""A message, after the id of the node that it is for."""
 
 
 class Durability:
@@ -54,16 +59,17 @@ class Durability:
         """The vote record as it was last written."""
         self.vote_sync_s = 0.0
         """How long each sync of the last vote took."""
+
         self._context = context
         self._peers = peers
         self._sync_mark = sync_mark
         self._vote_file = vote_file
         self._io_thread = context.io_threads.wal
-        # A node without a port has no peers that wait for its event loop, so it may sync on that loop.
         self._is_portless = not context.config.node.listen
-        """Whether the node has no RPC port. Only then may a short write run on the event loop."""
+        """A node without an RPC port has no peers that wait for its event loop, so it may sync there."""
         self._wal = context.wal
         self._clock = context.env.clock
+
         self._vote_staged: tuple[int, Candidate] | None = None
         """The (term, vote) that the next batch writes, if it has changed."""
         self._after_sync: list[_Addressed] = []
@@ -71,6 +77,7 @@ class Durability:
         self._truncations = 0
         """`Ready.truncations` of the staged log, by which the core recognizes an outdated sync."""
         self._writing = False
+        """Whether a batch is in progress. There is at most one."""
         self._began_ns = 0
         """When the current batch began, on the monotonic clock."""
         self._stopped = False
@@ -78,8 +85,10 @@ class Durability:
     def stage(
         self, vote: tuple[int, Candidate] | None, after_sync: Sequence[_Addressed], truncations: int
     ) -> None:
-        """Stage a vote, and replies to send when it and the log staged so far are durable. `truncations` is
-        the core's count for that log."""
+        """Stage a vote, and the replies to send once it and the log staged so far are durable.
+
+        `truncations` is the core's count of truncations for that log.
+        """
         if vote is not None:
             self._vote_staged = vote
         self._after_sync.extend(after_sync)
@@ -89,16 +98,20 @@ class Durability:
         """Start the next batch, unless the I/O thread still writes the last one."""
         if self._writing or self._stopped:
             return
+
         batch, vote, after = self._wal.take_batch(), self._vote_staged, self._after_sync
         truncations = self._truncations
         self._vote_staged, self._after_sync = None, []
         if batch is None and vote is None:
+            # Everything that these replies promise is durable already.
             if after:
                 self._release(after)
             return
+
         self._writing = True
         self._began_ns = self._clock.monotonic_ns()
         if batch is not None and batch.lower_to is not None:
+            # The batch truncates the log, which must not end below the sync mark.
             position = batch.lower_to
             lowered = SyncMark(position.segment_first, position.offset, *position.point, 0, 0)
             write_batch = partial(self._write_batch, batch, vote, after, truncations)
@@ -115,7 +128,7 @@ class Durability:
             self._context.waiters.notify()
 
     def can_write_now(self, command_bytes: int) -> bool:
-        """Whether the frame of one such command can be written and synced without leaving the loop."""
+        """Return whether the frame of one command of this size can be synced on the event loop."""
         return (
             self._is_portless
             and not (self._writing or self._stopped)
@@ -125,7 +138,7 @@ class Durability:
         )
 
     def write_now(self, frame: Frame) -> None:
-        """Append a frame to the log and sync it. Only while `can_write_now`. StorageFailed is final."""
+        """Append a frame to the log and sync it. This requires `can_write_now`; StorageFailed is final."""
         began_ns = self._clock.monotonic_ns()
         self._synced(self._io_thread.run_inline(self._wal.append_now, frame), began_ns)
 
@@ -135,7 +148,7 @@ class Durability:
         return self._began_ns if self._writing else None
 
     async def stop(self) -> None:
-        """Start no batch any more, and wait for the one being written."""
+        """Start no further batch, and wait for the one being written."""
         self._stopped = True
         await self._context.waiters.until(lambda: not self._writing)
 
@@ -146,6 +159,7 @@ class Durability:
         after: list[_Addressed],
         truncations: int,
     ) -> None:
+        """Hand a batch to the I/O thread. A short append may run on the event loop instead."""
         floor = self._context.raft.floor if vote is not None else (0, 0)
         work = partial(self._write_and_sync, batch, vote, floor)
         done = partial(self._batch_written, batch, vote, after, truncations)
@@ -184,6 +198,7 @@ class Durability:
             again = partial(self._write_batch, batch, vote, after, truncations)
             asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, again)
             return
+
         self._writing = False
         if self._stopped:
             self._context.waiters.notify()
@@ -202,6 +217,7 @@ class Durability:
                 asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, self._retry_batch)
 
     def _synced(self, synced: Synced | None, began_ns: int) -> None:
+        """Record how long a sync took, and let the sync mark follow it."""
         self._context.metrics.fsync_seconds.observe_ns(self._clock.monotonic_ns() - began_ns)
         if synced is not None:
             self._sync_mark.synced(synced.segment_first, synced.offset, *synced.point)

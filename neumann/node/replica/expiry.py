@@ -1,30 +1,28 @@
-"""The leader deletes the rows that have expired.
+"""Deletes expired rows, on the leader.
 
-A row that expires has a record in the table `neumann_expiry`, written by the same batch: the row, its
-revision, and how many seconds it has. So replicas, backups and watchers need to know nothing of it: a row
-goes by an ordinary delete, on the condition that it still has that revision. A later write has another one,
-and stays.
+**Records.** The batch that writes an expiring row also writes a *record* into the table `neumann_expiry`,
+with the row's key, its revision, and its seconds to live. The leader removes the row by an ordinary delete,
+on the condition that it still has that revision, so a later write survives. Replicas, backups and watchers
+need to know nothing of expiry.
 
-Each node measures the time on a monotonic clock, from when it applied the record. So a new leader
-knows it too. Only for records from before the start of its process does log time say how old they were, and
-then each row keeps at least ten seconds, or its whole time if that is shorter: clocks may have been wrong.
-A node without any port has no such grace period: its program may run for less than ten seconds each time.
-A node that was behind counts from when it caught up: never early, but late.
-The time between a backup and an operator's restore of it does not count. With `restore_if_missing` it does,
-as if the directory had been kept.
+**Schedule.** The records of the next ten minutes are in memory. A *pass* reads the whole table again before
+that time is over, and when many records in memory were replaced by later ones. A node without ports deletes
+overdue rows before it serves, so it starts from a saved *note* of the earliest records (expiry_note.py).
+Later passes never use the note, because its log times say nothing about the monotonic clock.
 
-Rows that are due together are deleted in batches. A row that is rewritten at the last moment fails its whole
-batch, whose rows are then deleted one by one.
+**Time.** Each node measures a row's time on a monotonic clock, from when it applied the record, so a new
+leader knows it too. A node that was behind counts from when it caught up: rows expire late, but never early.
+Only records from before the start of the process are aged by log time (see `_due_of`). The time between a
+backup and an operator's restore of it does not count. With `restore_if_missing` it does, as if the directory
+had been kept.
 
-A write that keeps the expiry replaces the record by one that names the first record as its origin, and the
-time counts from there. A stream of such writes would fail every conditional delete. So before it deletes such
-a row alone, the leader writes a fence, whose absence they require. The fence expires by itself, in case the
-leader fails.
+**Concurrent writes.** Rows that are due together are deleted in batches. A row that is rewritten at the last
+moment fails its whole batch, whose rows are then deleted one by one.
 
-In memory are the records of the next ten minutes. The table is read again before that is over, and when many
-records in memory were replaced by later ones. A node without ports deletes overdue rows before it serves, so
-it starts from a note instead (expiry_note.py). Later passes never use the note, because its log times say
-nothing about the monotonic clock.
+A write that keeps a row's expiry replaces the record by one that names the first record as its *origin*, and
+the time counts from there. A stream of such writes would fail every conditional delete. So before the leader
+deletes such a row alone, it writes a *fence*: a row whose absence these writes require. The fence itself
+expires, in case the leader fails.
 """
 
 from __future__ import annotations
@@ -54,20 +52,31 @@ log = logging.getLogger("neumann.replica.expiry")
 _SECOND_NS = 1_000_000_000
 _PAGE_ROWS = 1000
 _AT_ONCE = 1000
+"""The most rows that one `check` expires."""
 _BATCH_ROWS = 100
 _OPERATIONS_PER_ROW_MAX = 3
+"""A delete each for the record, the fence and the row."""
 _AGAIN_NS = _SECOND_NS
-"""When to try again what was refused, as during a pause of writes."""
+"""The delay before a failed read or a refused delete is repeated, as during a pause of writes."""
 _AHEAD_NS = 600 * _SECOND_NS
+"""Records that are due within this time are kept in memory."""
 _REPLACED_MAX = 100_000
+"""An early pass begins when the records in memory exceed twice those after the last pass by this many."""
 _AFTER_START_NS = 10 * _SECOND_NS
 _FENCE_S = 1
+
 _Operations = list[command.Operation]
 _Rows = list[tuple[str, Version]]
 
 
 class _Due(NamedTuple):
-    """A record or its origin, and when its row expires on the clock that never jumps."""
+    """A scheduled expiry.
+
+    Attributes:
+        at_ns: When the row expires, on the clock that never jumps.
+        address: The row key of its record.
+        revision: The revision of that record, or of its origin.
+    """
 
     at_ns: int
     address: str
@@ -83,18 +92,22 @@ class _Deletion(NamedTuple):
 
 
 def _deletion(view: View, due: _Due) -> _Deletion | None:
-    """How to expire a row, unless its record is gone or was replaced by one with another origin.
+    """Return how to expire a row, or None if its record is gone or was replaced by one of another origin.
 
-    `command.is_expiry` must recognize these operations."""
+    `command.is_expiry` must recognize these operations.
+    """
     packed, revision, _ = view.get(due.address) or (None, 0, 0)
     record = command.read_expiry_record(packed)
     if record is None or due.revision not in (revision, record.origin and record.origin[0]):
         return None
+
     _, key = command.split_row_key(due.address)
     operations: _Operations = [(command.DELETE, EXPIRY_TABLE, key, (REVISION, revision), None)]
     fence = command.fence_key(key) if record.origin else None
     if fence is not None:
         operations.append((command.DELETE, EXPIRY_TABLE, fence, None, None))
+
+    # If the row was deleted or rewritten since, only its record is left to remove.
     value, row_revision, _ = view.get(row_key(record.table, record.key)) or (None, 0, 0)
     if value is not None and row_revision == record.row_revision(revision):
         operations.append((command.DELETE, record.table, record.key, (REVISION, row_revision), None))
@@ -102,7 +115,11 @@ def _deletion(view: View, due: _Due) -> _Deletion | None:
 
 
 class Expiry:
-    """One replica's expiring rows. Only a leader calls `check`. It is the Sink of its own deletes."""
+    """Schedules and deletes one replica's expiring rows.
+
+    Use it on the event loop. It reads in I/O threads, and drops a result that arrives in a later term. It is
+    the `Sink` (responses.py) of its own deletes, whose outcomes arrive in `wrote` and `failed`.
+    """
 
     def __init__(
         self,
@@ -120,21 +137,27 @@ class Expiry:
         self._proposer = proposer
         self._log_time = log_time
         self._clock = context.env.clock
+
         self._start_index = context.raft.last.index
+        """Where the log ended when this replica started."""
         self._log_ahead_ns: int | None = None
         self._due: list[_Due] = []
+        """A heap, with the earliest expiry first."""
         self._due_max = _REPLACED_MAX
         self._sent: dict[int, list[_Deletion]] = {}
+        """The batches of deletes that await their outcome, by request id."""
         self._next_id = 0
         self._read_at_ns = 0
+        """When the next pass is due. It is 0 until this leadership has read the table or used the note."""
         self._is_reading = False
         self._is_portless = not (context.config.node.listen or context.config.node.admin_listen)
         self._has_failed = False
+        """Whether any read has failed. `catch_up` then gives up."""
         self._note_file = NoteFile(context, history) if self._is_portless else None
         self._has_tried_note = False
 
     def flushed(self) -> None:
-        """The store has adopted the next manifest."""
+        """Update the note, after the store has adopted the next manifest."""
         if self._note_file is not None:
             self._note_file.flushed()
 
@@ -143,17 +166,19 @@ class Expiry:
         self._due, self._sent, self._read_at_ns, self._is_reading = [], {}, 0, False
 
     def check(self) -> None:
-        """Delete what has expired. Called at each tick of a leader."""
+        """Start to delete what has expired, or start a pass if one is due. A leader calls it at each tick."""
         now_ns = self._clock.elapsed_ns()
         records, self._applier.expiring = self._applier.expiring, []
         for record in records:
             if record[0] <= now_ns + _AHEAD_NS:
                 heapq.heappush(self._due, _Due(*record))
+
         if self._is_reading or self._context.expiry_gate() is not None:
             return
         if now_ns >= self._read_at_ns or len(self._due) > self._due_max:
             self._begin_reading()
             return
+
         ripe: list[_Due] = []
         while self._due and self._due[0].at_ns <= now_ns and len(ripe) < _AT_ONCE:
             ripe.append(heapq.heappop(self._due))
@@ -185,6 +210,7 @@ class Expiry:
     # --- reading, in an I/O thread ---------------------------------------------------------------
 
     def _begin_reading(self) -> None:
+        """Start a pass over the table. The first time, a node that keeps a note reads that instead."""
         self._is_reading = True
         if self._note_file is not None:
             if not self._has_tried_note:
@@ -202,8 +228,10 @@ class Expiry:
             if self._context.raft.term != term:
                 return
             self._end_reading()
+
             now_ns = self._clock.elapsed_ns()
             log_now_ns = now_ns + self._log_ahead(now_ns)
+            # Without a note that reaches beyond now, the next `check` starts a pass.
             if note is None or note.horizon_ns <= log_now_ns:
                 return
             for address, lifetime in note.lifetimes.items():
@@ -214,7 +242,11 @@ class Expiry:
         note_file.read(self._applier.applied_index, done)
 
     def _read_table(self, view: View, note: Note, due_rows: list[_Due], after: str) -> None:
-        """Read the records as they were at `note.index`, page by page, and keep those of the next minutes."""
+        """Continue a pass with the page that begins at the key `after`, and then with the later pages.
+
+        `view` is the store at `note.index`. The pass puts each record into `note`, and collects those of the
+        next minutes in `due_rows`.
+        """
         term = self._context.raft.term
         start = row_key(EXPIRY_TABLE, after)
 
@@ -226,6 +258,7 @@ class Expiry:
                 self._read_at_ns = self._clock.elapsed_ns() + _AGAIN_NS
                 self._end_pass(None)
                 return
+
             now_ns = self._clock.elapsed_ns()
             for address, version in rows:
                 if lifetime := lifetime_of(version, self._history):
@@ -237,6 +270,8 @@ class Expiry:
                 _, _, last = rows[-1][0].partition(command.SEPARATOR)
                 self._read_table(view, note, due_rows, last + "\0")
                 return
+
+            # That was the last page. Replace the schedule, but keep the records that are newer than `view`.
             self._end_reading()
             self._due = due_rows + [due for due in self._due if due.revision > note.index]
             heapq.heapify(self._due)
@@ -254,20 +289,24 @@ class Expiry:
             self._note_file.end_pass(note)
 
     def _log_ahead(self, now_ns: int) -> int:
-        """Log time minus monotonic time. Clock steps after the first call are ignored."""
+        """Return log time minus monotonic time. Clock steps after the first call are ignored."""
         if self._log_ahead_ns is None:
             self._log_ahead_ns = self._log_time.now_ns() - now_ns
         return self._log_ahead_ns
 
     def _due_of(self, address: str, lifetime: Lifetime, now_ns: int) -> _Due:
-        """When the row of this record expires."""
+        """Return when the row of this record expires."""
         log_ends_ns, revision, has_ns = lifetime
         applied_ns = now_ns - self._applier.ages.of(revision, now_ns)
         if revision > self._start_index:
             return _Due(applied_ns + has_ns, address, revision)
+
+        # The record is from before this start, so only log time can tell its age.
         ends_ns = log_ends_ns - self._log_ahead(now_ns)
         if self._is_portless:
+            # There is no grace period, because the program may run for less than that each time.
             return _Due(ends_ns, address, revision)
+        # Clocks may have been wrong, so the row gets a grace period, or its whole time if that is shorter.
         return _Due(max(ends_ns, applied_ns + min(has_ns, _AFTER_START_NS)), address, revision)
 
     def _failed_to_read(self, error: BaseException) -> None:
@@ -280,7 +319,7 @@ class Expiry:
         self._context.waiters.notify()
 
     def _look_at(self, ripe: list[_Due]) -> None:
-        """Delete the rows whose record is still the same, or continues it."""
+        """Read these records again, and expire each row whose record is unchanged or has kept its origin."""
         self._is_reading = True
         term = self._context.raft.term
         view = self._context.store.view()
@@ -298,6 +337,7 @@ class Expiry:
                 for each in ripe:
                     self._try_again(each)
                 return
+
             self._end_reading()
             rows_max = self._context.config.limits.batch_rows_max // _OPERATIONS_PER_ROW_MAX
             size = max(1, min(_BATCH_ROWS, rows_max))
@@ -309,7 +349,7 @@ class Expiry:
     # --- deletes ---------------------------------------------------------------------------------
 
     def _expire(self, deletions: list[_Deletion]) -> None:
-        """Send one batch. Fences wait until a row is sent alone, because most rows are no longer written."""
+        """Submit one batch. Only a row that is sent alone is fenced, since most are no longer written."""
         if len(deletions) == 1 and (fence := deletions[0].fence):
             *_, own_record = command.expiry_record(EXPIRY_TABLE, fence, _FENCE_S)
             self._submit([(command.PUT, EXPIRY_TABLE, fence, None, own_record)], [])
@@ -326,7 +366,10 @@ class Expiry:
             self._proposer.submit(self, (self._next_id,), (encoded,))
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
-        """A condition that failed means that a row was written again, and perhaps its record too."""
+        """Repeat the deletes that were committed but not applied.
+
+        A failed condition means that a row was written again, and perhaps its record too.
+        """
         for each, outcome in zip(ids, outcomes or (0,) * len(ids), strict=True):
             deletions = self._sent.pop(each, [])
             if outcome == Outcome.APPLIED:
@@ -340,7 +383,10 @@ class Expiry:
                     heapq.heappush(self._due, deletion.due)
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
-        """If this node leads no more, the next leader does it. An invalid delete is not repeated."""
+        """Repeat the deletes that have failed. If this node no longer leads, the next leader does that.
+
+        An invalid or oversized batch is split into single rows. An invalid single delete is not repeated.
+        """
         for each in ids:
             deletions = self._sent.pop(each, [])
             for deletion in deletions:
@@ -353,4 +399,4 @@ class Expiry:
         heapq.heappush(self._due, due._replace(at_ns=self._clock.elapsed_ns() + _AGAIN_NS))
 
     def flush(self) -> None:
-        """Nothing is buffered."""
+        """Do nothing, because this sink buffers no replies."""

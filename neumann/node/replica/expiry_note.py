@@ -1,10 +1,15 @@
-"""The expiry records that end first, noted in `raft/expiry`, so that `open` need not read all of them.
+"""Keeps the earliest expiry records in the file `raft/expiry`, so that a start need not read all of them.
 
-Records are keyed by hash, so only a pass over the whole table finds those that are overdue. Each such pass
-leaves a note, and each snapshot adds its flush to it. The next start adds the memtables, and is up to date.
+Each expiring row has a record in the table `neumann_expiry` (expiry.py). Records are keyed by hash, so only a
+*pass* over the whole table finds those that are overdue. The file, called the *note*, avoids that pass at a
+start:
 
-The note is a cache, and is not synced. If it is missing, corrupt or outdated, the start reads the table.
-It has only log times, so it does not depend on the clock at the time when it was written.
+- Each pass saves a new note.
+- Each snapshot adds the records of the memtable that it has flushed.
+- The next start adds the records in the memtables, and is then up to date.
+
+The note is a cache, and is not synced. If it is missing, corrupt or outdated, the start reads the table. It
+has only log times, so it does not depend on the clock at the time when it was written.
 """
 
 from __future__ import annotations
@@ -30,7 +35,10 @@ _RANGE = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
 
 
 class NoteFile:
-    """Maintains one replica's note. Only the thread `io` touches the file, so updates stay in order."""
+    """Maintains one replica's note.
+
+    Call it on the event loop. Only the thread `io` touches the file, so updates stay in order.
+    """
 
     def __init__(self, context: Context, history: History) -> None:
         self._context = context
@@ -38,7 +46,9 @@ class NoteFile:
         self._disk = context.env.disk
         self._path = context.paths.expiry
         self._manifest = context.store.manifest
+        """The store's manifest before the next flush."""
         self._flushes_during_pass: list[Callable[[], None]] | None = None
+        """The updates to repeat on the result of the running pass, or None outside a pass."""
 
     def read(self, index: int, done: Callable[[Note | None], None]) -> None:
         """Call `done` with the note of the current state, which is at `index`, or with None if none fits."""
@@ -53,11 +63,11 @@ class NoteFile:
         self._context.io_threads.io.submit(work, ended)
 
     def begin_pass(self) -> None:
-        """A pass over the table begins. It will not see what is written from now on."""
+        """Start to collect flushes, because the pass will not see what is written from now on."""
         self._flushes_during_pass = []
 
     def end_pass(self, note: Note | None) -> None:
-        """Replace the file with the result of the pass, unless that failed."""
+        """Save the result of the pass, and add the flushes that it has missed. None means that it failed."""
         if note is not None:
             self._update(partial(self._save, note))
             for add_flush in self._flushes_during_pass or ():
@@ -65,10 +75,12 @@ class NoteFile:
         self._flushes_during_pass = None
 
     def flushed(self) -> None:
-        """The store has adopted the next manifest. Only its newest table file can hold the flush."""
+        """Add the flushed records to the note, after the store has adopted the next manifest."""
         store = self._context.store
         before = self._manifest
         self._manifest = store.manifest
+
+        # Only the newest table file can hold the flush.
         new_tables = [table for table in store.tables[:1] if table.ref not in before.tables]
         add_flush = partial(self._add_flush, new_tables, before.point.index, store.manifest.point.index)
         self._update(add_flush)
@@ -76,6 +88,8 @@ class NoteFile:
             self._flushes_during_pass.append(add_flush)
 
     def _update(self, work: Callable[[], None]) -> None:
+        """Run `work` in the I/O thread, unless the replica has ended. A failure is only logged."""
+
         def ended(_: object, error: BaseException | None) -> None:
             if error is not None:
                 log.warning("%s can't be updated, so the next start may take longer: %s", self._path, error)
@@ -86,12 +100,14 @@ class NoteFile:
     # --- in the I/O thread -----------------------------------------------------------------------
 
     def _with_memtables(self, view: View, flushed_index: int, index: int) -> Note | None:
+        """Return the saved note, advanced to `index` by the memtables, or None if it does not fit."""
         note = self._load(flushed_index, index)
         if note is not None:
             note.advance(index, view.unflushed(*_RANGE), self._history)
         return note
 
     def _add_flush(self, tables: list[Table], after_index: int, index: int) -> None:
+        """Advance the saved note to `index` with `tables`, which hold the writes after `after_index`."""
         note = self._load(after_index, index)
         if note is not None:
             runs = (run for table in tables for run in table.chunks(*_RANGE, blocks_per_read=BLOCKS_PER_READ))
@@ -99,7 +115,7 @@ class NoteFile:
             self._save(note)
 
     def _load(self, index_min: int, index_max: int) -> Note | None:
-        """The saved note, if it is of this timeline and between these indexes."""
+        """Return the saved note, if it is of this timeline and between these indexes."""
         try:
             timeline, note = decode(read_file(self._disk, self._path), self._path)
         except FileNotFoundError:
@@ -112,6 +128,7 @@ class NoteFile:
     def _save(self, note: Note) -> None:
         note.trim()
         data = encode(self._history.timeline, note)
+
         temporary = self._path + names.TEMPORARY
         if self._disk.exists(temporary):
             self._disk.unlink(temporary)

@@ -1,4 +1,4 @@
-"""What a start does because it cannot know how the data directory got onto its file system.
+"""Syncs and checks a data directory at a start, in case it was just copied or moved here.
 
 `mv`, `rsync` and `tar` do not sync what they write. After a power loss, such files are empty or missing, and
 the node would not start although it has acknowledged writes (R1). The new file system may also lack hard
@@ -35,7 +35,9 @@ def sync_state(disk: Disk, paths: Paths, manifest: Manifest, wal: Log, published
         snapshot = f"{paths.snapshots}/{published.snapshot_id}"
         directories += [paths.snapshots, snapshot]
         files += _manifests_and_tables(disk, snapshot)
+    # The last segment is the open one.
     segments = [segment.path for segment in wal.segments(manifest.point.index)[:-1]]
+
     disk.sync_all([*_distinct_files(disk, files), *segments], directories)
     if not try_sync_parent(disk, paths.root):
         log.debug("the directory that contains %s cannot be synced", paths.root)
@@ -50,7 +52,10 @@ def _manifests_and_tables(disk: Disk, directory: str) -> list[str]:
 
 
 def _distinct_files(disk: Disk, paths: list[str]) -> list[str]:
-    """One name of each file that exists. A copy may have turned hard links into separate files."""
+    """Return one path for each file that exists, so that a file with several hard links is synced once.
+
+    The name alone does not identify a file, because a copy may have turned hard links into separate files.
+    """
     found: dict[tuple[str, int], str] = {}
     for path in paths:
         with suppress(FileNotFoundError):
@@ -64,6 +69,7 @@ def warn_without_hard_links(disk: Disk, paths: Paths, manifest: Manifest) -> Non
     source = f"{paths.store}/{names.manifest_name(manifest.point.index, manifest.point.term)}"
     directory = paths.snapshots if disk.exists(paths.snapshots) else paths.raft
     probe = f"{directory}/link{names.TEMPORARY}"
+
     try:
         if disk.exists(probe):
             disk.unlink(probe)

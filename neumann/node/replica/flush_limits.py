@@ -17,18 +17,20 @@ APPLY_MARGIN_BYTES = 32 * 1024 * 1024
 
 
 def holds_writes(store: LsmTree) -> bool:
-    """Whether a leader creates no frames for clients until the next flush has finished."""
+    """Return whether a leader creates no frames for clients until the next flush has finished."""
     return _has_reached(store, BACKLOG_HOLDS_WRITES, 0)
 
 
 def stops_applying(store: LsmTree) -> bool:
-    """Whether a node applies nothing until the next flush has finished."""
+    """Return whether a node applies nothing until the next flush has finished."""
     return _has_reached(store, BACKLOG_STOPS_APPLY, APPLY_MARGIN_BYTES)
 
 
 def _has_reached(store: LsmTree, backlog_max: int, margin_bytes: int) -> bool:
+    """Return whether a flush is pending, and the memtables are too many or too large."""
     if not store.backlog:
         return False
+
     # One memtable may always fill while another is flushed. Otherwise every flush would interrupt the writes
     # of a cluster whose leader has a large `interval_bytes`.
     bytes_max = max(BYTES_HOLD_WRITES, 2 * store.largest_frozen_bytes) + margin_bytes

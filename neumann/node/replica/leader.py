@@ -1,4 +1,13 @@
-"""What a leader does automatically: markers, seals, the end of a pause, and membership changes."""
+"""Proposes the entries that a leader writes automatically: markers, and the end of a pause of writes.
+
+A marker is a log entry that makes every member act at the same index. It can order them to:
+
+- take a snapshot, after enough rows, bytes or time;
+- *publish* that snapshot in snapshots/, from where other nodes can install it;
+- seal the open segment of the log, so that it can be archived.
+
+A marker also carries the cluster's feature level, and how accurate the log's timestamps are (log_time.py).
+"""
 
 from __future__ import annotations
 
@@ -22,12 +31,13 @@ log = logging.getLogger("neumann.replica.leader")
 
 _SECOND_NS = 1_000_000_000
 _TIME_SEAL_AGAIN_NS = 10 * _SECOND_NS
+"""The least time between two seals that only record the accuracy of log time."""
 _TRUE_TIME_LEVEL = 2
-"""From this feature level on, markers say how true log time is."""
+"""From this feature level on, markers record how accurate log time is."""
 
 
 class Duties:
-    """Proposes the special entries that are due.
+    """Decides when a leader's automatic entries are due, and proposes them. Use it on the event loop.
 
     `check` runs at each tick of the leader and after each change of the log. `became_leader` resets the state
     at the start of each leadership.
@@ -52,35 +62,48 @@ class Duties:
         self._peers = peers
         self._membership = membership
         self._snapshots = snapshots
+
         self._pause_ends_ns = 0
+        """When the current pause of writes reaches its limit, on the elapsed-time clock."""
         if context.state.pause is not None:
             self.pause_applied(context.state.pause)
         self.became_leader()
 
     def became_leader(self) -> None:
-        """This node became leader: none of its entries is outstanding yet."""
+        """Reset the state for a new leadership, of which no entry is outstanding yet."""
+        # The last marker and the last Resume entry that this leader has proposed, or 0.
         self._marker_index = 0
         self._resume_index = 0
         self._publish_ns = 0
+        """When this leader last ordered a publication, on the monotonic clock, or 0."""
         self._last_was_catch_up = False
         """Whether the last publication came from `publish_if_behind`."""
+
         self._membership.became_leader()
         self._log_time.became_leader()
+
+        # When this leader last sealed to record log time, sealed for any reason, and ordered a snapshot.
         self._time_sealed_ns = self._clock.monotonic_ns() - _TIME_SEAL_AGAIN_NS
         self._sealed_ns = self._clock.monotonic_ns()
         self._snapshot_ns = self._clock.monotonic_ns()
 
     def timeline_ended(self) -> None:
-        """The last entry of this timeline is applied. One seal follows it, by each leader."""
+        """Have `check` propose one more seal, now that the last entry of this timeline is applied.
+
+        Each later leader proposes one too.
+        """
         self._marker_index = 0
 
     def check(self, *, ticked: bool = False) -> None:
-        """Propose what is due. What depends on time alone is checked only at a tick. Call it only on a
-        leader."""
+        """Propose what is due. Call this only on a leader.
+
+        What depends on time alone is checked only at a tick of the replica's timer, which passes `ticked`.
+        """
         if self._state.ended is not None:
             if not self._marker_index:  # so the archive gets the end too
                 self.propose_marker(seal=True)
             return
+
         if ticked:
             self._log_time.watch()
             self._end_pause()
@@ -89,7 +112,7 @@ class Duties:
             self._propose_due_marker(ticked)
 
     def is_due(self) -> bool:
-        """Whether `check` would do something now, between two ticks. Each put calls it."""
+        """Return whether `check` would do something now, between two ticks. Each put calls it."""
         if self._state.ended is not None:
             return not self._marker_index
         return self._marker_index <= self._state.applied.index and self._snapshot_due()
@@ -97,7 +120,11 @@ class Duties:
     # --- markers ---------------------------------------------------------------------------------
 
     def _propose_due_marker(self, ticked: bool) -> None:
-        """Called only when the last marker is applied, so the decision rests on a state that includes it."""
+        """Propose a snapshot or a seal, if one is due.
+
+        Call this only when the last marker is applied, so that the decision rests on a state that includes
+        it.
+        """
         if self._state.pause is not None:
             return
         if self._snapshot_due():
@@ -115,15 +142,27 @@ class Duties:
         orders_merge: bool = False,
         level_max: int = AUTOMATIC_LEVEL_MAX,
     ) -> int:
-        """Create a marker's frame now, and return its index. Without `publish`, a snapshot is published only
-        if a periodic one is due."""
+        """Create a marker's frame now, and return its index.
+
+        Args:
+            snapshot: Take a snapshot at the marker.
+            seal: Seal the open segment. A publication, or news about log time, seals it in any case.
+            name: The name of a restore point.
+            publish: Whether to publish the snapshot. By default, only if a periodic publication is due.
+            orders_merge: Start a full merge of the table files (reclaiming/full_merge.py).
+            level_max: The highest feature level to which this marker may raise the cluster.
+        """
         if publish is None:
             publish = Publish.PERIODIC if snapshot and self._publication_due() else Publish.NO
+
+        # A marker can order a full merge, or name an earlier compaction for its snapshot to install.
         compaction = 0
         if orders_merge:
             compaction = self._raft.last.index + 1  # the marker's own index
         elif snapshot and self._state.pause is None:
             compaction = self._snapshots.checkpointer.installable_compaction
+
+        # Members compare the majority's digest with their own, to detect that they have diverged.
         reported = self._peers.majority_snapshot(self._snapshots.newest, self._raft.configuration)
         self._log_time.watch()
         marker = Marker(
@@ -138,6 +177,7 @@ class Duties:
         )
         if self._state.feature_level >= _TRUE_TIME_LEVEL:
             marker = self._log_time.annotate(marker)
+
         now = self._clock.monotonic_ns()
         if snapshot:
             self._snapshot_ns = now
@@ -152,8 +192,10 @@ class Duties:
     def publish_if_behind(self) -> None:
         """Publish a snapshot if the newest one is unpublished, and none has followed for publish_interval_s.
 
-        Under steady writes, a regular snapshot either follows sooner, or was published itself. This starts
-        no new interval, or each periodic batch would come too soon after it, and need a catch-up of its own.
+        Under steady writes, a regular snapshot either follows sooner, or was published itself.
+
+        Such a catch-up starts no new publication interval. Otherwise, if an application writes in periodic
+        batches, each batch would come too soon after the last catch-up, and would need one of its own.
         """
         snapshots, state = self._snapshots, self._state
         if snapshots.published is None or snapshots.published.tables == snapshots.manifest.tables:
@@ -162,6 +204,7 @@ class Duties:
             return
         if state.pause is not None or state.ended is not None:
             return
+
         quiet_ns = self._clock.monotonic_ns() - self._snapshot_ns
         is_due = quiet_ns >= self._context.config.snapshot.publish_interval_s * _SECOND_NS
         # On a full disk, full_merge.py takes the snapshots that fit.
@@ -180,12 +223,18 @@ class Duties:
         )
 
     def _unpublished_bytes(self) -> int:
-        """The log after the newest published snapshot. No node can drop it before another is published."""
+        """Return the size of the log after the newest published snapshot.
+
+        No node can drop that log before another snapshot is published.
+        """
         published = self._snapshots.published_index
         return sum(one.bytes for one in self._context.wal.segments(published) if one.first_index > published)
 
     def _feature_level(self, level_max: int) -> int:
-        """The cluster's feature level. It rises as far as all members support, but not above `level_max`."""
+        """Return the feature level for the next marker: as high as all members support, up to `level_max`.
+
+        The level never falls.
+        """
         current = self._state.feature_level
         level = max(current, min([level_max, *self._peers.supported_levels().values()]))
         if level > current:
@@ -204,10 +253,12 @@ class Duties:
         return aged and applier.rows_since_snapshot > 0
 
     def _seal_due(self) -> bool:
+        """Return whether the open segment is full, or old enough to be archived."""
         if self._context.wal.open_segment_bytes >= self._context.config.wal.segment_bytes_max:
             return True
         if not self._state.archiving.on:
             return False
+
         idle_ns = self._clock.monotonic_ns() - self._sealed_ns
         if self._applier.unsealed_entries:
             is_due = 0 < self._context.config.wal.archive_timeout * _SECOND_NS <= idle_ns
@@ -216,7 +267,11 @@ class Duties:
         return is_due and not self._waits_for_archive()
 
     def _time_seal_due(self) -> bool:
-        """These seals are spaced, because the error may hover around the bound. A step back cannot wait."""
+        """Return whether to seal in order to record the accuracy of log time. If so, start a new interval.
+
+        These seals are spaced, because the clock error may hover around its bound. But a backward step of the
+        clocks is recorded without delay.
+        """
         now = self._clock.monotonic_ns()
         is_too_soon = now - self._time_sealed_ns < _TIME_SEAL_AGAIN_NS and not self._log_time.has_stepped_back
         if is_too_soon or not self._must_record_time():
@@ -225,12 +280,14 @@ class Duties:
         return True
 
     def _must_record_time(self) -> bool:
-        """Whether the next marker says something new about log time. It ends a segment then: a restore looks
-        only at the ends of segments."""
+        """Return whether the next marker has news about the accuracy of log time.
+
+        Such a marker must seal, because a restore looks only at the ends of segments.
+        """
         return self._state.feature_level >= _TRUE_TIME_LEVEL and self._log_time.must_record()
 
     def _waits_for_archive(self) -> bool:
-        """Whether a sealed segment still waits for the archive. Then no other one is sealed for its age.
+        """Return whether a sealed segment waits for the archive, so that no other is sealed for its age.
 
         It would only wait behind the first one, and cost one more run of archive_command. So a slow archive
         gets larger segments, and its lag stays below archive_timeout plus the time of two runs. The open
@@ -247,16 +304,19 @@ class Duties:
     # --- the end of a pause ----------------------------------------------------------------------
 
     def pause_applied(self, pause: Pause) -> None:
-        """Writes are paused, on this member too. It measures the rest of the time, so a clock that is set
-        does not end the pause, and does not prolong it."""
+        """Start to time a pause of writes. Every member does that, not only the leader.
+
+        The rest of the pause is measured as elapsed time, so setting a clock neither ends nor prolongs it.
+        """
         rest_ns = min(pause.until_ns - self._log_time.last_ns, int(PAUSE_MAX_S) * _SECOND_NS)
         self._pause_ends_ns = self._clock.elapsed_ns() + rest_ns
 
     def pause_until_ns(self) -> int:
-        """When the pause ends, on this node's wall clock."""
+        """Return when the pause ends, on this node's wall clock."""
         return self._clock.wall_ns() + self._pause_ends_ns - self._clock.elapsed_ns()
 
     def _end_pause(self) -> None:
+        """Propose to resume writes if the pause has reached its limit, unless that is proposed already."""
         pause = self._state.pause
         if pause is None or self._resume_index > self._applier.applied_index:
             return
@@ -266,34 +326,12 @@ class Duties:
 
 
 class Membership:
-    """The leader's changes of the configuration: it takes in, replaces and promotes members.
+    """Proposes the leader's changes of the configuration. Use it on the event loop.
 
-    It makes one change at a time, and only after an entry of its own term is committed (the core's
-    `configuration_pending`). It remembers nothing beyond a leadership. Each decision rests on members that
-    have acknowledged this leadership. So a member that gives its state up (lifecycle/rejoin.py) counts for
-    nothing from then until its next start: it closes first, and asks the leader after that.
-
-    **A member that returns with an empty disk.** The configuration still has this voter with the lost
-    storage. The new storage must catch up before it may replace the old one. Until then, the old one is the
-    voter, in case it comes back.
-
-    - The configuration does not list both. Node ids name members everywhere, from the core to the metrics, so
-      two members of one name would not work. It is not needed either: both storages have one address, so only
-      one of them can run there.
-    - The core replicates to the storage that replies at the address. Votes and acknowledgements of another
-      storage than the configured one don't count (`counts` in raft/progress.py). So the new storage is a
-      learner without any entry.
-    - When the old storage has been silent for SILENT_TIMEOUTS election timeouts, and the new one has caught
-      up, two entries follow. The first makes the voter a learner with the new storage. The second, after the
-      first is committed, makes that learner a voter, with `auto_promote` or without.
-    - Each entry changes one server, if a server is a (node id, storage id). So the proof in section 4.1 of
-      the Raft thesis covers both. The first costs no availability: without the silent voter, a majority is
-      as many nodes as before, or fewer.
-    - Between the two entries, the configuration lists the member in `replaced`. So any later leader can
-      finish the replacement.
-
-    Two kinds of members are replaced at once: learners, because they have no vote, and members that
-    `member-add` named and that were never heard. The latter have an empty storage id.
+    It makes one change at a time, and only after an entry of its own term is committed
+    (`Raft.configuration_pending`). It remembers nothing beyond a leadership, and each decision rests on
+    members that have acknowledged this leadership. So a member that gives up its state (lifecycle/rejoin.py)
+    does not count from then until its next start: it closes first, and asks the leader after that.
     """
 
     def __init__(self, context: Context, peers: Peers, proposer: Proposer) -> None:
@@ -305,9 +343,11 @@ class Membership:
         self.became_leader()
 
     def became_leader(self) -> None:
-        """This node became leader: it has not heard the other members yet."""
+        """Reset the state for a new leadership, which has not heard from the other members yet."""
         self._commits: deque[tuple[int, int]] = deque()
+        """(monotonic time, commit index) at each tick of about the last second, oldest first."""
         self._caught_up_since_ns: int | None = None
+        """Since when some learner has been ready for promotion, or None."""
         self._peers.became_leader()
 
     def check(self) -> None:
@@ -320,7 +360,10 @@ class Membership:
             self._promote(now)
 
     def _correct_address(self) -> bool:
-        """The only member may have moved. Others could not join it at its old address."""
+        """Propose this node's new address if it is the only member and has moved. Return whether it did.
+
+        Others could not join it at its old address.
+        """
         own, configuration = self._context.config.node, self._raft.configuration
         member = configuration.member(own.id)
         is_alone = len(configuration.members) == 1
@@ -328,11 +371,12 @@ class Membership:
             return False
         if not own.advertise:  # A store that is opened without a port keeps its address.
             return False
+
         log.info("this node has moved from %s to %s", member.address, own.advertise)
         self._proposer.propose_now(configuration.with_member(member._replace(address=own.advertise)))
         return True
 
-    # --- taking in -------------------------------------------------------------------------------
+    # --- adding ----------------------------------------------------------------------------------
 
     async def announce(self, node_id: str, storage_id: bytes, address: str) -> AnnounceReply:
         """Reply to a node without state that wants to join: `accepted` and the term, or the reason in `text`.
@@ -345,6 +389,7 @@ class Membership:
         if refused:
             remedy = self._context.config.node_flags.add_address_to(remedy)
             return {"accepted": False, "text": refused, "remedy": remedy, "term": 0}
+
         wanted = Member(node_id, storage_id, address, LEARNER)
         if known is None or (known.role == LEARNER and known != wanted):
             await self._change(configuration.with_member(wanted))
@@ -352,8 +397,10 @@ class Membership:
         return {"accepted": True, "text": "", "term": self._raft.term}
 
     async def move(self, member: Member, address: str) -> None:
-        """A member gives its state up at another address, and its membership waits for it there. A voter is a
-        learner until it has caught up."""
+        """Move a member to the address at which it is giving up its state, so that it can join again there.
+
+        Its next storage id is not known yet. A voter becomes a learner until it has caught up.
+        """
         configuration = self._raft.configuration
         if member.role == VOTER:
             configuration = configuration.replacing(member.node_id, b"")
@@ -363,11 +410,12 @@ class Membership:
     def _refusal(
         self, known: Member | None, node_id: str, storage_id: bytes, address: str
     ) -> tuple[str, str]:
-        """Why this node may not join, and what to do; ("", "") if it may."""
+        """Return (reason, remedy) if the announced node may not join, or ("", "") if it may."""
         here = f"on {self._raft.node_id}"
         again = f"{admin_command('member-add', f'{node_id}={address}')} {here}"
         if node_id in self._raft.configuration.removed:
             return f"{node_id} was removed by an operator", again
+
         configured = self._context.config.node.peers.get(node_id)
         if known is None:
             listed = configured == address
@@ -384,7 +432,11 @@ class Membership:
         return "", ""
 
     def check_may_change(self) -> None:
-        """Unavailable while a change is pending. The only member's new address comes before any other."""
+        """Raise Unavailable if another membership change is pending.
+
+        If the only member has moved, this proposes its new address and raises, because that change comes
+        before any other.
+        """
         if self._raft.configuration_pending or self._correct_address():
             raise Unavailable("another membership change is in progress", remedy="try again")
 
@@ -395,7 +447,7 @@ class Membership:
     # --- replacing -------------------------------------------------------------------------------
 
     def _begin_replacement(self, now_ns: int) -> bool:
-        """Propose the first entry: the storage that replies replaces the silent one."""
+        """Propose that a successor replaces a silent storage, if one is ready. Return whether it did."""
         configuration = self._raft.configuration
         for node_id, state in self._peers.successors.items():
             member = configuration.member(node_id)
@@ -403,6 +455,7 @@ class Membership:
                 continue
             if member.role == VOTER and not self._caught_up(node_id, state, now_ns):
                 continue
+
             log.warning(
                 "%s comes back with another disk: storage %s replaces %s",
                 node_id,
@@ -418,8 +471,10 @@ class Membership:
         return False
 
     def _finish_replacement(self) -> bool:
-        """Propose the second entry: the successor becomes a voter. That needs no `auto_promote`, because no
-        operator took the vote away."""
+        """Propose that a successor which has caught up becomes a voter. Return whether it did.
+
+        That needs no `auto_promote`, because no operator took the vote away.
+        """
         configuration = self._raft.configuration
         for member in configuration.members:
             if member.node_id in configuration.replaced and self.has_caught_up(member.node_id):
@@ -430,12 +485,13 @@ class Membership:
     # --- promoting -------------------------------------------------------------------------------
 
     def _promote(self, now_ns: int) -> None:
-        """Make learners that have caught up voters, in pairs."""
+        """Propose the next promotion of a learner that has caught up. Learners become voters in pairs."""
         configuration = self._raft.configuration
         caught_up = {n for n in configuration.learners if self.has_caught_up(n)}
         if not caught_up or not self._context.config.raft.auto_promote:
             self._caught_up_since_ns = None
             return
+
         if self._caught_up_since_ns is None:
             self._caught_up_since_ns = now_ns
         promoted = next_promotion(configuration, caught_up, (now_ns - self._caught_up_since_ns) // 1_000_000)
@@ -443,8 +499,10 @@ class Membership:
             self._proposer.propose_now(configuration.with_member(member._replace(role=VOTER)))
 
     def unpaired_learner(self) -> str | None:
-        """Return the learner that has caught up and is the last of an even number of peers, if there is one.
-        Promotion in pairs leaves it without a vote."""
+        """Return the learner that promotion in pairs leaves without a vote, if there is one.
+
+        It has caught up, and is the last of an even number of peers.
+        """
         config = self._context.config
         configuration = self._raft.configuration
         count = len(config.node.others) + 1
@@ -452,34 +510,36 @@ class Membership:
             return None
         return next(filter(self.has_caught_up, configuration.learners[:1]), None)
 
+    # --- the progress of members -----------------------------------------------------------------
+
     def has_caught_up(self, node_id: str) -> bool:
-        """Whether this member has what was committed a second ago, and was heard within the last second."""
+        """Return whether a member has what was committed a second ago, and was heard in the last second."""
         state = self._peers.states.get(node_id)
         return state is not None and self._caught_up(node_id, state, self._clock.monotonic_ns())
 
     def has_all(self, node_id: str) -> bool:
-        """Whether this voter is up and has everything committed on its disk."""
+        """Return whether this voter is up and has everything committed on its disk."""
         raft = self._raft
         if node_id == raft.node_id:
             return raft.durable_index >= raft.commit_index
         return self.has_caught_up(node_id) and raft.progress[node_id].match_index >= raft.commit_index
 
     def is_behind(self, node_id: str) -> bool:
-        """Whether another member lacks something that was committed a second ago."""
+        """Return whether another member lacks something that was committed a second ago."""
         progress = self._raft.progress.get(node_id)
         if node_id == self._raft.node_id or progress is None:
             return False
         return bool(self._commits) and progress.match_index < self._commits[0][1]
 
     def spares(self) -> list[str]:
-        """Members that may stop: without any one of them, a majority of the voters is up and has caught
-        up."""
+        """Return each member that may stop, because a majority of voters is up and caught up without it."""
         configuration = self._raft.configuration
         good = {v for v in configuration.voters if v == self._raft.node_id or self.has_caught_up(v)}
         needed = majority(len(configuration.voters))
         return [m.node_id for m in configuration.members if len(good - {m.node_id}) >= needed]
 
     def _caught_up(self, node_id: str, state: PeerState, now_ns: int) -> bool:
+        """Return `has_caught_up` for the storage that has reported `state`, which may be a successor."""
         progress = self._raft.progress.get(node_id)
         if progress is None or progress.incarnation is None or now_ns - state.heard_ns > _SECOND_NS:
             return False

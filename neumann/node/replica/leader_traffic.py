@@ -22,14 +22,19 @@ class LeaderTraffic:
         """The time and the `new_bytes` of each tick since the last such heartbeat."""
 
     def take_heartbeat(self, now_ns: int) -> bool:
-        """Whether enough has arrived. Call this once a tick, so that a fast link causes few replies."""
+        """Return whether enough bytes for a heartbeat have arrived, and if so, use them up.
+
+        Call this once a tick, so that a fast link causes few replies.
+        """
         if not self.new_bytes:
             return False
+
         arrivals = self._arrivals
         arrivals.append((now_ns, self.new_bytes))
         self.new_bytes = 0
         while arrivals[0][0] <= now_ns - self._window_ns:
             arrivals.popleft()
+
         if sum(count for _, count in arrivals) < HEARTBEAT_BYTES:
             return False
         arrivals.clear()

@@ -1,4 +1,4 @@
-"""What a node counts about itself: plain integers and histograms.
+"""The counters and histograms that a node keeps about itself, and the measurement of its disk usage.
 
 It counts once for each batch, never for each entry. server/metrics.py gives the metrics their public names.
 """
@@ -39,8 +39,11 @@ SECONDS_BOUNDS = (
 class Protected:
     """What this node has seen in the repository of `[backup] protect` while it led. A time of 0 means never.
 
-    `proven_by` is the kind of the newest check that passed, and `proven_ns` its time. `failures` counts the
-    failed attempts of each step.
+    Attributes:
+        backup_ns: The time of the current base backup.
+        proven_ns: The time of the newest check that passed: a verification or a restore test.
+        proven_by: The kind of that check.
+        failures: The number of failed attempts of each step.
     """
 
     backup_ns: int = 0
@@ -61,7 +64,9 @@ class Metrics:
         self.snapshot_seconds = Histogram()
         self.compaction_seconds = Histogram()
         self.loop_stall_seconds = Histogram()
+
         self.proposals: dict[str, int] = {"ok": 0, "refused": 0, "unknown": 0}
+        """The number of client commands, by result."""
         self.leader_changes = 0
         self.snapshot_failures = 0
         self.snapshot_files_missing = 0
@@ -72,11 +77,14 @@ class Metrics:
         self.index_builds = 0
         self.index_failures = 0
         self.scrub_last_success_ns = 0
+
         self.corruption: Counter[tuple[str, str]] = Counter()
+        """The number of corrupt files, by (kind, outcome)."""
         self.rejected_peers: dict[str, int] = {}
+        """The number of refused messages of peers, by reason."""
         self.protected = Protected()
         self.rejected_last_ns: dict[str, int] = {}
-        """Reason -> monotonic time of the last refusal."""
+        """The monotonic time of the last such refusal, by reason."""
 
     def count_corruption(self, kind: str, outcome: str) -> None:
         """Count a corrupt file by its kind and the outcome: repaired, dropped and so on."""
@@ -89,7 +97,10 @@ class Metrics:
 
 
 class Histogram:
-    """Counts of observations between the bounds in seconds. The last bucket has no upper bound."""
+    """Counts durations in one bucket for each upper bound in SECONDS_BOUNDS, and a last one without a bound.
+
+    The buckets are not cumulative. `total` is the sum of all durations, in seconds.
+    """
 
     __slots__ = ("buckets", "total")
 
@@ -103,7 +114,7 @@ class Histogram:
         self.total += seconds * times
 
     def observe_ns(self, nanoseconds: int, times: int = 1) -> None:
-        """The same for a duration in nanoseconds."""
+        """Count a duration in nanoseconds. This repeats `observe`, to save a call for each read and write."""
         seconds = nanoseconds / 1e9
         self.buckets[bisect_left(SECONDS_BOUNDS, seconds)] += times
         self.total += seconds * times
@@ -117,8 +128,12 @@ Gauges = dict[str, MetricValue]
 
 
 class Usage(NamedTuple):
-    """Disk usage. `published` counts published snapshots. `pinned_bytes` are in files that only these use, so
-    pruning would free them."""
+    """The disk usage of a data directory.
+
+    Attributes:
+        published: The number of published snapshots.
+        pinned_bytes: The size of the files that only these snapshots use, which pruning would free.
+    """
 
     published: int
     pinned_bytes: int
@@ -127,7 +142,7 @@ class Usage(NamedTuple):
     log_bytes: int
 
     def describe(self) -> str:
-        """What holds the disk space, largest first."""
+        """List what takes the disk space, largest first."""
         parts = {
             "table files": self.store_bytes,
             "the log": self.log_bytes,
@@ -139,9 +154,12 @@ class Usage(NamedTuple):
 
 
 def usage_of(disk: Disk, paths: Paths, log_bytes: int) -> Usage:
-    """The present disk usage. Raises OSError if a file is removed concurrently.
+    """Measure the disk usage. Raises OSError if a file is removed concurrently.
 
-    The log knows its own size, and may have too many files to measure them every minute."""
+    The caller passes `log_bytes`, because the log knows its own size, and may have too many files to measure
+    them every minute.
+    """
+    # Snapshots share files with the store through hard links. Those count only for the store.
     live: set[int] = set()
     store_bytes = tree_bytes(disk, paths.store, live)
     published = sum(names.parse_snapshot(name) is not None for name in disk.list(paths.snapshots))

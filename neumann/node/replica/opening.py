@@ -1,13 +1,15 @@
-"""Opens a data directory that has a vote, and refuses one whose parts don't fit together.
+"""Opens a member's data directory, and refuses one whose parts don't fit together.
 
-`open_replica` runs in an I/O thread before the node serves anything:
+The parts are the vote, the log, the *sync mark*, which records how far the log was durable (sync_mark.py),
+and the *manifests* in store/, each of which describes a snapshot. A *published* snapshot also has a copy in
+snapshots/. `open_replica` runs in an I/O thread before the node serves anything:
 
-1. Make both slots of the vote and of the sync mark equal, and count this start durably.
+1. Rewrite the vote and the sync mark, so that both slots (copies) of each are equal, and count this start.
 2. Open the newest manifest and the log after it, and check that they meet.
 3. Sync them, because another program may just have copied them here.
 
-It cuts off only a torn batch above the sync mark, and corruption that a voting floor makes safe (R8,
-`LogLoss`).
+It cuts off only a torn batch above the sync mark, and corruption that a voting floor makes safe (see
+`LogLoss`, and R8 in docs/internals/architecture.md).
 """
 
 from __future__ import annotations
@@ -54,8 +56,10 @@ _RESTORE_REMEDY = (
 async def open_with_repair(
     env: Env, io_thread: IoThread, paths: Paths, config: Config, metrics: Metrics, peers: list[str]
 ) -> DurableState:
-    """Run `open_replica` in the I/O thread. Replace corrupt tables with copies from `peers`, which are
-    addresses."""
+    """Run `open_replica` in the I/O thread, and replace corrupt table files with copies from other nodes.
+
+    `peers` are the addresses of those nodes.
+    """
     repair = Repair(env, paths, metrics, peers)
     files = ExitStack()
 
@@ -73,7 +77,7 @@ async def open_with_repair(
             except Corrupt as error:
                 if not await repair.repair_file(error):
                     raise
-    except asyncio.CancelledError:  # the thread goes on, and nobody takes its result
+    except asyncio.CancelledError:  # The thread still opens the files, but no caller would close them.
         await io_thread.run(files.close)
         raise
     finally:
@@ -92,7 +96,19 @@ def open_replica(disk: Disk, paths: Paths, config: Config, now_ns: int) -> Durab
 
 
 class DurableState(NamedTuple):
-    """The durable state of a replica, opened and checked."""
+    """The durable state of a replica, opened and checked.
+
+    Attributes:
+        initial_state: What the Raft core starts from.
+        last_time_ns: The newest timestamp in the log or the manifest.
+        unsealed_entries: The initial value of `Applier.unsealed_entries`.
+        lag: How far the archive is behind the manifest.
+        published: The newest published snapshot that the log continues.
+        corruption: (kind, outcome) of each corruption found, for the metric corruption_total.
+        skipped_segments: Segments before the log's base. Corruption separates them from the log.
+        skipped_entries: The entries that had no effect, for watches (changes/watch_history.py).
+        archiving_start_index: The entry after the manifest that switches archiving on, or 0.
+    """
 
     identity: Identity
     vote: Vote
@@ -109,17 +125,15 @@ class DurableState(NamedTuple):
     lag: ArchiveLag
     published: Manifest | None
     corruption: tuple[tuple[str, str], ...]
-    """(kind, outcome) of each corruption found, for the metric corruption_total."""
     skipped_segments: tuple[str, ...]
-    """Segments before the log's base. Corruption separates them from the log."""
     skipped_entries: Skipped
     archiving_start_index: int
-    """The entry after the manifest that switches archiving on, or 0."""
 
 
 def _open_replica(
     disk: Disk, paths: Paths, config: Config, now_ns: int, closed_on_error: ExitStack
 ) -> DurableState:
+    """Do the work of `open_replica`, and register the files that it opens with `closed_on_error`."""
     with naming(paths.identity):
         identity = node_files.decode_identity(_read_required(disk, paths.identity), paths.identity)
     if identity.node_id != config.node.id:
@@ -127,6 +141,8 @@ def _open_replica(
             f"{paths.root} belongs to node {identity.node_id!r}, and this node is {config.node.id!r}",
             remedy="start it with its own node id, or give this node another data directory",
         )
+
+    # Record this start durably.
     vote_file = TwoSlotFile(disk, paths.vote, node_files.encode_vote_slot, node_files.decode_vote)
     mark_file = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark)
     closed_on_error.callback(vote_file.close)
@@ -136,12 +152,15 @@ def _open_replica(
     mark_file.write(mark._replace(clean=False))
     vote = vote._replace(start_number=vote.start_number + 1)
     vote_file.write(vote)
+
     remove_temporaries(disk, paths.store)
     manifest = _newest_manifest(disk, paths, identity, mark)
     check_lineage(disk, identity, manifest, mark, paths)
     newest = manifest.point.index
     known = identity.node_id, manifest.configuration, newest
     log_loss = LogLoss(*known, vote, vote_file, mark, mark_file)
+
+    # If the sync mark names a newer manifest, that one is lost, but the log was durable up to its index.
     lost = mark.manifest_index if newest < mark.manifest_index else 0
     try:
         wal, recovery = _open_log(disk, paths, config, identity, manifest, log_loss, now_ns, lost)
@@ -152,12 +171,14 @@ def _open_replica(
         except Corrupt as again:
             raise Corrupt(error.message, remedy=again.remedy) from again
     closed_on_error.callback(wal.close)
+
     headers, vote = recovery.headers, log_loss.vote
     noted_index = commit_note.read(disk, paths, identity.timeline, wal)
     initial_state = _initial_state(vote, wal, headers, manifest, noted_index)
     store = LsmTree.open(disk, paths.store, manifest, config.store.cache_bytes_max)
     _finish_publishing(disk, paths, manifest, wal)
     published = _newest_published(disk, paths, manifest, wal)
+
     file_system.sync_state(disk, paths, manifest, wal, published)
     file_system.warn_without_hard_links(disk, paths, manifest)
     return DurableState(
@@ -208,6 +229,7 @@ def _finish_publishing(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -
         if wal.oldest().first_index == point.index + 1:
             publish.publish(disk, paths, manifest, asked=point.index > 0)
         return
+
     (marker,) = wal.read_frames(wal.point_before(point.index).index, point.index)
     entry = special.decode(marker)
     if isinstance(entry, Marker) and entry.publish:
@@ -215,9 +237,10 @@ def _finish_publishing(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -
 
 
 def _newest_published(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -> Manifest | None:
-    """The newest complete published snapshot that this log continues. Installs on other nodes begin with it.
+    """Return the newest complete published snapshot that this log continues.
 
-    The directory may also have snapshots that users put there: older, newer, or of other timelines.
+    Installs on other nodes begin with it. The directory may also have snapshots that users put there: older,
+    newer, or of other timelines.
     """
     for published in publish.list_published(disk, paths.snapshots, with_sessions=False):
         candidate = published.manifest
@@ -231,7 +254,7 @@ def _newest_published(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) ->
 
 
 def _manifest_before(disk: Disk, paths: Paths, manifest: Manifest, error: ShortOfManifest) -> Manifest:
-    """The manifest before the newest, for a log that is corrupt exactly where the newest one ends.
+    """Return the manifest before the newest, for a log that is corrupt exactly where the newest one ends.
 
     Nothing tells how the log continues there. A leader supplies the entries after the older manifest again,
     under a floor, and the marker among them makes the newer snapshot again. Raises `error` if there is no
@@ -243,6 +266,7 @@ def _manifest_before(disk: Disk, paths: Paths, manifest: Manifest, error: ShortO
         before = None
     if before is None or before.history != manifest.history:
         raise error
+
     log.error(
         "%s: the node falls back from snapshot %s to %s, and rebuilds the newer one",
         error.message,
@@ -263,11 +287,11 @@ def _read_required(disk: Disk, path: str) -> bytes:
 
 
 def _newest_manifest(disk: Disk, paths: Paths, identity: Identity, mark: SyncMark) -> Manifest:
-    """The store's newest manifest.
+    """Return the store's newest manifest, or the best substitute.
 
-    If it is corrupt, its published copy replaces it, or an older manifest, which the log continues. If
-    the store has none, the newest published snapshot is put back. Corrupt for a missing table, because a peer
-    may have it.
+    If it is corrupt, its published copy replaces it, or an older manifest, which the log continues. If the
+    store has none, the newest published snapshot is put back. Raises Corrupt for a missing table file,
+    because a peer may have it.
     """
     manifest, corruption = None, None
     try:
@@ -280,6 +304,8 @@ def _newest_manifest(disk: Disk, paths: Paths, identity: Identity, mark: SyncMar
         corruption = error
     if manifest is not None and corruption is None:
         return manifest
+
+    # Look for a published snapshot that is newer than what is left, preferably one of this node's timeline.
     complete = [p for p in publish.list_published(disk, paths.snapshots) if p.complete and p.manifest]
     own = [p for p in complete if p.manifest and is_own(p.manifest, identity)]
     published = next(iter(own or complete), None)
@@ -309,6 +335,10 @@ def _open_log(
     now_ns: int,
     durable_index: int = 0,
 ) -> tuple[Log, Recovery]:
+    """Recover the log that continues `manifest`, and report what had to be cut, repaired or set aside.
+
+    `durable_index` is the index of a newer manifest that can't be used, up to which the log was once durable.
+    """
     point = manifest.point
     wal, recovery = Log.recover(
         LogFiles(disk, paths.wal, identity.cluster_id, identity.timeline),
@@ -317,6 +347,7 @@ def _open_log(
         f"{paths.aside}/{swap.new_aside_id(disk, paths, now_ns)}",
         log_loss,
     )
+
     if recovery.cut is not None:
         what = "corrupt data" if log_loss.losses else "a torn batch"
         log.warning("cut %s off the log: %s", what, recovery.cut)
@@ -337,11 +368,13 @@ def _open_log(
 
 
 def _unsealed_entries(wal: Log, headers: list[FrameHeader], through: int) -> int:
+    """Count the open segment's frames up to the index `through` that are worth a seal."""
     first = wal.segment_at(wal.last.index + 1).first_index
     return sum(first <= h.first_index <= through and holds_content(h.kind) for h in headers)
 
 
 def _lag(headers: list[FrameHeader], manifest: Manifest) -> ArchiveLag:
+    """Rebuild the archive's lag as of the manifest. The applier adds the later frames."""
     samples = ArchiveLag()
     for header in headers:
         is_break = header.kind is Kind.BREAK
@@ -355,6 +388,7 @@ def _lag(headers: list[FrameHeader], manifest: Manifest) -> ArchiveLag:
 def _initial_state(
     vote: Vote, wal: Log, headers: list[FrameHeader], manifest: Manifest, noted_index: int
 ) -> InitialState:
+    """Build the state of the Raft core. `noted_index` is known to be committed (commit_note.py)."""
     frames = FrameLog(wal.base)
     for header in headers:
         frames.append(header)
@@ -374,6 +408,7 @@ def _initial_state(
 def _later_configurations(
     wal: Log, headers: list[FrameHeader], point: LogPoint
 ) -> tuple[tuple[int, Configuration], ...]:
+    """Return (index, configuration) of each membership change in the log after `point`."""
     configurations = []
     for header in headers:
         if header.kind is Kind.CONFIGURATION and header.first_index > point.index:
@@ -385,23 +420,14 @@ def _later_configurations(
 
 
 class LogLoss:
-    """Raises the floor when a start finds that the log lost frames that were once durable.
+    """The callback by which the log's recovery reports a loss, before it cuts anything.
 
-    The log's recovery moves the corrupt part to aside/, and a leader supplies it again by ordinary
-    replication. Until then, this node may lack committed entries that it has acknowledged. So the vote record
-    keeps a **floor**, a (term, index) that the log must reach again. Before that, the node does not campaign,
-    and votes only for candidates whose log reaches the floor.
+    `configuration` is the newest one outside of the log, and dates from `configuration_index`.
 
-    - If the last acknowledged frame is known, it is the floor.
-    - If not, the node enters the next term, and that term is the floor. A leader of that term or a later one
-      was elected without this node, so it has everything that was committed. A log with a frame of that term
-      has all of it too. So this node gives no vote until such a leader has supplied it, and never to a
-      candidate that lacks what that leader had.
-    - A sole voter has no peer to supply it, so it refuses to start.
-
-    Recovery calls this before it cuts anything. First the floor becomes durable, then the mark (R16).
-    `configuration` is the newest one outside of the log, from `configuration_index`. `vote` and `mark` are
-    what is on disk afterwards, and `losses` is what was lost.
+    Attributes:
+        vote: The vote record that is on disk now.
+        mark: The sync mark that is on disk now, which records how far the log is durable (sync_mark.py).
+        losses: What was lost.
     """
 
     def __init__(
@@ -424,11 +450,17 @@ class LogLoss:
         self._mark_file = mark_file
 
     def __call__(self, loss: Loss) -> None:
-        """Raises Corrupt for a sole voter, and changes nothing then."""
+        """Durably raise the floor, and only then lower the sync mark to the new end of the log.
+
+        The mark must not be ahead of the log (R16 in docs/internals/architecture.md). For a sole voter, this
+        raises Corrupt and changes nothing.
+        """
         if self._voters(loss) == (self._node_id,):
             raise Corrupt(loss.text, remedy=_RESTORE_REMEDY)
+
         self.vote = raise_floor(self.vote, self.mark, loss.tail)
         self._vote_file.write(self.vote)
+
         end = loss.end
         self.mark = self.mark._replace(
             segment_first=end.segment_first,
@@ -440,6 +472,7 @@ class LogLoss:
         )
         self._mark_file.write(self.mark)
         self.losses.append(loss)
+
         until = (
             f"its log reaches entry {self.vote.floor_index} of term {self.vote.floor_term} again"
             if loss.tail is not None
@@ -448,7 +481,7 @@ class LogLoss:
         log.error("%s; it is set aside, and this node does not campaign until %s", loss.text, until)
 
     def _voters(self, loss: Loss) -> tuple[str, ...]:
-        """The voters of the newest configuration that was not lost."""
+        """Return the voters of the newest configuration that was not lost."""
         configuration = self._configuration
         for frame in loss.configurations:
             entry = special.decode(frame)
@@ -458,14 +491,15 @@ class LogLoss:
 
 
 def raise_floor(vote: Vote, mark: SyncMark, tail: LogPoint | None) -> Vote:
-    """The vote record after a loss. `tail` is the last frame that may have been acknowledged, if known.
+    """Return the vote record after a loss, by the rules at the top of this file.
 
-    This never lowers an existing floor. LogLoss explains both cases.
+    `tail` is the last frame that may have been acknowledged, if known. This never lowers an existing floor.
     """
     floor = (vote.floor_term, vote.floor_index)
     if tail is not None:
         term, index = max(floor, (tail.term, tail.index))
         return vote._replace(floor_term=term, floor_index=index)
+
     term = max(vote.term, mark.term) + 1
     assert floor < (term, 1)
     return vote._replace(term=term, voted_for="", voted_storage=b"", floor_term=term, floor_index=1)

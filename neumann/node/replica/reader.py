@@ -1,9 +1,14 @@
-"""Linearizable reads on any node, served from its own store.
+"""Serves linearizable and stale reads on any node, from its own store.
 
-A round gives an index at which all reads that wait for it are linearizable (batched ReadIndex, Raft thesis
-6.4). When this node has applied that index, it serves them. On the leader, the core does the round. On
-another node, the round is one call to the leader (`request_read_index`). The only member needs no round
-(`Context.reads_alone`).
+A linearizable read takes three steps (batched ReadIndex, section 6.4 of the Raft thesis):
+
+1. It waits for the next *round*, in which a majority confirms that the leader still leads. On the leader, the
+   Raft core runs the round. On another node, it is one call to the leader (`request_read_index`).
+2. The round yields an index, and its reads wait until this node has applied that index.
+3. The rows are read from the store, and go to the caller's `ReadSink` (responses.py).
+
+A *token* is the number of a round, and a *run* is a group of reads that arrived together. A cluster's only
+member needs no rounds (`Context.reads_alone`).
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ _REPLAY = -1
 
 
 class Reader:
-    """One replica's reads.
+    """Queues and serves one replica's reads. Use it on the event loop.
 
     Reads that arrive during a round share the next one. A failed round is repeated, because a read changes
     nothing. A read fails only if no leader confirmed it for LEADER_WAIT_S.
@@ -62,15 +67,25 @@ class Reader:
         self._clock = context.env.clock
         self._metrics = context.metrics
         self._waiting_bytes_max = context.config.raft.proposal_bytes_max
+
         self._waiting = _Round()
+        """What waits for the next round to begin."""
         self._waiting_bytes = 0
+        """The approximate memory of all unanswered runs, for back pressure."""
         self._rounds: dict[int, _Round] = {}
+        """The rounds that have begun and are not served yet, by token."""
         self._confirming = 0
+        """The token of the round that this node's Raft core is running, or 0."""
         self._ready: deque[tuple[int, int]] = deque()
+        """(token, index) of the confirmed rounds, which wait for their index to be applied."""
         self._requesting: asyncio.Task[None] | None = None
+        """While this node can't confirm reads itself, the task that asks the leader."""
         self._ended: NeumannError | None = None
+        """Once the replica has stopped, the error with which every read fails."""
         self._token = 0
         self._scheduled = False
+
+        # Stale reads wait for the replay of the committed log, as if that were a confirmed round.
         if self._raft.commit_index > context.state.applied.index:
             self._rounds[_REPLAY] = _Round()
             self._ready.append((_REPLAY, self._raft.commit_index))
@@ -100,10 +115,12 @@ class Reader:
     def _submit_now(
         self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], seconds: Histogram
     ) -> None:
+        """Serve reads without a round: at once if their rows are in memory, or else through an I/O thread."""
         if self._ended is not None:
             sink.failed(ids, self._ended)
             sink.flush()
             return
+
         arrived_ns = self._clock.monotonic_ns()
         if sink.is_full:
             sink.postponed(ids, rows)
@@ -116,7 +133,10 @@ class Reader:
             self._serve_cold(run)
 
     def barrier(self) -> asyncio.Future[int]:
-        """A read of no row: when the future is done, this node's state is fresh. It returns the index."""
+        """Return a future that yields the applied index once this node's state is up to date.
+
+        It is a linearizable read of no row.
+        """
         if not self._context.reads_alone:
             return self._wait(self._waiting.barriers)
         fresh: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -124,7 +144,7 @@ class Reader:
         return fresh
 
     def read_index(self) -> asyncio.Future[int]:
-        """For another node: the index that it has to apply so that its reads are linearizable.
+        """Return a future for the index that another node must apply for its reads to be linearizable.
 
         The future raises NotLeader if this node does not lead.
         """
@@ -137,7 +157,7 @@ class Reader:
     # --- events of the replica -------------------------------------------------------------------
 
     def confirmed(self, reads: Sequence[tuple[int, int]]) -> None:
-        """The rounds of these tokens succeeded: serve their reads when the index is applied."""
+        """Take the (token, index) of successful rounds, and serve their reads once the index is applied."""
         if self._ended is not None:
             return
         for token, index in reads:
@@ -149,19 +169,20 @@ class Reader:
         self.applied(self._context.state.applied.index)
 
     def applied(self, index: int) -> None:
-        """Serve the reads that waited for this index."""
+        """Serve the reads that waited for this index, and schedule the next round if one is needed."""
         while self._ready and self._ready[0][1] <= index:
             token, _ = self._ready.popleft()
             done = self._rounds.pop(token)
             for waiter in done.barriers:
                 _settle(waiter.future, index)
             self._serve(done.runs)
+
         waiting = self._waiting
         if waiting.runs or waiting.barriers or waiting.peer_requests:
             self._schedule()
 
     def lost(self, tokens: Sequence[int]) -> None:
-        """The leadership ended before these rounds did. Their reads wait for the next leader."""
+        """Queue the reads of these rounds for the next leader, because the leadership has ended first."""
         for token in tokens:
             if token == self._confirming:
                 self._confirming = 0
@@ -171,10 +192,11 @@ class Reader:
             self._schedule()
 
     def stop(self, error: NeumannError) -> None:
-        """The replica stops. All outstanding and later reads fail with this error."""
+        """Fail all outstanding and later reads with this error, because the replica stops."""
         self._ended = error
         if self._requesting is not None:
             self._requesting.cancel()
+
         for token in list(self._rounds):
             self._fail(self._rounds.pop(token), error)
         self._ready.clear()
@@ -193,6 +215,7 @@ class Reader:
         if not waiting or waiting + cost <= self._waiting_bytes_max:
             self._waiting_bytes += cost
             return _Run(sink, ids, rows, self._clock.monotonic_ns(), cost, seconds)
+
         text = f"{waiting} bytes of reads wait already; the limit is {self._waiting_bytes_max}"
         sink.failed(ids, BackPressure(text, remedy="wait for responses before sending more"))
         sink.flush()
@@ -218,6 +241,10 @@ class Reader:
                 self._start_round()
 
     def _start_round(self) -> None:
+        """Start a round for what waits, unless one is running.
+
+        If the replica or its timeline has ended, the waiting reads fail instead.
+        """
         if (error := self._ended or self._context.timeline_error()) is not None:
             waiting, self._waiting = self._waiting, _Round()
             self._fail(waiting, error)
@@ -231,7 +258,7 @@ class Reader:
             self._requesting.add_done_callback(self._requests_ended)
 
     def _may_confirm(self) -> bool:
-        """Whether this replica leads, and may confirm reads itself."""
+        """Return whether this replica leads, and may confirm reads itself."""
         return self._raft.role == "leader" and self._context.serves
 
     def _begin(self) -> int:
@@ -282,6 +309,7 @@ class Reader:
         expired.runs = [run for run in waiting.runs if run.arrived_ns <= before_ns]
         expired.barriers = [waiter for waiter in waiting.barriers if waiter.arrived_ns <= before_ns]
         if expired:
+            # Both lists are in order of arrival, so the expired reads are at their front.
             waiting.runs = waiting.runs[len(expired.runs) :]
             waiting.barriers = waiting.barriers[len(expired.barriers) :]
             text = f"no leader confirmed this read within {LEADER_WAIT_S:g} s: {error.message}"
@@ -303,6 +331,7 @@ class Reader:
     # --- replies ---------------------------------------------------------------------------------
 
     def _serve(self, runs: Sequence[_Run]) -> None:
+        """Serve confirmed runs. The runs of a full sink are postponed, which returns them to that sink."""
         unflushed_bytes: dict[ReadSink, int] = {}
         for run in runs:
             sink = run.sink
@@ -337,6 +366,7 @@ class Reader:
         self._repair.submit(self._context.io_threads.read, read, done)
 
     def _complete(self, run: _Run, versions: Sequence[Version | None]) -> None:
+        """Deliver what was read for a run, postpone its other rows, and stop counting its memory."""
         self._waiting_bytes -= run.cost
         run.seconds.observe_ns(self._clock.monotonic_ns() - run.arrived_ns, len(versions))
         _deliver(run.sink, run.ids, run.rows, versions)
@@ -367,6 +397,7 @@ async def request_read_index(context: Context) -> int:
     own = context.identity
     if not address:
         raise Unavailable("no leader", remedy="is a majority of the voters up and connected?")
+
     timeout_s = _REPLY_TIMEOUTS * context.config.raft.election_timeout_ms / 1000
     try:
         index: Any = await context.env.net.call(
@@ -404,14 +435,21 @@ class _Round:
         return bool(self.runs or self.barriers or self.peer_requests)
 
     def prepend_to(self, later: _Round) -> None:
-        """Put these into a later round, before those that came later."""
+        """Put everything in this round at the front of a later round."""
         later.runs[:0] = self.runs
         later.barriers[:0] = self.barriers
         later.peer_requests[:0] = self.peer_requests
 
 
 class _Run(NamedTuple):
-    """Reads that came together from one sink. `cost`: their memory until they are served, in bytes."""
+    """Reads that came together from one sink.
+
+    Attributes:
+        ids: The id of each request.
+        rows: The row key of each request.
+        cost: Their memory until they are served, in bytes.
+        seconds: The histogram that gets their duration.
+    """
 
     sink: ReadSink
     ids: Sequence[int]
@@ -429,6 +467,7 @@ class _Waiter(NamedTuple):
 
 
 def _settle(future: asyncio.Future[int], end: int | NeumannError) -> None:
+    """Complete the future with an index or an error, unless it is done already."""
     if future.done():
         return
     if isinstance(end, NeumannError):

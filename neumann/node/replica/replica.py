@@ -1,5 +1,9 @@
 """One running member of a cluster. It connects the Raft core to the log, the store and the network.
 
+The *core* (raft/) does no I/O. Its inputs are messages, proposals, finished syncs, and the *ticks* of a
+timer. After each input, `Replica.pump` collects its output, a `Ready`, and has the replica's components carry
+that out. __init__.py lists the components. R9 and R15 are rules of docs/internals/architecture.md.
+
 Writes go through `Replica._handle_ready`, which keeps the order of durability:
 
     1. Stage what the core returned, in order: vote, truncation, frames.
@@ -86,6 +90,7 @@ _TICK_MS_MIN, _TICK_MS_MAX = 10, 50
 """A tick is half a heartbeat, within these bounds. Each one wakes an idle node, so it skips every second
 one while nothing happens."""
 _STALLED_TIMEOUTS = 10
+"""A leader steps down after this many election timeouts without progress."""
 _DEFERRED_TIMEOUTS = 64
 """How long a leader that stepped down for its full disk does not campaign. With faster syncs than the others,
 it would win every election. This covers their doubled timeouts, and ends in case only it can be elected."""
@@ -98,7 +103,11 @@ because every restore takes longer."""
 
 
 class Replica(Context):
-    """Its components call it through the interface `Context` (context.py), which documents those methods."""
+    """Creates the components of a replica, and routes events between them and the core.
+
+    The components call it through the interface `Context` (context.py), which documents those methods. It
+    runs on the event loop, from `start` until `stop` or `fail`, and can't be started again.
+    """
 
     def __init__(
         self,
@@ -121,6 +130,7 @@ class Replica(Context):
         self.state = MachineState.from_manifest(opened.manifest)
         self.io_threads = IoThreads(*(env.io_thread(name) for name in IoThreads._fields))
         self.raft = make_core(env, config, opened)
+
         self.failure: BaseException | None = None
         self._owner = owner
         self._files = (opened.vote_file, opened.mark_file)
@@ -130,6 +140,7 @@ class Replica(Context):
         self.may_finish_removal_until_ns = 0  # While being removed, it campaigns until then (peer_watch.py).
         self._noop_index = 0  # A new leader serves once this entry, the first of its term, is applied.
         self._last_leader = ""
+
         self._timer: asyncio.TimerHandle | None = None
         self._held_timer: asyncio.TimerHandle | None = None  # Sends the frames of raft/holdback.py.
         self._tick_s = tick_ms(config) / 1000
@@ -217,6 +228,7 @@ class Replica(Context):
         if frame is None:
             self.proposer.submit(sink, (call_id,), (command,))
             return
+
         try:
             self.durability.write_now(frame)
             self.raft.commit_alone(frame.header)
@@ -228,6 +240,7 @@ class Replica(Context):
             raise
 
     def _send_held(self) -> None:
+        """Send the frames that were held back from the slower members (see _HOLD_S)."""
         self._held_timer = None
         self.raft.send_held()
         self.pump()
@@ -237,9 +250,12 @@ class Replica(Context):
         if ready.diverged:
             self.diverged(ready.diverged)
             return
+
         if self.page is not None:
             # Applications must stop trusting their row caches before another node hears from this one.
             self.update_page()
+
+        # Steps 1 to 3: stage, send, and start the sync. Step 4 follows when the sync has returned.
         if ready.frames or ready.truncate_after is not None:
             self.wal.stage(ready.frames, ready.truncate_after)
             self.applier.appended(ready.frames, ready.truncate_after)
@@ -249,11 +265,14 @@ class Replica(Context):
         for node_id, message in ready.messages:
             self.peers.send(node_id, message)
         self.durability.write()
+
         if ready.role_changed:
             self._role_changed()
-        # The next frame goes out first, so that followers work on it while this node applies the last one.
+
+        # Step 5. The next frame goes out first, so that followers work on it while this node applies.
         is_framing = self.proposer.committed(ready.commit_index)
         self.applier.committed(ready.commit_index, soon=is_framing)
+
         if ready.lost_reads:
             self.reader.lost(ready.lost_reads)
         if ready.reads:
@@ -272,7 +291,7 @@ class Replica(Context):
             raise
         self.pump()
 
-    # --- life ------------------------------------------------------------------------------------
+    # --- starting and stopping -------------------------------------------------------------------
 
     async def start(self) -> None:
         """Start the clock of the core and the work on the files."""
@@ -281,6 +300,7 @@ class Replica(Context):
             await self.space.check()
         if self.has_ended:  # a message may have ended it meanwhile
             return
+
         self._due_s = asyncio.get_running_loop().time()
         self._ticked_ns = self.env.clock.elapsed_ns()
         self._tick()
@@ -293,6 +313,7 @@ class Replica(Context):
         if not self.is_stopping:
             self.is_stopping = True
             await self._owner.guard.announce_stop(self)
+
         if self.has_ended or raft.role != "leader":
             return
         next_leader = successor(raft.progress, raft.configuration.voters)
@@ -317,8 +338,10 @@ class Replica(Context):
         self.pump()
 
     def record_activity(self, *, only_if_serving: bool = True) -> None:
-        """Log that this term lasted until now. An idle log would look like that of a cluster that was down,
-        which a restore elsewhere fences (discovery/fencing.py).
+        """On a leader, append an entry which shows that this term lasted until now.
+
+        An idle log would look like that of a cluster that was down, which a restore elsewhere fences
+        (discovery/fencing.py).
 
         The entry is a marker without effect: a Noop would record the idle time as a gap between terms.
         Nothing waits for its commit, which the next leader completes, so a sole voter's last upload does not
@@ -327,6 +350,7 @@ class Replica(Context):
         state = self.state
         if self._has_missed_ticks or self._stalled_index == self.raft.last.index:
             return  # without peers a stall does not end the term, but the node was not active
+
         leads = self.is_settled and not self.raft.transferring and (self.serves or not only_if_serving)
         if leads and state.feature_level >= FENCING_LEVEL and not (state.ended or self.space.refusal):
             self.proposer.propose_now(Marker(feature_level=state.feature_level))
@@ -340,6 +364,7 @@ class Replica(Context):
         await end_all(self.record_activity, self._close)
 
     async def _close(self) -> None:
+        """Halt the replica, wait for its background work, and close its threads and files."""
         archives_tail = not self.has_ended and self.archiving.is_last_resort()
         if not self.has_ended:
             self._halt(Unavailable("this node is stopping", remedy="try another node"))
@@ -353,20 +378,28 @@ class Replica(Context):
         )
 
     def release(self) -> None:
-        """After `stop`, free the rows, the caches and the table files. The parts of a replica refer to each
-        other, so these would otherwise wait for a full garbage collection, which may be rare."""
+        """Free the rows, the caches and the table files, after `stop`.
+
+        The components refer to each other, so these would otherwise wait for a full garbage collection, which
+        may be rare.
+        """
         self.store.release()
         self.wal.release()
         self.raft.log.reset(self.raft.last)
         self.applier.changes.release()
 
     async def _write_last_mark(self) -> None:
-        """Only if nothing failed and no batch is being written: otherwise the end of the log is unknown."""
+        """Record a clean stop in the sync mark, and renew the token of storage/store/pair.py.
+
+        This does nothing after a failure or while a batch is being written, because the end of the log is
+        then unknown.
+        """
         if self.failure is None and self.durability.batch is None:
             synced = self.wal.synced
             position = SyncMark(synced.segment_first, synced.offset, *synced.point, 0, 0)
             _, mark_file = self._files
             await self.io_threads.wal.run(partial(mark_file.write, self.sync_mark.last(position)))
+
             token = self.env.entropy.token(8)
             try:
                 await self.io_threads.wal.run(partial(pair.renew, self.env.disk, self.paths, token))
@@ -379,6 +412,7 @@ class Replica(Context):
         error = self._marking_cleanup(error)
         if self.failure is not None or self.has_ended:
             return
+
         cause = error if isinstance(error, Exception) else f"it was interrupted by {type(error).__name__}"
         text = f"the node stops: {cause}"
         self.failure = error if isinstance(error, NeumannError) else StorageFailed(text)
@@ -387,8 +421,11 @@ class Replica(Context):
         self.changed()
 
     def _marking_cleanup(self, error: BaseException) -> BaseException:
-        """Mark the loss of a directory that an exiting application was free to delete. While that deletion is
-        in progress, background work may miss only a single file."""
+        """Flag and return the loss of a directory that an exiting application was free to delete.
+
+        Any other error is returned unchanged.
+        """
+        # While that deletion is in progress, background work may miss only a single file.
         if isinstance(error, FileNotFoundError) and self.archiving.expects_cleanup:
             error = directory_lost(self.paths.root, f"{error.filename} was deleted")
         if (
@@ -400,6 +437,7 @@ class Replica(Context):
         return error
 
     def _halt(self, error: NeumannError) -> None:
+        """Stop taking work at once, and fail the waiting requests because of `error`."""
         self.has_ended = True
         if self.page is not None:
             self.page.invalidate()
@@ -415,17 +453,23 @@ class Replica(Context):
         self.reader.stop(error)
         self.waiters.notify()
 
+    # --- ticks -----------------------------------------------------------------------------------
+
     def _tick(self) -> None:
+        """Run one tick, and set the timer for the next. An idle node skips every second one."""
         if self.has_ended:
             return
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         self.metrics.loop_stall_seconds.observe(max(0.0, now_s - self._due_s))
+
+        # Look for a suspension first, because updating `_ticked_ns` erases its trace.
         if self._has_missed_ticks:
             self._stalled_index = self.raft.last.index
         has_stalled = self.has_stalled
         self._ticked_ns = self.env.clock.elapsed_ns()
         self._due_s = now_s + self._tick_s
+
         try:
             with self.fail_on_error:
                 self._on_tick(has_stalled)
@@ -437,19 +481,23 @@ class Replica(Context):
                 self._timer = loop.call_at(self._due_s, self._tick)
 
     def _on_tick(self, has_stalled: bool) -> None:
+        """Advance the core's clock, step down after a stall, and do a leader's periodic work."""
         if has_stalled and self.raft.role == "leader":
             log.warning(
                 "this process stalled for an election timeout: starting a new term; "
                 "if this repeats, give it more CPU time, or raise [raft] election_timeout_ms on all nodes"
             )
             self.raft.step_down("its process stalled")
+
         if self.peers.leader_traffic.take_heartbeat(self._ticked_ns):
             self.raft.leader_is_sending()
         self.raft.defer_campaigns(self._stalls.defers_campaigns or self._awaits_probe)
         self.raft.tick()
+
         if why := self._stalls.tick():
             log.error("%s: handing over leadership", why)
             self.raft.step_down(why)
+
         if self.leads:
             self.duties.check(ticked=True)
             self.full_merges.check()
@@ -457,14 +505,17 @@ class Replica(Context):
                 self.duties.publish_if_behind()
             self.expiry.check()
             self.archiving.break_if_due()
+
         self.update_page()
         self.pump()
 
     # --- events ----------------------------------------------------------------------------------
 
     def step(self, sender: str, message: Message, incarnation: Incarnation) -> None:
-        """An error in the core ends the replica; otherwise the network layer would only drop the
-        connection."""
+        """Give the core a message.
+
+        An error in the core ends the replica. Otherwise the network layer would only drop the connection.
+        """
         if isinstance(message, VoteReply) and self._awaits_probe:
             return  # The permission to campaign has ended during this election.
         try:
@@ -475,7 +526,7 @@ class Replica(Context):
         self.pump()
 
     def disk_full(self, error: DiskFull) -> None:
-        """A leader steps down: it created frames that it can't write (R15)."""
+        """Refuse writes. A leader steps down, because it has created frames that it can't write (R15)."""
         self.space.refusal = error
         if self.raft.role == "leader":
             log.error("%s", error)
@@ -483,6 +534,7 @@ class Replica(Context):
             self.pump()
 
     def _role_changed(self) -> None:
+        """Begin or end a leadership in the components, and count a change of leader."""
         leads = self.raft.role == "leader"
         if leads and not self._was_leader:
             log.info("leader of term %d after index %d", self.raft.term, self.raft.last.index)
@@ -498,6 +550,7 @@ class Replica(Context):
                 f"this node stopped leading: {self.raft.step_down_reason}",
             )
         self._was_leader = leads
+
         if self.raft.leader != self._last_leader:
             self._last_leader = self.raft.leader
             self.metrics.leader_changes += 1
@@ -537,7 +590,7 @@ class Replica(Context):
         self.proposer.wake()
 
     def snapshot_done(self, manifest: Manifest) -> None:
-        """The log before the snapshot may be dropped now."""
+        """Record a finished snapshot, and drop the log before it as far as that is no longer needed."""
         self.sync_mark.manifest(manifest.point.index, manifest.point.term)
         if self.snapshots.published_index == manifest.point.index:
             self.raft.snapshot_published(manifest.point)
@@ -585,8 +638,11 @@ class Replica(Context):
             self.page.set_linearizable(self.reads_alone and not self.config.node.others)
 
     def diverged(self, text: str) -> None:
-        """End this replica, because its data differs from the cluster's. A file under raft/ records that, so
-        that later starts neither serve nor vote. `rejoin` moves it aside with all of raft/."""
+        """End this replica, because its data differs from the cluster's.
+
+        A file under raft/ records that, so that later starts neither serve nor vote. `rejoin` moves it aside
+        with all of raft/.
+        """
         self.metrics.divergence += 1
         data = node_files.encode_diverged(Diverged(text, self.env.clock.wall_ns()))
 
@@ -597,7 +653,7 @@ class Replica(Context):
         self.io_threads.io.submit(lambda: write_durable(self.env.disk, self.paths.diverged, data), done)
         self.fail(Corrupt(f"this replica has diverged: {text}", remedy="neumann-admin rejoin on this node"))
 
-    # --- questions -------------------------------------------------------------------------------
+    # --- queries ---------------------------------------------------------------------------------
 
     @property
     def manifest(self) -> Manifest:
@@ -620,8 +676,11 @@ class Replica(Context):
 
     @property
     def is_settled(self) -> bool:
-        """Whether this replica leads, and may act on its state. An applied entry of the own term proves
-        that everything before it is applied too."""
+        """Whether this replica is the leader, and may act on its state.
+
+        An applied entry of its own term proves that everything before it is applied too. Unlike `leads`, this
+        can also hold during a handover, and before the node serves.
+        """
         raft = self.raft
         settled = not self.has_ended and raft.role == "leader" and raft.own_term_committed
         return settled and self.applier.applied_index >= self._noop_index and not self.has_stalled
@@ -632,8 +691,10 @@ class Replica(Context):
 
     @property
     def has_stalled(self) -> bool:
-        """Whether this process was suspended for so long that a restore elsewhere may have replaced its
-        cluster. That does not apply to a node without peers or other members."""
+        """Whether this process was suspended so long that a restore elsewhere may have replaced its cluster.
+
+        That does not apply to a node without peers or other members.
+        """
         has_others = self.config.node.peers or self.raft.memberships.others
         if self.state.feature_level < FENCING_LEVEL or not has_others:
             return False
@@ -650,7 +711,7 @@ class Replica(Context):
         return self.env.clock.elapsed_ns() - self._ticked_ns >= limit_ns
 
     def holds(self, point: LogPoint) -> bool:
-        """Whether the log contains a snapshot's `point`. Then this replica needs no install."""
+        """Return whether the log contains a snapshot's `point`, so that no install is needed."""
         log = self.raft.log
         return log.base.index >= point.index or log.end_at(point.index) == point
 
@@ -662,6 +723,7 @@ class Replica(Context):
         return self._gate(self.space.no_space_error(reserve), reserve)
 
     def _gate(self, own_disk_error: NeumannError | None, free_bytes_min: int) -> NeumannError | None:
+        """Return the first reason to refuse a write, or None. A majority must have `free_bytes_min` free."""
         if self.state.ended is not None:
             return self.timeline_error()
         if not self._owner.guard.serves:
@@ -669,6 +731,7 @@ class Replica(Context):
         if (pause := self.state.pause) is not None:
             text = f"writes are paused by {pause.owner}: {pause.reason or 'no reason given'}"
             return Paused(text, remedy="neumann-admin resume-writes", detail={"until_ns": pause.until_ns})
+
         full = own_disk_error or self.peers.no_space_error(free_bytes_min)
         wal = self.config.wal
         is_bounded = wal.archive_backlog_bytes_max or wal.archive_lag_max_s
@@ -692,16 +755,7 @@ class Replica(Context):
 
 
 class Stalls:
-    """Finds a leader that makes no progress, so that it steps down and another node can lead.
-
-    Each kind of waiting work has a position. A stall is a position that stays the same for ten election
-    timeouts; slow work changes its position and is not a stall. Time is counted in ticks, because a process
-    that was suspended made no ticks. Counting begins with each term. So if a stalled leader is elected again,
-    because no other node can be, it has that long to bring the others up to date.
-
-    A node that won its election although a sync took longer than a timeout has no faster successor. Its limit
-    is that many syncs instead.
-    """
+    """Watches a leader's waiting work. The replica calls `tick` on the event loop."""
 
     def __init__(self, context: Context, durability: Durability, space: SpaceWatch, peers: Peers) -> None:
         self._context = context
@@ -713,6 +767,8 @@ class Stalls:
         self._timeout_ms = context.config.raft.election_timeout_ms
         self._deferred_until_ns = 0
         self._positions: dict[Callable[[], Hashable], tuple[Hashable, int]] = {}
+        """For each kind of waiting work, its last position and the ticks for which that has not changed."""
+        # Each kind of work is a method that returns its position. The text describes its stall.
         self._texts: dict[Callable[[], Hashable], str] = {
             self._write_position: "its disk has not taken what it was given",
             self._apply_position: "it has not applied what is committed",
@@ -731,10 +787,11 @@ class Stalls:
         return self._space.is_short and self._context.env.clock.monotonic_ns() < self._deferred_until_ns
 
     def tick(self) -> str:
-        """Why this leader has to step down now, or ""."""
+        """Count a tick, and return why this leader has to step down now, or ""."""
         if self._raft.role != "leader" or self._raft.is_sole_voter:
             self._positions.clear()
             return ""
+
         for work, text in self._texts.items():
             if (position := work()) is None:
                 self._positions.pop(work, None)
@@ -742,6 +799,7 @@ class Stalls:
             before, ticks = self._positions.get(work, (None, 0))
             ticks = ticks + 1 if position == before else 0
             self._positions[work] = (position, ticks)
+
             unit_ms = max(self._timeout_ms, 1000 * self._durability.vote_sync_s)
             if ticks * self._tick_ms > _STALLED_TIMEOUTS * unit_ms:
                 if self._full_disk():
@@ -764,8 +822,11 @@ class Stalls:
         return store.manifest.point.index if flush_limits.holds_writes(store) else None
 
     def _full_disk(self) -> bool | None:
-        """True if this disk is full and a majority's are not. A silent voter counts as having disk space,
-        because the next leader may reach it."""
+        """Return True if this disk is full and a majority's are not, or else None.
+
+        True serves as a position that never changes. A silent voter counts as having disk space, because the
+        next leader may reach it.
+        """
         if self._space.refusal is None:
             return None
         voters = self._raft.voters
@@ -775,7 +836,7 @@ class Stalls:
 
 
 class Guard(Protocol):
-    """The formation guard (discovery/split_brain.py). `serves` is False until it has passed."""
+    """The check against split brain (discovery/split_brain.py). `serves` is False until it has passed."""
 
     serves: bool
 
@@ -801,16 +862,16 @@ class ReplicaOwner(Protocol):
         ...
 
     def replica_changed(self) -> None:
-        """The role, leader, members, free disk space or failure changed, or a segment was sealed."""
+        """Handle a change of the role, leader, members, free disk space or failure, or a sealed segment."""
         ...
 
     def needs_snapshot(self, leader: str, offer: SnapshotOffer) -> None:
-        """The leader has dropped the log that this replica lacks, and offers a snapshot instead."""
+        """Handle the offer of a snapshot by a leader that has dropped the log that this replica lacks."""
         ...
 
 
 class FailOnError:
-    """`Context.fail_on_error`. Every message passes through here, so it is a class and not a generator."""
+    """Implements `Context.fail_on_error`. It is entered often, so it is a class and not a generator."""
 
     __slots__ = ("_context",)
 
@@ -828,12 +889,12 @@ class FailOnError:
 
 
 def tick_ms(config: Config) -> int:
-    """The time between two ticks of the core."""
+    """Return the time between two ticks of the core."""
     return min(max(config.raft.heartbeat_ms // 2, _TICK_MS_MIN), _TICK_MS_MAX)
 
 
 def make_core(env: Env, config: Config, opened: DurableState) -> Raft:
-    """The consensus core with the state that was on disk."""
+    """Create the Raft core from the state that was on disk."""
     settings = RaftConfig(
         node_id=opened.identity.node_id,
         storage_id=opened.identity.storage_id,
@@ -847,7 +908,7 @@ def make_core(env: Env, config: Config, opened: DurableState) -> Raft:
 
 
 class _Jitter:
-    """raft.Random from the environment's entropy."""
+    """Adapts the environment's entropy to `raft.Random`, with which the core randomizes its timeouts."""
 
     def __init__(self, entropy: Entropy) -> None:
         self._entropy = entropy

@@ -1,4 +1,8 @@
-"""`Sink` and `ReadSink`: where replies go. `end_all`: close several things, whatever fails."""
+"""The *sinks* through which a replica replies to writes and reads.
+
+A caller submits requests with ids of its choice, and a sink. The replica later calls that sink with the
+results for these ids. This module also has `end_all`, which closes several things even if some fail.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +29,11 @@ class Sink(Protocol):
     """
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
-        """ids[i] was committed at first_index + i. `outcomes` None: all were applied."""
+        """Report that `ids[i]` was committed at `first_index + i`. Without `outcomes`, all were applied."""
         ...
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
-        """All of these requests failed with this error."""
+        """Report that all of these requests have failed with this error."""
         ...
 
     def flush(self) -> None:
@@ -46,7 +50,7 @@ class ReadSink(Protocol):
         ...
 
     def got(self, ids: Sequence[int], rows: Sequence[Version | None]) -> None:
-        """The requested rows; None for an absent one."""
+        """Deliver the requested rows, with None for an absent one."""
         ...
 
     def postponed(self, ids: Sequence[int], rows: Sequence[str]) -> None:
@@ -54,7 +58,7 @@ class ReadSink(Protocol):
         ...
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
-        """All of these requests failed with this error."""
+        """Report that all of these requests have failed with this error."""
         ...
 
     def flush(self) -> None:
@@ -63,7 +67,10 @@ class ReadSink(Protocol):
 
 
 class FutureSink:
-    """The sink of a single request, whose caller awaits `future`."""
+    """A `Sink` and `ReadSink` for a single request, whose caller awaits `future`.
+
+    The result is (index, outcome) for a write, and the row's version or None for a read.
+    """
 
     __slots__ = ("future",)
     is_full = False
@@ -87,11 +94,11 @@ class FutureSink:
             self.future.set_exception(error)
 
     def flush(self) -> None:
-        """It collects nothing."""
+        """Do nothing, because this sink collects no replies."""
 
 
 def as_version(peeked: Version | None) -> Version | None:
-    """The row, or None if it is a tombstone."""
+    """Return the row's version, or None if the row is absent or deleted (a tombstone)."""
     return peeked if peeked is not None and peeked[0] is not None else None
 
 
@@ -110,6 +117,8 @@ async def end_all(*ends: End, failed: BaseException | None = None) -> None:
             if failed is None:
                 failed = error
             elif not (isinstance(error, asyncio.CancelledError) and type(failed) is type(error)):
+                # A repeated cancellation is not worth a log line, but any other error is.
                 log.error("another error while stopping: %s", error, exc_info=error)
+
     if failed is not None:
         raise failed

@@ -19,24 +19,29 @@ _Callback = Callable[[BaseException | None], None]
 
 
 class SyncMarkWriter:
-    """Writes one replica's sync mark, in its own I/O thread. The mark is never ahead of fdatasync (R16).
+    """Writes one replica's sync mark. Call it on the event loop; it writes in its own I/O thread.
 
-    Acknowledgements don't wait for it: the mark follows at most MARK_INTERVAL_S after `synced`. Before a
-    truncation below the mark, `lower` makes a lower one durable, and no newer one is written until then.
+    The mark is never ahead of fdatasync (R16 in docs/internals/architecture.md). Acknowledgements don't wait
+    for it: the mark follows at most MARK_INTERVAL_S after `synced`. Before a truncation below the mark,
+    `lower` makes a lower one durable, and no newer one is written until then.
     """
 
     def __init__(self, context: Context, file: TwoSlotFile[SyncMark], mark: SyncMark) -> None:
         self.written = mark
+        """The mark that is on disk."""
         self._context = context
         self._file = file
         self._wanted = mark
+        """The mark that the next write stores."""
         self._timer: asyncio.TimerHandle | None = None
         self._in_flight: SyncMark | None = None
+        """The mark that is being written. There is at most one."""
         self._after: list[_Callback] = []
+        """The callbacks of `lower` that wait for the next write."""
         self._stopped = False
 
     def synced(self, segment_first: int, offset: int, index: int, term: int, chain: int) -> None:
-        """fdatasync has covered the log up to here."""
+        """Advance the mark soon, because fdatasync has covered the log up to this position."""
         last = self._wanted
         self._wanted = SyncMark(
             segment_first, offset, index, term, chain, last.manifest_index, last.manifest_term
@@ -45,24 +50,26 @@ class SyncMarkWriter:
             self._arm()
 
     def manifest(self, index: int, term: int) -> None:
-        """A newer manifest is durable."""
+        """Record in the next mark that the manifest of a newer snapshot is durable."""
         self._wanted = self._wanted._replace(manifest_index=index, manifest_term=term)
         self._arm()
 
     def lower(self, mark: SyncMark, then: _Callback) -> None:
-        """Make sure that no mark above this one is on disk or will be, then call `then`. The log may be cut
-        after that.
+        """Make sure that no mark above `mark` is on disk or will be, and then call `then`.
 
-        It writes a mark only if a higher one was on disk, so the mark's frames are durable (R16). If the
-        write fails, `then` gets the error, and nothing may be cut.
+        The log may be truncated after that. If the write fails, `then` gets the error, and nothing may be
+        truncated.
         """
         newest = self._in_flight or self.written
         highest = max(newest, self.written, key=lambda known: known.index)
         if self._wanted.index > mark.index:
+            # The log is known to be durable up to `mark` only if a higher mark was written, or is being
+            # written. Otherwise, stay at the newest mark.
             last, lowered = self._wanted, mark if highest.index > mark.index else newest
             self._wanted = lowered._replace(
                 manifest_index=last.manifest_index, manifest_term=last.manifest_term
             )
+
         if highest.index <= mark.index:
             then(None)
             return
@@ -70,13 +77,13 @@ class SyncMarkWriter:
         self._write()
 
     def stop(self) -> None:
-        """Write no mark any more, except what `last` gives."""
+        """Write no further mark. The replica itself writes the final one, which `last` returns."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
 
     def last(self, position: SyncMark) -> SyncMark:
-        """The mark that an orderly stop has to write for this end of the log."""
+        """Return the mark that an orderly stop has to write for this end of the log."""
         manifest = self._wanted
         return position._replace(
             manifest_index=manifest.manifest_index, manifest_term=manifest.manifest_term, clean=True
@@ -87,11 +94,13 @@ class SyncMarkWriter:
             self._timer = asyncio.get_running_loop().call_later(MARK_INTERVAL_S, self._write)
 
     def _write(self) -> None:
+        """Start to write the wanted mark. If a write is in flight, `_mark_written` continues after it."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if self._in_flight is not None or self._stopped:
             return
+
         mark, after = self._wanted, self._after
         self._in_flight, self._after = mark, []
         self._context.io_threads.mark.submit(
@@ -101,6 +110,7 @@ class SyncMarkWriter:
     def _mark_written(
         self, mark: SyncMark, after: list[_Callback], _: object, error: BaseException | None
     ) -> None:
+        """Run the callbacks that waited for this write, and arrange the next write if one is needed."""
         self._in_flight = None
         if error is not None:
             waiting, self._after = [*after, *self._after], []
@@ -108,6 +118,7 @@ class SyncMarkWriter:
                 then(error)
             self._context.fail(error)
             return
+
         self.written = mark
         for then in after:
             then(None)

@@ -16,14 +16,19 @@ _INTERVAL_S = 0.01
 class Waiters:
     """Checks the conditions after a change, and wakes only the tasks whose condition holds.
 
-    A replica notifies it of each input to the core, including ticks, and of each applied entry. A condition
-    may also depend on time, or on a state that sends no notification: it is then checked at the next tick.
+    Use it on the event loop. A replica notifies it of each input to the Raft core, including the ticks of its
+    timer, and of each applied entry. A condition may also depend on time, or on a state that sends no
+    notification: it is then checked at the next tick.
     """
 
     def __init__(self) -> None:
         self.is_armed = False
-        """Whether `notify` has an effect. The write path tests it, which is cheaper than the call."""
+        """Whether `notify` has an effect: tasks wait, and no check is scheduled yet.
+
+        The write path tests this first, which is cheaper than the call.
+        """
         self._waiting: dict[Condition, dict[asyncio.Future[None], None]] = {}
+        """For each condition, the futures of its tasks, as an ordered set."""
         self._is_scheduled = False
         self._next_check_s = 0.0
 
@@ -51,10 +56,12 @@ class Waiters:
         return True
 
     async def _wait(self, condition: Condition) -> None:
+        """Sleep until a check finds that the condition holds or raises."""
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         futures = self._waiting.setdefault(condition, {})
         futures[woken] = None
         self.is_armed = not self._is_scheduled
+
         try:
             await woken
         finally:
@@ -67,6 +74,7 @@ class Waiters:
         self._is_scheduled = False
         self.is_armed = bool(self._waiting)
         self._next_check_s = asyncio.get_running_loop().time() + _INTERVAL_S
+
         for condition, futures in list(self._waiting.items()):
             try:
                 is_due = condition()
