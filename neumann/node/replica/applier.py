@@ -207,19 +207,7 @@ class Applier:
         """
         header = frame.header
         if header.kind is not Kind.DATA:
-            self._forget(frame)
-            entry = special.decode(frame)
-            if isinstance(entry, Marker) and not self._supports(header, entry):
-                return False
-            self._count_unsealed(header, entry)
-            if isinstance(entry, Pause):
-                self.pause_index = header.first_index
-                self._proposer.wake()
-            apply_special(self._state, header, entry)
-            self.lag.note(header, self._clock.monotonic_ns())
-            self._reply_to_special(header)
-            self._context.special_applied(header, entry)
-            return True
+            return self._apply_special(frame)
 
         # A frame that this node has proposed need not be decoded again.
         waiting = self._proposer.pending.get(header.first_index)
@@ -240,12 +228,33 @@ class Applier:
         self._apply_data(frame, commands, rows, touched)
         return True
 
+    def _apply_special(self, frame: Frame) -> bool:
+        """Apply a special entry. Return False if it has ended the replica instead."""
+        header = frame.header
+        self._forget(frame)
+        entry = special.decode(frame)
+        if isinstance(entry, Marker) and not self._supports(header, entry):
+            return False
+
+        self._count_unsealed(header, entry)
+        if isinstance(entry, Pause):
+            self.pause_index = header.first_index
+            self._proposer.wake()
+        apply_special(self._state, header, entry)
+
+        self.lag.note(header, self._clock.monotonic_ns())
+        self._reply_to_special(header)
+        self._context.special_applied(header, entry)
+        return True
+
     def _note_expiring(self, header: FrameHeader, commands: Sequence[Any]) -> None:
         """Add the frame's expiry records to `expiring`, if this node leads the frame's term."""
         raft, now_ns = self._context.raft, self._clock.elapsed_ns()
         if raft.role == "leader" and header.term == raft.term:
-            expiring = _expiring(header.first_index, commands)
-            self.expiring += [(now_ns + round(s * _SECOND_NS), row, index) for s, row, index in expiring]
+            self.expiring += [
+                (now_ns + round(seconds * _SECOND_NS), row, index)
+                for seconds, row, index in _expiring(header.first_index, commands)
+            ]
 
     def _supports(self, header: FrameHeader, marker: Marker) -> bool:
         """Return whether this node supports the marker's feature level. If not, end the replica."""
@@ -430,7 +439,8 @@ def _expiring(first_index: int, commands: Sequence[Any]) -> Iterator[tuple[float
         try:
             if command[0] != command_format.BATCH:
                 continue
-            for op, table, key, _, packed in reversed(command[6]):
+            operations = command[6]
+            for op, table, key, _, packed in reversed(operations):
                 if op != command_format.PUT or table != command_format.EXPIRY_TABLE:
                     break
                 if record := command_format.read_expiry_record(packed):
@@ -525,15 +535,17 @@ class ArchiveLag:
             return 0
 
         oldest = self._samples[0]
-        oldest.applied_ns = oldest.applied_ns or monotonic_ns - max(0, wall_ns - oldest.time_ns)
+        if not oldest.applied_ns:  # It is from before this start.
+            oldest.applied_ns = monotonic_ns - max(0, wall_ns - oldest.time_ns)
         return monotonic_ns - oldest.applied_ns
 
     def entries_after(self, index: int) -> int:
         """Count the client entries after `index`, the end of a segment. This forgets earlier entries."""
-        known = self._entries_at
-        while len(known) > 1 and known[1][0] <= index:
-            known.popleft()
-        return self._entries - (known[0][1] if known and known[0][0] <= index else 0)
+        counts = self._entries_at
+        while len(counts) > 1 and counts[1][0] <= index:
+            counts.popleft()
+        count_at_index = counts[0][1] if counts and counts[0][0] <= index else 0
+        return self._entries - count_at_index
 
 
 @dataclass(slots=True)

@@ -124,9 +124,10 @@ class Context(ABC):
         if ended is None:
             return None
         text = f"timeline {self.identity.timeline} has ended, superseded by {ended.successor}: {ended.why}"
-        if self.remedy_if_both_fenced:
-            return Unavailable(text, remedy=self.remedy_if_both_fenced)
+        return Unavailable(text, remedy=self.remedy_if_both_fenced or self._fencing_remedy())
 
+    def _fencing_remedy(self) -> str:
+        """Return the steps by which an operator accepts the fencing of this timeline, or overturns it."""
         own = self.identity.node_id
         node_ids = sorted(
             {own, *self.config.node.peers, *(m.node_id for m in self.raft.configuration.members)}
@@ -145,7 +146,7 @@ class Context(ABC):
             f"neumann-admin rejoin on {own}, which joins the other timeline and sets its own writes aside"
         )
         accept = "; ".join([*self.steps_to_reach_successor, rejoin])
-        return Unavailable(text, remedy=f"to accept it: {accept}; to overturn it: {flags.add_to(overturn)}")
+        return f"to accept it: {accept}; to overturn it: {flags.add_to(overturn)}"
 
     @abstractmethod
     def write_gate(self) -> NeumannError | None:

@@ -99,9 +99,10 @@ class Durability:
         if self._writing or self._stopped:
             return
 
-        batch, vote, after = self._wal.take_batch(), self._vote_staged, self._after_sync
+        batch = self._wal.take_batch()
+        vote, self._vote_staged = self._vote_staged, None
+        after, self._after_sync = self._after_sync, []
         truncations = self._truncations
-        self._vote_staged, self._after_sync = None, []
         if batch is None and vote is None:
             # Everything that these replies promise is durable already.
             if after:
@@ -173,12 +174,14 @@ class Durability:
     ) -> Synced | None:
         """In the I/O thread: write the vote and then the log. Both are durable when this returns."""
         if vote is not None:
+            term, candidate = vote
+            floor_term, floor_index = floor
             self.vote = self.vote._replace(
-                term=vote[0],
-                voted_for=vote[1].node_id,
-                voted_storage=vote[1].storage_id,
-                floor_term=floor[0],
-                floor_index=floor[1],
+                term=term,
+                voted_for=candidate.node_id,
+                voted_storage=candidate.storage_id,
+                floor_term=floor_term,
+                floor_index=floor_index,
             )
             self._vote_file.write(self.vote)
         return batch.run() if batch is not None else None
@@ -204,17 +207,23 @@ class Durability:
             self._context.waiters.notify()
         if error is not None:
             self._context.fail(error)
-        elif not self._stopped:
-            self._synced(synced, self._began_ns)
-            if vote is not None and batch is None:
-                self.vote_sync_s = (self._clock.monotonic_ns() - self._began_ns) / SLOT_COUNT / 1e9
-            # Once notified, the core may reply again immediately. These earlier replies must leave first.
-            if after:
-                self._release(after)
-            self._context.durable(synced, vote, truncations)
-            self.write()
-            if self._wal.retry_batch() is not None:
-                asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, self._retry_batch)
+            return
+        if self._stopped:
+            return
+
+        self._synced(synced, self._began_ns)
+        if vote is not None and batch is None:
+            # Each slot of the vote file has its own sync.
+            self.vote_sync_s = (self._clock.monotonic_ns() - self._began_ns) / SLOT_COUNT / 1e9
+
+        # Once notified, the core may reply again immediately. These earlier replies must leave first.
+        if after:
+            self._release(after)
+        self._context.durable(synced, vote, truncations)
+
+        self.write()
+        if self._wal.retry_batch() is not None:
+            asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, self._retry_batch)
 
     def _synced(self, synced: Synced | None, began_ns: int) -> None:
         """Record how long a sync took, and let the sync mark follow it."""

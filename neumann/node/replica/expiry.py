@@ -163,15 +163,18 @@ class Expiry:
 
     def became_leader(self) -> None:
         """Forget what an earlier leadership knew."""
-        self._due, self._sent, self._read_at_ns, self._is_reading = [], {}, 0, False
+        self._due = []
+        self._sent = {}
+        self._read_at_ns = 0
+        self._is_reading = False
 
     def check(self) -> None:
         """Start to delete what has expired, or start a pass if one is due. A leader calls it at each tick."""
         now_ns = self._clock.elapsed_ns()
         records, self._applier.expiring = self._applier.expiring, []
-        for record in records:
-            if record[0] <= now_ns + _AHEAD_NS:
-                heapq.heappush(self._due, _Due(*record))
+        for at_ns, address, revision in records:
+            if at_ns <= now_ns + _AHEAD_NS:
+                heapq.heappush(self._due, _Due(at_ns, address, revision))
 
         if self._is_reading or self._context.expiry_gate() is not None:
             return
@@ -235,7 +238,8 @@ class Expiry:
             if note is None or note.horizon_ns <= log_now_ns:
                 return
             for address, lifetime in note.lifetimes.items():
-                if lifetime[0] <= log_now_ns + _AHEAD_NS:
+                log_ends_ns, _, _ = lifetime
+                if log_ends_ns <= log_now_ns + _AHEAD_NS:
                     heapq.heappush(self._due, self._due_of(address, lifetime, now_ns))
             self._read_at_ns = now_ns + min(_AHEAD_NS, note.horizon_ns - log_now_ns) // 2
 

@@ -163,14 +163,16 @@ class Duties:
             compaction = self._snapshots.checkpointer.installable_compaction
 
         # Members compare the majority's digest with their own, to detect that they have diverged.
-        reported = self._peers.majority_snapshot(self._snapshots.newest, self._raft.configuration)
+        reported_index, reported_digest = self._peers.majority_snapshot(
+            self._snapshots.newest, self._raft.configuration
+        )
         self._log_time.watch()
         marker = Marker(
             seal=seal or publish is not Publish.NO or self._must_record_time(),
             snapshot=snapshot,
             name=name,
-            reported_index=reported[0],
-            reported_digest=reported[1],
+            reported_index=reported_index,
+            reported_digest=reported_digest,
             publish=publish,
             compaction=compaction,
             feature_level=self._feature_level(level_max),
@@ -294,12 +296,11 @@ class Duties:
         segment is sealed anyway when it reaches archive_backlog_bytes_max, because only sealed segments count
         for that limit.
         """
-        archiving, bound = self._state.archiving, self._context.config.wal.archive_backlog_bytes_max
-        if 0 < bound <= self._context.wal.open_segment_bytes:
+        wal = self._context.wal
+        if 0 < self._context.config.wal.archive_backlog_bytes_max <= wal.open_segment_bytes:
             return False
-        return archiving.on and self._context.wal.sealed_through > max(
-            archiving.through, self._context.wal.base.index
-        )
+        archiving = self._state.archiving
+        return archiving.on and wal.sealed_through > max(archiving.through, wal.base.index)
 
     # --- the end of a pause ----------------------------------------------------------------------
 
@@ -356,7 +357,10 @@ class Membership:
         self._note_commit(now)
         if self._raft.configuration_pending:
             self._caught_up_since_ns = None
-        elif not (self._correct_address() or self._finish_replacement() or self._begin_replacement(now)):
+            return
+
+        has_proposed = self._correct_address() or self._finish_replacement() or self._begin_replacement(now)
+        if not has_proposed:
             self._promote(now)
 
     def _correct_address(self) -> bool:
@@ -364,7 +368,8 @@ class Membership:
 
         Others could not join it at its old address.
         """
-        own, configuration = self._context.config.node, self._raft.configuration
+        own = self._context.config.node
+        configuration = self._raft.configuration
         member = configuration.member(own.id)
         is_alone = len(configuration.members) == 1
         if not is_alone or member is None or member.address == own.advertise:
@@ -494,7 +499,8 @@ class Membership:
 
         if self._caught_up_since_ns is None:
             self._caught_up_since_ns = now_ns
-        promoted = next_promotion(configuration, caught_up, (now_ns - self._caught_up_since_ns) // 1_000_000)
+        waited_ms = (now_ns - self._caught_up_since_ns) // 1_000_000
+        promoted = next_promotion(configuration, caught_up, waited_ms)
         if promoted and (member := configuration.member(promoted)):
             self._proposer.propose_now(configuration.with_member(member._replace(role=VOTER)))
 

@@ -42,7 +42,10 @@ class LogTime:
     def _forget_clocks(self) -> None:
         self._median_ahead_ns: int | None = None
         """The median minus the elapsed-time clock, when the clocks last agreed. A change of it is a step."""
-        self._worst_ns = self._error_ns = 0
+        self._worst_ns = 0
+        """The largest spread or step since the last marker."""
+        self._error_ns = 0
+        """The spread at the last `watch`, or the distance of log time from the median if that was larger."""
         self._recorded_error = False
         """Whether the last marker has declared log time unreliable."""
         self.has_stepped_back = False
@@ -87,8 +90,8 @@ class LogTime:
 
         # Look for a step only while the clocks agree.
         if spread <= TIME_ERROR_MAX_NS:
-            ahead, before = median - self._clock.elapsed_ns(), self._median_ahead_ns
-            step_ns = 0 if before is None else ahead - before
+            ahead = median - self._clock.elapsed_ns()
+            step_ns = 0 if self._median_ahead_ns is None else ahead - self._median_ahead_ns
             self._worst_ns = max(self._worst_ns, abs(step_ns))
             self.has_stepped_back |= step_ns < -TIME_ERROR_MAX_NS
             self._median_ahead_ns = ahead
@@ -113,8 +116,10 @@ class LogTime:
 
     def annotate(self, marker: Marker) -> Marker:
         """Return a new marker with the accuracy of log time filled in, and start measuring again."""
-        clocks, worst = self._peers.voters_clocks(), self._worst_ns
-        with_clocks = marker._replace(clock_ns=self._median_ns(clocks), spread_ns=worst, clocks=len(clocks))
+        clocks = self._peers.voters_clocks()
+        with_clocks = marker._replace(
+            clock_ns=self._median_ns(clocks), spread_ns=self._worst_ns, clocks=len(clocks)
+        )
 
         self._recorded_error = with_clocks.time_is_unreliable(self.next_ns())
         self._worst_ns = 0

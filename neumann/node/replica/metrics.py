@@ -163,5 +163,6 @@ def usage_of(disk: Disk, paths: Paths, log_bytes: int) -> Usage:
     live: set[int] = set()
     store_bytes = tree_bytes(disk, paths.store, live)
     published = sum(names.parse_snapshot(name) is not None for name in disk.list(paths.snapshots))
-    pinned_bytes, aside_bytes = tree_bytes(disk, paths.snapshots, live), tree_bytes(disk, paths.aside)
+    pinned_bytes = tree_bytes(disk, paths.snapshots, live)
+    aside_bytes = tree_bytes(disk, paths.aside)
     return Usage(published, pinned_bytes, aside_bytes, store_bytes, log_bytes)

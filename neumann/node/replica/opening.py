@@ -157,8 +157,7 @@ def _open_replica(
     manifest = _newest_manifest(disk, paths, identity, mark)
     check_lineage(disk, identity, manifest, mark, paths)
     newest = manifest.point.index
-    known = identity.node_id, manifest.configuration, newest
-    log_loss = LogLoss(*known, vote, vote_file, mark, mark_file)
+    log_loss = LogLoss(identity.node_id, manifest.configuration, newest, vote, vote_file, mark, mark_file)
 
     # If the sync mark names a newer manifest, that one is lost, but the log was durable up to its index.
     lost = mark.manifest_index if newest < mark.manifest_index else 0
@@ -172,7 +171,8 @@ def _open_replica(
             raise Corrupt(error.message, remedy=again.remedy) from again
     closed_on_error.callback(wal.close)
 
-    headers, vote = recovery.headers, log_loss.vote
+    headers = recovery.headers
+    vote = log_loss.vote  # A loss has raised its floor, if there was one.
     noted_index = commit_note.read(disk, paths, identity.timeline, wal)
     initial_state = _initial_state(vote, wal, headers, manifest, noted_index)
     store = LsmTree.open(disk, paths.store, manifest, config.store.cache_bytes_max)
@@ -182,24 +182,24 @@ def _open_replica(
     file_system.sync_state(disk, paths, manifest, wal, published)
     file_system.warn_without_hard_links(disk, paths, manifest)
     return DurableState(
-        identity,
-        vote,
-        vote_file,
-        log_loss.mark._replace(clean=False),
-        mark_file,
-        manifest,
-        layout_digest(manifest),
-        store,
-        wal,
-        initial_state,
-        max([manifest.time_ns, *(h.time_ns for h in headers[-1:])]),
-        _unsealed_entries(wal, headers, manifest.point.index),
-        _lag(headers, manifest),
-        published,
-        _corruption(recovery, log_loss),
-        recovery.before,
-        read_skipped(disk, paths, manifest, headers, config.limits.watch_bytes_max),
-        _archiving_start_index(headers, manifest),
+        identity=identity,
+        vote=vote,
+        vote_file=vote_file,
+        mark=log_loss.mark._replace(clean=False),
+        mark_file=mark_file,
+        manifest=manifest,
+        manifest_digest=layout_digest(manifest),
+        store=store,
+        wal=wal,
+        initial_state=initial_state,
+        last_time_ns=max(manifest.time_ns, headers[-1].time_ns) if headers else manifest.time_ns,
+        unsealed_entries=_unsealed_entries(wal, headers, manifest.point.index),
+        lag=_lag(headers, manifest),
+        published=published,
+        corruption=_corruption(recovery, log_loss),
+        skipped_segments=recovery.before,
+        skipped_entries=read_skipped(disk, paths, manifest, headers, config.limits.watch_bytes_max),
+        archiving_start_index=_archiving_start_index(headers, manifest),
     )
 
 
@@ -214,7 +214,8 @@ def _corruption(recovery: Recovery, log_loss: LogLoss) -> tuple[tuple[str, str],
     events = [("log", "set_aside")] * len(log_loss.losses)
     if recovery.before:
         events.append(("log", "passed_over"))
-    return (*events, *[("segment", "repaired")] * len(recovery.repaired))
+    events += [("segment", "repaired")] * len(recovery.repaired)
+    return tuple(events)
 
 
 def _finish_publishing(disk: Disk, paths: Paths, manifest: Manifest, wal: Log) -> None:
@@ -375,14 +376,13 @@ def _unsealed_entries(wal: Log, headers: list[FrameHeader], through: int) -> int
 
 def _lag(headers: list[FrameHeader], manifest: Manifest) -> ArchiveLag:
     """Rebuild the archive's lag as of the manifest. The applier adds the later frames."""
-    samples = ArchiveLag()
+    lag = ArchiveLag()
     for header in headers:
-        is_break = header.kind is Kind.BREAK
-        if (is_break or manifest.archiving.through < header.last_index) and (
-            header.last_index <= manifest.point.index
-        ):
-            samples.note(header)
-    return samples
+        is_applied = header.last_index <= manifest.point.index
+        is_unarchived = header.last_index > manifest.archiving.through
+        if is_applied and (is_unarchived or header.kind is Kind.BREAK):
+            lag.note(header)
+    return lag
 
 
 def _initial_state(

@@ -148,6 +148,10 @@ class Replica(Context):
         self._ticked_ns = 0  # When the last tick ran. A long gap shows that the process was suspended.
         self._stalled_index = -1  # Where the log ended after the last such gap.
 
+        self._create_components(opened)
+
+    def _create_components(self, opened: DurableState) -> None:
+        """Create the components, each after those that it needs."""
         # From a command to a committed entry.
         segments = SealedSegments(self)
         self.repair = ReplicaRepair(self, segments)

@@ -65,7 +65,8 @@ class SyncMarkWriter:
         if self._wanted.index > mark.index:
             # The log is known to be durable up to `mark` only if a higher mark was written, or is being
             # written. Otherwise, stay at the newest mark.
-            last, lowered = self._wanted, mark if highest.index > mark.index else newest
+            lowered = mark if highest.index > mark.index else newest
+            last = self._wanted
             self._wanted = lowered._replace(
                 manifest_index=last.manifest_index, manifest_term=last.manifest_term
             )
