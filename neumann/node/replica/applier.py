@@ -93,12 +93,12 @@ class Applier:
         self._metrics = context.metrics
 
         self._commit_index = state.applied.index
-        self._tail: dict[int, Frame] = {}
+        self._unapplied: dict[int, Frame] = {}
         """Frames that wait to be applied, by first index. A frame that is not here is read from the log."""
-        self._tail_bytes = 0
+        self._unapplied_bytes = 0
         self._truncations = 0
         """Counts truncations of the log, to recognize a read that one of them has interrupted."""
-        self._busy = False
+        self._is_reading = False
         """Whether applying waits for a read from disk."""
         self._scheduled = False
         """Whether a call of `_run` is already queued on the event loop."""
@@ -113,11 +113,11 @@ class Applier:
         """Forget the frames after `truncate_after`, and keep the new ones in memory as far as they fit."""
         if truncate_after is not None:
             self._truncations += 1
-            for first in [f for f in self._tail if f > truncate_after]:
-                self._tail_bytes -= len(self._tail.pop(first).data)
+            for first in [f for f in self._unapplied if f > truncate_after]:
+                self._unapplied_bytes -= len(self._unapplied.pop(first).data)
 
         for frame in frames:
-            if self._tail_bytes < _TAIL_BYTES_MAX:
+            if self._unapplied_bytes < _TAIL_BYTES_MAX:
                 self._keep(frame)
 
     def committed(self, index: int, *, soon: bool) -> None:
@@ -132,16 +132,16 @@ class Applier:
     def apply_now(self, frame: Frame) -> None:
         """Apply a frame that was appended and committed in one step. It queues if earlier ones wait."""
         first_index, last_index = frame.header[:2]
-        if self._busy or first_index != self._state.applied.index + 1:
+        if self._is_reading or first_index != self._state.applied.index + 1:
             self._keep(frame)
             self.committed(last_index, soon=False)
             return
 
         self._commit_index = last_index
         started_ns = self._clock.monotonic_ns()
-        touched: dict[Sink, None] = {}
-        if self._apply(frame, touched):
-            self._applied(touched, started_ns)
+        sinks_to_flush: dict[Sink, None] = {}
+        if self._apply(frame, sinks_to_flush):
+            self._finish_turn(sinks_to_flush, started_ns)
 
     def wake(self) -> None:
         """Continue applying, after the store has flushed a memtable."""
@@ -155,7 +155,7 @@ class Applier:
     def _run(self) -> None:
         """Apply what is committed. If a frame waits for a disk read, that read calls this again."""
         self._scheduled = False
-        if not self._busy:
+        if not self._is_reading:
             try:
                 self._apply_committed()
             except Exception as error:
@@ -168,7 +168,7 @@ class Applier:
         started_ns = self._clock.monotonic_ns()
         state = self._state
         applied_before = state.applied.index
-        touched: dict[Sink, None] = {}
+        sinks_to_flush: dict[Sink, None] = {}
 
         while state.applied.index < self._commit_index and not self._stopped:
             if budget <= 0:
@@ -177,21 +177,21 @@ class Applier:
             if flush_limits.stops_applying(self._store):
                 break
 
-            frame = self._tail.get(state.applied.index + 1)
+            frame = self._unapplied.get(state.applied.index + 1)
             if frame is None:
                 self._read_back()
                 break
-            if not self._apply(frame, touched):
+            if not self._apply(frame, sinks_to_flush):
                 break
             budget -= frame.header.last_index - frame.header.first_index + 1
 
         if state.applied.index > applied_before:
-            self._applied(touched, started_ns)
+            self._finish_turn(sinks_to_flush, started_ns)
 
-    def _applied(self, touched: dict[Sink, None], started_ns: int) -> None:
+    def _finish_turn(self, sinks_to_flush: dict[Sink, None], started_ns: int) -> None:
         """Send the replies that the sinks have collected, and tell the replica how far it has applied."""
         self._metrics.apply_seconds.observe_ns(self._clock.monotonic_ns() - started_ns)
-        for sink in touched:
+        for sink in sinks_to_flush:
             sink.flush()
         self._context.applied(self._state.applied.index)
 
@@ -200,7 +200,7 @@ class Applier:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._run)
 
-    def _apply(self, frame: Frame, touched: dict[Sink, None]) -> bool:
+    def _apply(self, frame: Frame, sinks_to_flush: dict[Sink, None]) -> bool:
         """Apply one frame, and add the sinks that got replies to an ordered set, which the caller flushes.
 
         Returns False if the frame was not applied: it waits for cold rows, or the replica has ended.
@@ -210,22 +210,22 @@ class Applier:
             return self._apply_special(frame)
 
         # A frame that this node has proposed need not be decoded again.
-        waiting = self._proposer.pending.get(header.first_index)
-        is_own = waiting is not None and waiting.term == header.term
+        pending = self._proposer.pending.get(header.first_index)
+        is_own = pending is not None and pending.term == header.term
         commands: Sequence[Any] | None
-        commands = waiting.commands if waiting and is_own else command_format.decode_body(frame.body)
+        commands = pending.commands if pending and is_own else command_format.decode_body(frame.body)
 
         # Look up the rows that the conditions need, so that applying itself does not read from disk.
         rows: dict[str, Version | None] = {}
-        if suspects := batches_and_conditionals(commands):
-            cold = [row for row in needed_rows(suspects) if not self._peek(row, rows)]
-            self.rows_since_snapshot += rows_of_batches(suspects)
+        if complex_commands := batches_and_conditionals(commands):
+            cold = [row for row in needed_rows(complex_commands) if not self._load_from_memory(row, rows)]
+            self.rows_since_snapshot += rows_of_batches(complex_commands)
             self._note_expiring(header, commands or ())
             if cold:
                 self._read_cold(frame, commands, rows, cold)
                 return False
 
-        self._apply_data(frame, commands, rows, touched)
+        self._apply_data(frame, commands, rows, sinks_to_flush)
         return True
 
     def _apply_special(self, frame: Frame) -> bool:
@@ -233,7 +233,7 @@ class Applier:
         header = frame.header
         self._forget(frame)
         entry = special.decode(frame)
-        if isinstance(entry, Marker) and not self._supports(header, entry):
+        if isinstance(entry, Marker) and not self._check_feature_level(header, entry):
             return False
 
         self._count_unsealed(header, entry)
@@ -256,7 +256,7 @@ class Applier:
                 for seconds, row, index in _expiring(header.first_index, commands)
             ]
 
-    def _supports(self, header: FrameHeader, marker: Marker) -> bool:
+    def _check_feature_level(self, header: FrameHeader, marker: Marker) -> bool:
         """Return whether this node supports the marker's feature level. If not, end the replica."""
         try:
             special.check_level(marker.feature_level, f"the marker at index {header.first_index}")
@@ -265,7 +265,7 @@ class Applier:
             return False
         return True
 
-    def _peek(self, row: str, rows: dict[str, Version | None]) -> bool:
+    def _load_from_memory(self, row: str, rows: dict[str, Version | None]) -> bool:
         """Add a row's version to `rows` and return True, unless that would need a read from disk."""
         peeked = self._store.peek(row)
         if peeked is COLD:
@@ -278,7 +278,7 @@ class Applier:
         frame: Frame,
         commands: Sequence[Any] | None,
         rows: dict[str, Version | None],
-        touched: dict[Sink, None],
+        sinks_to_flush: dict[Sink, None],
     ) -> None:
         """Apply a data frame, and reply to its clients. `rows` has the versions that its conditions need.
 
@@ -286,7 +286,7 @@ class Applier:
         """
         header = frame.header
         index, last_index, term = header[:3]
-        if self._tail:
+        if self._unapplied:
             self._forget(frame)
         self.lag.note(header, self._clock.monotonic_ns())
 
@@ -313,22 +313,22 @@ class Applier:
         self.rows_since_snapshot += entries
 
         # Reply, if this node has proposed the frame. Each slice is a run of entries from one sink.
-        waiting = self._proposer.take_pending(index)
-        if waiting is None or waiting.term != term:
+        pending = self._proposer.take_pending(index)
+        if pending is None or pending.term != term:
             return
         outcomes, position = result.outcomes, 0
-        for sink, ids in waiting.slices:
+        for sink, ids in pending.slices:
             count = len(ids)
             own_outcomes = outcomes and outcomes[position : position + count]
             if result.repeats:
                 _reply_singly(sink, ids, index + position, own_outcomes or (), result.repeats)
             else:
                 sink.wrote(ids, index + position, own_outcomes)
-            touched[sink] = None
+            sinks_to_flush[sink] = None
             position += count
 
         self._metrics.proposals["ok"] += position
-        self._metrics.put_seconds.observe_ns(self._clock.monotonic_ns() - waiting.created_ns, position)
+        self._metrics.put_seconds.observe_ns(self._clock.monotonic_ns() - pending.created_ns, position)
 
     def _reply_to_special(self, header: FrameHeader) -> None:
         """Give the entry's index to the caller that proposed it on this node, if one waits."""
@@ -345,13 +345,13 @@ class Applier:
             self.unsealed_entries += 1
 
     def _keep(self, frame: Frame) -> None:
-        if frame.header.first_index not in self._tail:
-            self._tail[frame.header.first_index] = frame
-            self._tail_bytes += len(frame.data)
+        if frame.header.first_index not in self._unapplied:
+            self._unapplied[frame.header.first_index] = frame
+            self._unapplied_bytes += len(frame.data)
 
     def _forget(self, frame: Frame) -> None:
-        if self._tail.pop(frame.header.first_index, None) is not None:
-            self._tail_bytes -= len(frame.data)
+        if self._unapplied.pop(frame.header.first_index, None) is not None:
+            self._unapplied_bytes -= len(frame.data)
 
     # --- reads in an I/O thread ------------------------------------------------------------------
 
@@ -363,7 +363,7 @@ class Applier:
         cold: list[str],
     ) -> None:
         """Read the rows that the frame's conditions need from the table files. Later frames wait."""
-        self._busy = True
+        self._is_reading = True
         self._repair.submit(
             self._context.io_threads.read,
             lambda: {row: as_version(self._store.get(row)) for row in cold},
@@ -379,17 +379,17 @@ class Applier:
         error: BaseException | None,
     ) -> None:
         """Apply the frame that has waited for `cold_rows`, and continue with the later ones."""
-        self._busy = False
+        self._is_reading = False
         if error is not None:
             self._context.fail(error)
             return
         if self._stopped:
             return
 
-        touched: dict[Sink, None] = {}
+        sinks_to_flush: dict[Sink, None] = {}
         with self._context.fail_on_error:
-            self._apply_data(frame, commands, rows | cold_rows, touched)
-            for sink in touched:
+            self._apply_data(frame, commands, rows | cold_rows, sinks_to_flush)
+            for sink in sinks_to_flush:
                 sink.flush()
             self._context.applied(self.applied_index)
         self._run()
@@ -399,7 +399,7 @@ class Applier:
         after = self.applied_index
         run = self._context.raft.log.run_after(after, _READ_BACK_BYTES_MAX, _READ_BACK_FRAMES_MAX)
         last = min(self._commit_index, run.last_index)
-        self._busy = True
+        self._is_reading = True
         self._repair.submit(
             self._context.io_threads.read,
             partial(self._context.wal.read_frames, after, last),
@@ -408,7 +408,7 @@ class Applier:
 
     def _frames_read(self, truncations: int, frames: Sequence[Frame], error: BaseException | None) -> None:
         """Continue with the frames that were read back. `truncations` is the count from before the read."""
-        self._busy = False
+        self._is_reading = False
         if isinstance(error, Unavailable) and truncations != self._truncations:
             self._run()  # The truncation of later frames blocked the read, so try again.
             return
@@ -513,8 +513,8 @@ class ArchiveLag:
     def _halve_samples(self) -> None:
         """Merge each two neighbours into one."""
         samples = list(self._samples)
-        for sample, follower in zip(samples[::2], samples[1::2], strict=False):
-            sample.through = follower.through
+        for sample, next_sample in zip(samples[::2], samples[1::2], strict=False):
+            sample.through = next_sample.through
         self._samples = deque(samples[::2])
 
     def archived(self, segments: Sequence[SegmentInfo], through: int) -> None:

@@ -128,14 +128,14 @@ class Context(ABC):
 
     def _fencing_remedy(self) -> str:
         """Return the steps by which an operator accepts the fencing of this timeline, or overturns it."""
-        own = self.identity.node_id
+        own_id = self.identity.node_id
         node_ids = sorted(
-            {own, *self.config.node.peers, *(m.node_id for m in self.raft.configuration.members)}
+            {own_id, *self.config.node.peers, *(m.node_id for m in self.raft.configuration.members)}
         )
-        others = ", ".join(node_id for node_id in node_ids if node_id != own)
+        others = ", ".join(node_id for node_id in node_ids if node_id != own_id)
 
         bootstrap = admin_command("init-cluster", "--bootstrap", "--new-timeline")
-        overturn = f"stop {', '.join(node_ids)}; {bootstrap} on {own}; start {own}"
+        overturn = f"stop {', '.join(node_ids)}; {bootstrap} on {own_id}; start {own_id}"
         flags = self.config.node_flags
         if others and any(flags):  # Only the others know the options that their `rejoin` needs.
             overturn += f", {others}; follow the remedy in the status of {others}"
@@ -143,7 +143,7 @@ class Context(ABC):
             overturn += f", {others}; neumann-admin rejoin on {others}"
 
         rejoin = flags.add_to(
-            f"neumann-admin rejoin on {own}, which joins the other timeline and sets its own writes aside"
+            f"neumann-admin rejoin on {own_id}, which joins the other timeline and sets its own writes aside"
         )
         accept = "; ".join([*self.steps_to_reach_successor, rejoin])
         return f"to accept it: {accept}; to overturn it: {flags.add_to(overturn)}"
@@ -170,8 +170,8 @@ class Context(ABC):
         It comes from the replicated configuration. A follower far behind may lack the entry that gave the
         leader its address, so the setting `peers` and the reports of other nodes are the fallbacks.
         """
-        known = self.raft.configuration.member(node_id)
-        address = (known.address if known else "") or self.config.node.peers.get(node_id, "")
+        member = self.raft.configuration.member(node_id)
+        address = (member.address if member else "") or self.config.node.peers.get(node_id, "")
         return address or self.newer_members.get(node_id, "")
 
     @property

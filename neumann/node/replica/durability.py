@@ -101,12 +101,12 @@ class Durability:
 
         batch = self._wal.take_batch()
         vote, self._vote_staged = self._vote_staged, None
-        after, self._after_sync = self._after_sync, []
+        replies, self._after_sync = self._after_sync, []
         truncations = self._truncations
         if batch is None and vote is None:
             # Everything that these replies promise is durable already.
-            if after:
-                self._release(after)
+            if replies:
+                self._send_replies(replies)
             return
 
         self._writing = True
@@ -115,10 +115,10 @@ class Durability:
             # The batch truncates the log, which must not end below the sync mark.
             position = batch.lower_to
             lowered = SyncMark(position.segment_first, position.offset, *position.point, 0, 0)
-            write_batch = partial(self._write_batch, batch, vote, after, truncations)
+            write_batch = partial(self._write_batch, batch, vote, replies, truncations)
             self._sync_mark.lower(lowered, partial(self._mark_lowered, write_batch))
         else:
-            self._write_batch(batch, vote, after, truncations)
+            self._write_batch(batch, vote, replies, truncations)
 
     def _mark_lowered(self, write_batch: Callable[[], None], error: BaseException | None) -> None:
         """Continue with a batch that truncates the log. After an error, the replica is about to end."""
@@ -141,7 +141,7 @@ class Durability:
     def write_now(self, frame: Frame) -> None:
         """Append a frame to the log and sync it. This requires `can_write_now`; StorageFailed is final."""
         began_ns = self._clock.monotonic_ns()
-        self._synced(self._io_thread.run_inline(self._wal.append_now, frame), began_ns)
+        self._record_sync(self._io_thread.run_inline(self._wal.append_now, frame), began_ns)
 
     @property
     def batch(self) -> int | None:
@@ -157,13 +157,13 @@ class Durability:
         self,
         batch: WriteBatch | None,
         vote: tuple[int, Candidate] | None,
-        after: list[_Addressed],
+        replies: list[_Addressed],
         truncations: int,
     ) -> None:
         """Hand a batch to the I/O thread. A short append may run on the event loop instead."""
         floor = self._context.raft.floor if vote is not None else (0, 0)
         work = partial(self._write_and_sync, batch, vote, floor)
-        done = partial(self._batch_written, batch, vote, after, truncations)
+        done = partial(self._batch_written, batch, vote, replies, truncations)
         if self._is_portless and vote is None and batch is not None and batch.is_small_append(_SHORT_BYTES):
             self._io_thread.submit_short(work, done)
         else:
@@ -190,7 +190,7 @@ class Durability:
         self,
         batch: WriteBatch | None,
         vote: tuple[int, Candidate] | None,
-        after: list[_Addressed],
+        replies: list[_Addressed],
         truncations: int,
         synced: Synced | None,
         error: BaseException | None,
@@ -198,8 +198,8 @@ class Durability:
         """On the event loop: send the replies that waited, notify the core, and start the next batch."""
         if isinstance(error, DiskFull) and not self._stopped:
             self._context.disk_full(error)
-            again = partial(self._write_batch, batch, vote, after, truncations)
-            asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, again)
+            retry = partial(self._write_batch, batch, vote, replies, truncations)
+            asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, retry)
             return
 
         self._writing = False
@@ -211,21 +211,21 @@ class Durability:
         if self._stopped:
             return
 
-        self._synced(synced, self._began_ns)
+        self._record_sync(synced, self._began_ns)
         if vote is not None and batch is None:
             # Each slot of the vote file has its own sync.
             self.vote_sync_s = (self._clock.monotonic_ns() - self._began_ns) / SLOT_COUNT / 1e9
 
         # Once notified, the core may reply again immediately. These earlier replies must leave first.
-        if after:
-            self._release(after)
+        if replies:
+            self._send_replies(replies)
         self._context.durable(synced, vote, truncations)
 
         self.write()
         if self._wal.retry_batch() is not None:
             asyncio.get_running_loop().call_later(_DISK_FULL_RETRY_S, self._retry_batch)
 
-    def _synced(self, synced: Synced | None, began_ns: int) -> None:
+    def _record_sync(self, synced: Synced | None, began_ns: int) -> None:
         """Record how long a sync took, and let the sync mark follow it."""
         self._context.metrics.fsync_seconds.observe_ns(self._clock.monotonic_ns() - began_ns)
         if synced is not None:
@@ -242,6 +242,6 @@ class Durability:
             self._began_ns = self._clock.monotonic_ns()
             self._write_batch(batch, None, [], self._truncations)
 
-    def _release(self, replies: list[_Addressed]) -> None:
+    def _send_replies(self, replies: list[_Addressed]) -> None:
         for node_id, message in replies:
             self._peers.send(node_id, message)

@@ -56,13 +56,13 @@ _AT_ONCE = 1000
 _BATCH_ROWS = 100
 _OPERATIONS_PER_ROW_MAX = 3
 """A delete each for the record, the fence and the row."""
-_AGAIN_NS = _SECOND_NS
+_RETRY_NS = _SECOND_NS
 """The delay before a failed read or a refused delete is repeated, as during a pause of writes."""
-_AHEAD_NS = 600 * _SECOND_NS
+_LOOKAHEAD_NS = 600 * _SECOND_NS
 """Records that are due within this time are kept in memory."""
 _REPLACED_MAX = 100_000
 """An early pass begins when the records in memory exceed twice those after the last pass by this many."""
-_AFTER_START_NS = 10 * _SECOND_NS
+_GRACE_NS = 10 * _SECOND_NS
 _FENCE_S = 1
 
 _Operations = list[command.Operation]
@@ -91,7 +91,7 @@ class _Deletion(NamedTuple):
     fence: str | None
 
 
-def _deletion(view: View, due: _Due) -> _Deletion | None:
+def _plan_deletion(view: View, due: _Due) -> _Deletion | None:
     """Return how to expire a row, or None if its record is gone or was replaced by one of another origin.
 
     `command.is_expiry` must recognize these operations.
@@ -147,7 +147,7 @@ class Expiry:
         self._sent: dict[int, list[_Deletion]] = {}
         """The batches of deletes that await their outcome, by request id."""
         self._next_id = 0
-        self._read_at_ns = 0
+        self._next_pass_ns = 0
         """When the next pass is due. It is 0 until this leadership has read the table or used the note."""
         self._is_reading = False
         self._is_portless = not (context.config.node.listen or context.config.node.admin_listen)
@@ -165,7 +165,7 @@ class Expiry:
         """Forget what an earlier leadership knew."""
         self._due = []
         self._sent = {}
-        self._read_at_ns = 0
+        self._next_pass_ns = 0
         self._is_reading = False
 
     def check(self) -> None:
@@ -173,20 +173,20 @@ class Expiry:
         now_ns = self._clock.elapsed_ns()
         records, self._applier.expiring = self._applier.expiring, []
         for at_ns, address, revision in records:
-            if at_ns <= now_ns + _AHEAD_NS:
+            if at_ns <= now_ns + _LOOKAHEAD_NS:
                 heapq.heappush(self._due, _Due(at_ns, address, revision))
 
         if self._is_reading or self._context.expiry_gate() is not None:
             return
-        if now_ns >= self._read_at_ns or len(self._due) > self._due_max:
+        if now_ns >= self._next_pass_ns or len(self._due) > self._due_max:
             self._begin_reading()
             return
 
-        ripe: list[_Due] = []
-        while self._due and self._due[0].at_ns <= now_ns and len(ripe) < _AT_ONCE:
-            ripe.append(heapq.heappop(self._due))
-        if ripe:
-            self._look_at(ripe)
+        overdue: list[_Due] = []
+        while self._due and self._due[0].at_ns <= now_ns and len(overdue) < _AT_ONCE:
+            overdue.append(heapq.heappop(self._due))
+        if overdue:
+            self._expire_if_unchanged(overdue)
 
     @property
     def is_behind(self) -> bool:
@@ -206,7 +206,7 @@ class Expiry:
         while self._is_portless:
             await context.wait_until(lambda: not (self._is_reading or self._sent) or not can_delete())
             has_overdue = bool(self._due) and self._due[0].at_ns <= now_ns
-            if not can_delete() or self._has_failed or (self._read_at_ns and not has_overdue):
+            if not can_delete() or self._has_failed or (self._next_pass_ns and not has_overdue):
                 return
             self.check()
 
@@ -239,9 +239,9 @@ class Expiry:
                 return
             for address, lifetime in note.lifetimes.items():
                 log_ends_ns, _, _ = lifetime
-                if log_ends_ns <= log_now_ns + _AHEAD_NS:
+                if log_ends_ns <= log_now_ns + _LOOKAHEAD_NS:
                     heapq.heappush(self._due, self._due_of(address, lifetime, now_ns))
-            self._read_at_ns = now_ns + min(_AHEAD_NS, note.horizon_ns - log_now_ns) // 2
+            self._next_pass_ns = now_ns + min(_LOOKAHEAD_NS, note.horizon_ns - log_now_ns) // 2
 
         note_file.read(self._applier.applied_index, done)
 
@@ -259,7 +259,7 @@ class Expiry:
                 return
             if error is not None:
                 self._failed_to_read(error)
-                self._read_at_ns = self._clock.elapsed_ns() + _AGAIN_NS
+                self._next_pass_ns = self._clock.elapsed_ns() + _RETRY_NS
                 self._end_pass(None)
                 return
 
@@ -268,7 +268,7 @@ class Expiry:
                 if lifetime := lifetime_of(version, self._history):
                     note.put(address, lifetime)
                     due = self._due_of(address, lifetime, now_ns)
-                    if due.at_ns <= now_ns + _AHEAD_NS:
+                    if due.at_ns <= now_ns + _LOOKAHEAD_NS:
                         due_rows.append(due)
             if len(rows) == _PAGE_ROWS:
                 _, _, last = rows[-1][0].partition(command.SEPARATOR)
@@ -280,7 +280,7 @@ class Expiry:
             self._due = due_rows + [due for due in self._due if due.revision > note.index]
             heapq.heapify(self._due)
             self._due_max = 2 * len(self._due) + _REPLACED_MAX
-            self._read_at_ns = now_ns + _AHEAD_NS // 2
+            self._next_pass_ns = now_ns + _LOOKAHEAD_NS // 2
             self._end_pass(note)
 
         def read() -> _Rows:
@@ -300,10 +300,10 @@ class Expiry:
 
     def _due_of(self, address: str, lifetime: Lifetime, now_ns: int) -> _Due:
         """Return when the row of this record expires."""
-        log_ends_ns, revision, has_ns = lifetime
+        log_ends_ns, revision, ttl_ns = lifetime
         applied_ns = now_ns - self._applier.ages.of(revision, now_ns)
         if revision > self._start_index:
-            return _Due(applied_ns + has_ns, address, revision)
+            return _Due(applied_ns + ttl_ns, address, revision)
 
         # The record is from before this start, so only log time can tell its age.
         ends_ns = log_ends_ns - self._log_ahead(now_ns)
@@ -311,7 +311,7 @@ class Expiry:
             # There is no grace period, because the program may run for less than that each time.
             return _Due(ends_ns, address, revision)
         # Clocks may have been wrong, so the row gets a grace period, or its whole time if that is shorter.
-        return _Due(max(ends_ns, applied_ns + min(has_ns, _AFTER_START_NS)), address, revision)
+        return _Due(max(ends_ns, applied_ns + min(ttl_ns, _GRACE_NS)), address, revision)
 
     def _failed_to_read(self, error: BaseException) -> None:
         log.warning("expiring rows can't be read, and stay for now: %s", error)
@@ -322,7 +322,7 @@ class Expiry:
         self._is_reading = False
         self._context.waiters.notify()
 
-    def _look_at(self, ripe: list[_Due]) -> None:
+    def _expire_if_unchanged(self, overdue: list[_Due]) -> None:
         """Read these records again, and expire each row whose record is unchanged or has kept its origin."""
         self._is_reading = True
         term = self._context.raft.term
@@ -330,7 +330,7 @@ class Expiry:
 
         def read() -> list[_Deletion]:
             # A record that keeps an expiry can be due twice: by its own revision and by its origin.
-            deletions = {due.address: deletion for due in ripe if (deletion := _deletion(view, due))}
+            deletions = {due.address: deletion for due in overdue if (deletion := _plan_deletion(view, due))}
             return list(deletions.values())
 
         def done(deletions: list[_Deletion], error: BaseException | None) -> None:
@@ -338,8 +338,8 @@ class Expiry:
                 return
             if error is not None:
                 self._failed_to_read(error)
-                for each in ripe:
-                    self._try_again(each)
+                for due in overdue:
+                    self._try_again(due)
                 return
 
             self._end_reading()
@@ -355,8 +355,8 @@ class Expiry:
     def _expire(self, deletions: list[_Deletion]) -> None:
         """Submit one batch. Only a row that is sent alone is fenced, since most are no longer written."""
         if len(deletions) == 1 and (fence := deletions[0].fence):
-            *_, own_record = command.expiry_record(EXPIRY_TABLE, fence, _FENCE_S)
-            self._submit([(command.PUT, EXPIRY_TABLE, fence, None, own_record)], [])
+            *_, fence_record = command.expiry_record(EXPIRY_TABLE, fence, _FENCE_S)
+            self._submit([(command.PUT, EXPIRY_TABLE, fence, None, fence_record)], [])
         self._submit([operation for deletion in deletions for operation in deletion.operations], deletions)
 
     def _submit(self, batch: _Operations, deletions: list[_Deletion]) -> None:
@@ -374,8 +374,8 @@ class Expiry:
 
         A failed condition means that a row was written again, and perhaps its record too.
         """
-        for each, outcome in zip(ids, outcomes or (0,) * len(ids), strict=True):
-            deletions = self._sent.pop(each, [])
+        for call_id, outcome in zip(ids, outcomes or (0,) * len(ids), strict=True):
+            deletions = self._sent.pop(call_id, [])
             if outcome == Outcome.APPLIED:
                 continue
             for deletion in deletions:
@@ -391,8 +391,8 @@ class Expiry:
 
         An invalid or oversized batch is split into single rows. An invalid single delete is not repeated.
         """
-        for each in ids:
-            deletions = self._sent.pop(each, [])
+        for call_id in ids:
+            deletions = self._sent.pop(call_id, [])
             for deletion in deletions:
                 if not isinstance(error, BadInput | TooLarge):
                     self._try_again(deletion.due)
@@ -400,7 +400,7 @@ class Expiry:
                     self._expire([deletion])
 
     def _try_again(self, due: _Due) -> None:
-        heapq.heappush(self._due, due._replace(at_ns=self._clock.elapsed_ns() + _AGAIN_NS))
+        heapq.heappush(self._due, due._replace(at_ns=self._clock.elapsed_ns() + _RETRY_NS))
 
     def flush(self) -> None:
         """Do nothing, because this sink buffers no replies."""

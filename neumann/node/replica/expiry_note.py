@@ -31,7 +31,7 @@ from neumann.storage.store.view import View
 
 log = logging.getLogger("neumann.replica.expiry_note")
 
-_RANGE = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
+_KEY_RANGE = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
 
 
 class NoteFile:
@@ -103,14 +103,16 @@ class NoteFile:
         """Return the saved note, advanced to `index` by the memtables, or None if it does not fit."""
         note = self._load(flushed_index, index)
         if note is not None:
-            note.advance(index, view.unflushed(*_RANGE), self._history)
+            note.advance(index, view.unflushed(*_KEY_RANGE), self._history)
         return note
 
     def _add_flush(self, tables: list[Table], after_index: int, index: int) -> None:
         """Advance the saved note to `index` with `tables`, which hold the writes after `after_index`."""
         note = self._load(after_index, index)
         if note is not None:
-            runs = (run for table in tables for run in table.chunks(*_RANGE, blocks_per_read=BLOCKS_PER_READ))
+            runs = (
+                run for table in tables for run in table.chunks(*_KEY_RANGE, blocks_per_read=BLOCKS_PER_READ)
+            )
             note.advance(index, runs, self._history)
             self._save(note)
 

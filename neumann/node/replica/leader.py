@@ -30,9 +30,9 @@ from neumann.remedy import admin_command
 log = logging.getLogger("neumann.replica.leader")
 
 _SECOND_NS = 1_000_000_000
-_TIME_SEAL_AGAIN_NS = 10 * _SECOND_NS
+_TIME_SEAL_INTERVAL_NS = 10 * _SECOND_NS
 """The least time between two seals that only record the accuracy of log time."""
-_TRUE_TIME_LEVEL = 2
+_TIME_ACCURACY_LEVEL = 2
 """From this feature level on, markers record how accurate log time is."""
 
 
@@ -83,7 +83,7 @@ class Duties:
         self._log_time.became_leader()
 
         # When this leader last sealed to record log time, sealed for any reason, and ordered a snapshot.
-        self._time_sealed_ns = self._clock.monotonic_ns() - _TIME_SEAL_AGAIN_NS
+        self._time_sealed_ns = self._clock.monotonic_ns() - _TIME_SEAL_INTERVAL_NS
         self._sealed_ns = self._clock.monotonic_ns()
         self._snapshot_ns = self._clock.monotonic_ns()
 
@@ -106,7 +106,7 @@ class Duties:
 
         if ticked:
             self._log_time.watch()
-            self._end_pause()
+            self._end_expired_pause()
             self._membership.check()
         if self._marker_index <= self._applier.applied_index:
             self._propose_due_marker(ticked)
@@ -129,7 +129,7 @@ class Duties:
             return
         if self._snapshot_due():
             self.propose_marker(snapshot=True)
-        elif ticked and (self._seal_due() or self._time_seal_due()):
+        elif ticked and (self._seal_due() or self._claim_time_seal()):
             self.propose_marker(seal=True)
 
     def propose_marker(
@@ -177,7 +177,7 @@ class Duties:
             compaction=compaction,
             feature_level=self._feature_level(level_max),
         )
-        if self._state.feature_level >= _TRUE_TIME_LEVEL:
+        if self._state.feature_level >= _TIME_ACCURACY_LEVEL:
             marker = self._log_time.annotate(marker)
 
         now = self._clock.monotonic_ns()
@@ -230,7 +230,11 @@ class Duties:
         No node can drop that log before another snapshot is published.
         """
         published = self._snapshots.published_index
-        return sum(one.bytes for one in self._context.wal.segments(published) if one.first_index > published)
+        return sum(
+            segment.bytes
+            for segment in self._context.wal.segments(published)
+            if segment.first_index > published
+        )
 
     def _feature_level(self, level_max: int) -> int:
         """Return the feature level for the next marker: as high as all members support, up to `level_max`.
@@ -244,14 +248,14 @@ class Duties:
         return level
 
     def _snapshot_due(self) -> bool:
-        own, applier = self._context.config.snapshot, self._applier
+        settings, applier = self._context.config.snapshot, self._applier
         if self._snapshots.published is None and not self._snapshots.in_progress:
             return True  # without one, no node can join or catch up
-        if applier.rows_since_snapshot >= own.interval_entries:
+        if applier.rows_since_snapshot >= settings.interval_entries:
             return True
-        if applier.bytes_since_snapshot >= own.interval_bytes:
+        if applier.bytes_since_snapshot >= settings.interval_bytes:
             return True
-        aged = self._clock.monotonic_ns() - self._snapshot_ns >= own.interval_s * _SECOND_NS
+        aged = self._clock.monotonic_ns() - self._snapshot_ns >= settings.interval_s * _SECOND_NS
         return aged and applier.rows_since_snapshot > 0
 
     def _seal_due(self) -> bool:
@@ -268,14 +272,16 @@ class Duties:
             is_due = idle_ns >= self._context.config.wal.archive_idle_interval_s * _SECOND_NS
         return is_due and not self._waits_for_archive()
 
-    def _time_seal_due(self) -> bool:
+    def _claim_time_seal(self) -> bool:
         """Return whether to seal in order to record the accuracy of log time. If so, start a new interval.
 
         These seals are spaced, because the clock error may hover around its bound. But a backward step of the
         clocks is recorded without delay.
         """
         now = self._clock.monotonic_ns()
-        is_too_soon = now - self._time_sealed_ns < _TIME_SEAL_AGAIN_NS and not self._log_time.has_stepped_back
+        is_too_soon = (
+            now - self._time_sealed_ns < _TIME_SEAL_INTERVAL_NS and not self._log_time.has_stepped_back
+        )
         if is_too_soon or not self._must_record_time():
             return False
         self._time_sealed_ns = now
@@ -286,7 +292,7 @@ class Duties:
 
         Such a marker must seal, because a restore looks only at the ends of segments.
         """
-        return self._state.feature_level >= _TRUE_TIME_LEVEL and self._log_time.must_record()
+        return self._state.feature_level >= _TIME_ACCURACY_LEVEL and self._log_time.must_record()
 
     def _waits_for_archive(self) -> bool:
         """Return whether a sealed segment waits for the archive, so that no other is sealed for its age.
@@ -316,7 +322,7 @@ class Duties:
         """Return when the pause ends, on this node's wall clock."""
         return self._clock.wall_ns() + self._pause_ends_ns - self._clock.elapsed_ns()
 
-    def _end_pause(self) -> None:
+    def _end_expired_pause(self) -> None:
         """Propose to resume writes if the pause has reached its limit, unless that is proposed already."""
         pause = self._state.pause
         if pause is None or self._resume_index > self._applier.applied_index:
@@ -359,26 +365,28 @@ class Membership:
             self._caught_up_since_ns = None
             return
 
-        has_proposed = self._correct_address() or self._finish_replacement() or self._begin_replacement(now)
+        has_proposed = (
+            self._propose_own_address() or self._finish_replacement() or self._begin_replacement(now)
+        )
         if not has_proposed:
             self._promote(now)
 
-    def _correct_address(self) -> bool:
+    def _propose_own_address(self) -> bool:
         """Propose this node's new address if it is the only member and has moved. Return whether it did.
 
         Others could not join it at its old address.
         """
-        own = self._context.config.node
+        settings = self._context.config.node
         configuration = self._raft.configuration
-        member = configuration.member(own.id)
+        member = configuration.member(settings.id)
         is_alone = len(configuration.members) == 1
-        if not is_alone or member is None or member.address == own.advertise:
+        if not is_alone or member is None or member.address == settings.advertise:
             return False
-        if not own.advertise:  # A store that is opened without a port keeps its address.
+        if not settings.advertise:  # A store that is opened without a port keeps its address.
             return False
 
-        log.info("this node has moved from %s to %s", member.address, own.advertise)
-        self._proposer.propose_now(configuration.with_member(member._replace(address=own.advertise)))
+        log.info("this node has moved from %s to %s", member.address, settings.advertise)
+        self._proposer.propose_now(configuration.with_member(member._replace(address=settings.advertise)))
         return True
 
     # --- adding ----------------------------------------------------------------------------------
@@ -390,10 +398,10 @@ class Membership:
         """
         configuration = self._raft.configuration
         known = configuration.member(node_id)
-        refused, remedy = self._refusal(known, node_id, storage_id, address)
-        if refused:
+        reason, remedy = self._refusal(known, node_id, storage_id, address)
+        if reason:
             remedy = self._context.config.node_flags.add_address_to(remedy)
-            return {"accepted": False, "text": refused, "remedy": remedy, "term": 0}
+            return {"accepted": False, "text": reason, "remedy": remedy, "term": 0}
 
         wanted = Member(node_id, storage_id, address, LEARNER)
         if known is None or (known.role == LEARNER and known != wanted):
@@ -416,18 +424,20 @@ class Membership:
         self, known: Member | None, node_id: str, storage_id: bytes, address: str
     ) -> tuple[str, str]:
         """Return (reason, remedy) if the announced node may not join, or ("", "") if it may."""
-        here = f"on {self._raft.node_id}"
-        again = f"{admin_command('member-add', f'{node_id}={address}')} {here}"
+        on_leader = f"on {self._raft.node_id}"
+        add_command = f"{admin_command('member-add', f'{node_id}={address}')} {on_leader}"
         if node_id in self._raft.configuration.removed:
-            return f"{node_id} was removed by an operator", again
+            return f"{node_id} was removed by an operator", add_command
 
-        configured = self._context.config.node.peers.get(node_id)
+        listed_address = self._context.config.node.peers.get(node_id)
         if known is None:
-            listed = configured == address
-            return ("", "") if listed else (f"the leader's `peers` have no {node_id} at {address}", again)
-        if known.address != address and not (known.role == LEARNER and configured == address):
+            listed = listed_address == address
+            return (
+                ("", "") if listed else (f"the leader's `peers` have no {node_id} at {address}", add_command)
+            )
+        if known.address != address and not (known.role == LEARNER and listed_address == address):
             text = f"{node_id} is a member at {known.address}, and this node is at {address}"
-            return text, f"{admin_command('member-remove', node_id)} {here}; {again}"
+            return text, f"{admin_command('member-remove', node_id)} {on_leader}; {add_command}"
         if known.role == VOTER and known.storage_id != storage_id and not self._peers.is_silent(node_id):
             return (
                 f"{node_id} is a voter with the storage {known.storage_id.hex()}, heard "
@@ -442,7 +452,7 @@ class Membership:
         If the only member has moved, this proposes its new address and raises, because that change comes
         before any other.
         """
-        if self._raft.configuration_pending or self._correct_address():
+        if self._raft.configuration_pending or self._propose_own_address():
             raise Unavailable("another membership change is in progress", remedy="try again")
 
     async def _change(self, configuration: Configuration) -> None:
@@ -540,9 +550,9 @@ class Membership:
     def spares(self) -> list[str]:
         """Return each member that may stop, because a majority of voters is up and caught up without it."""
         configuration = self._raft.configuration
-        good = {v for v in configuration.voters if v == self._raft.node_id or self.has_caught_up(v)}
+        healthy = {v for v in configuration.voters if v == self._raft.node_id or self.has_caught_up(v)}
         needed = majority(len(configuration.voters))
-        return [m.node_id for m in configuration.members if len(good - {m.node_id}) >= needed]
+        return [m.node_id for m in configuration.members if len(healthy - {m.node_id}) >= needed]
 
     def _caught_up(self, node_id: str, state: PeerState, now_ns: int) -> bool:
         """Return `has_caught_up` for the storage that has reported `state`, which may be a successor."""

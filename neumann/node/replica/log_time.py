@@ -71,9 +71,9 @@ class LogTime:
         """Return the leader's wall clock, at most a second from the voters' median."""
         if self._raft.is_sole_voter:
             return self._clock.wall_ns()
-        return self._held_to(self._median_ns(self._peers.voters_clocks()))
+        return self._wall_clock_near(self._median_ns(self._peers.voters_clocks()))
 
-    def _held_to(self, median: int) -> int:
+    def _wall_clock_near(self, median: int) -> int:
         now = self._clock.wall_ns()
         return min(max(now, median - _FROM_MEDIAN_MAX_NS), median + _FROM_MEDIAN_MAX_NS)
 
@@ -96,7 +96,7 @@ class LogTime:
             self.has_stepped_back |= step_ns < -TIME_ERROR_MAX_NS
             self._median_ahead_ns = ahead
 
-        next_ns = max(self.last_ns + 1, self._held_to(median))
+        next_ns = max(self.last_ns + 1, self._wall_clock_near(median))
         self._error_ns = max(spread, abs(next_ns - median))
 
     def clocks_agree(self) -> bool:
@@ -135,5 +135,5 @@ class LogTime:
 
         So one wrong clock among three, which can't move the median, does not count.
         """
-        near = min(majority(len(self._raft.voters)), len(clocks))
-        return min(last - first for first, last in zip(clocks, clocks[near - 1 :], strict=False))
+        group_size = min(majority(len(self._raft.voters)), len(clocks))
+        return min(last - first for first, last in zip(clocks, clocks[group_size - 1 :], strict=False))

@@ -160,9 +160,9 @@ def usage_of(disk: Disk, paths: Paths, log_bytes: int) -> Usage:
     them every minute.
     """
     # Snapshots share files with the store through hard links. Those count only for the store.
-    live: set[int] = set()
-    store_bytes = tree_bytes(disk, paths.store, live)
+    counted_inodes: set[int] = set()
+    store_bytes = tree_bytes(disk, paths.store, counted_inodes)
     published = sum(names.parse_snapshot(name) is not None for name in disk.list(paths.snapshots))
-    pinned_bytes = tree_bytes(disk, paths.snapshots, live)
+    pinned_bytes = tree_bytes(disk, paths.snapshots, counted_inodes)
     aside_bytes = tree_bytes(disk, paths.aside)
     return Usage(published, pinned_bytes, aside_bytes, store_bytes, log_bytes)

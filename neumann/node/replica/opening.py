@@ -156,17 +156,19 @@ def _open_replica(
     remove_temporaries(disk, paths.store)
     manifest = _newest_manifest(disk, paths, identity, mark)
     check_lineage(disk, identity, manifest, mark, paths)
-    newest = manifest.point.index
-    log_loss = LogLoss(identity.node_id, manifest.configuration, newest, vote, vote_file, mark, mark_file)
+    newest_index = manifest.point.index
+    log_loss = LogLoss(
+        identity.node_id, manifest.configuration, newest_index, vote, vote_file, mark, mark_file
+    )
 
     # If the sync mark names a newer manifest, that one is lost, but the log was durable up to its index.
-    lost = mark.manifest_index if newest < mark.manifest_index else 0
+    lost_index = mark.manifest_index if newest_index < mark.manifest_index else 0
     try:
-        wal, recovery = _open_log(disk, paths, config, identity, manifest, log_loss, now_ns, lost)
+        wal, recovery = _open_log(disk, paths, config, identity, manifest, log_loss, now_ns, lost_index)
     except ShortOfManifest as error:
         manifest = _manifest_before(disk, paths, manifest, error)
         try:
-            wal, recovery = _open_log(disk, paths, config, identity, manifest, log_loss, now_ns, newest)
+            wal, recovery = _open_log(disk, paths, config, identity, manifest, log_loss, now_ns, newest_index)
         except Corrupt as again:
             raise Corrupt(error.message, remedy=again.remedy) from again
     closed_on_error.callback(wal.close)
@@ -194,9 +196,9 @@ def _open_replica(
         initial_state=initial_state,
         last_time_ns=max(manifest.time_ns, headers[-1].time_ns) if headers else manifest.time_ns,
         unsealed_entries=_unsealed_entries(wal, headers, manifest.point.index),
-        lag=_lag(headers, manifest),
+        lag=_archive_lag(headers, manifest),
         published=published,
-        corruption=_corruption(recovery, log_loss),
+        corruption=_corruption_events(recovery, log_loss),
         skipped_segments=recovery.before,
         skipped_entries=read_skipped(disk, paths, manifest, headers, config.limits.watch_bytes_max),
         archiving_start_index=_archiving_start_index(headers, manifest),
@@ -210,7 +212,7 @@ def _archiving_start_index(headers: Sequence[FrameHeader], manifest: Manifest) -
     return next((index for index in archived if index > manifest.point.index), 0)
 
 
-def _corruption(recovery: Recovery, log_loss: LogLoss) -> tuple[tuple[str, str], ...]:
+def _corruption_events(recovery: Recovery, log_loss: LogLoss) -> tuple[tuple[str, str], ...]:
     events = [("log", "set_aside")] * len(log_loss.losses)
     if recovery.before:
         events.append(("log", "passed_over"))
@@ -374,7 +376,7 @@ def _unsealed_entries(wal: Log, headers: list[FrameHeader], through: int) -> int
     return sum(first <= h.first_index <= through and holds_content(h.kind) for h in headers)
 
 
-def _lag(headers: list[FrameHeader], manifest: Manifest) -> ArchiveLag:
+def _archive_lag(headers: list[FrameHeader], manifest: Manifest) -> ArchiveLag:
     """Rebuild the archive's lag as of the manifest. The applier adds the later frames."""
     lag = ArchiveLag()
     for header in headers:

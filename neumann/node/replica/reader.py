@@ -74,13 +74,13 @@ class Reader:
         """The approximate memory of all unanswered runs, for back pressure."""
         self._rounds: dict[int, _Round] = {}
         """The rounds that have begun and are not served yet, by token."""
-        self._confirming = 0
+        self._confirming_token = 0
         """The token of the round that this node's Raft core is running, or 0."""
         self._ready: deque[tuple[int, int]] = deque()
         """(token, index) of the confirmed rounds, which wait for their index to be applied."""
-        self._requesting: asyncio.Task[None] | None = None
+        self._request_task: asyncio.Task[None] | None = None
         """While this node can't confirm reads itself, the task that asks the leader."""
-        self._ended: NeumannError | None = None
+        self._stop_error: NeumannError | None = None
         """Once the replica has stopped, the error with which every read fails."""
         self._token = 0
         self._scheduled = False
@@ -96,7 +96,7 @@ class Reader:
         """Read rows linearizably; each id is completed through its sink exactly once."""
         if self._context.reads_alone:
             self._submit_now(sink, ids, rows, self._metrics.get_seconds)
-        elif run := self._take(sink, ids, rows, self._metrics.get_seconds):
+        elif run := self._admit(sink, ids, rows, self._metrics.get_seconds):
             self._waiting.runs.append(run)
             self._schedule()
 
@@ -104,7 +104,7 @@ class Reader:
         """Read this node's present state. That waits only for the disk, and for the replay after a start."""
         if _REPLAY not in self._rounds:
             self._submit_now(sink, ids, rows, self._metrics.stale_get_seconds)
-        elif run := self._take(sink, ids, rows, self._metrics.stale_get_seconds):
+        elif run := self._admit(sink, ids, rows, self._metrics.stale_get_seconds):
             self._rounds[_REPLAY].runs.append(run)
 
     @property
@@ -113,11 +113,11 @@ class Reader:
         return _REPLAY in self._rounds
 
     def _submit_now(
-        self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], seconds: Histogram
+        self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], latency: Histogram
     ) -> None:
         """Serve reads without a round: at once if their rows are in memory, or else through an I/O thread."""
-        if self._ended is not None:
-            sink.failed(ids, self._ended)
+        if self._stop_error is not None:
+            sink.failed(ids, self._stop_error)
             sink.flush()
             return
 
@@ -128,8 +128,8 @@ class Reader:
             versions, _ = peeked
             _deliver(sink, ids, rows, versions)
             sink.flush()
-            seconds.observe_ns(self._clock.monotonic_ns() - arrived_ns, len(versions))
-        elif run := self._take(sink, ids, rows, seconds):
+            latency.observe_ns(self._clock.monotonic_ns() - arrived_ns, len(versions))
+        elif run := self._admit(sink, ids, rows, latency):
             self._serve_cold(run)
 
     def barrier(self) -> asyncio.Future[int]:
@@ -138,7 +138,7 @@ class Reader:
         It is a linearizable read of no row.
         """
         if not self._context.reads_alone:
-            return self._wait(self._waiting.barriers)
+            return self._add_waiter(self._waiting.barriers)
         fresh: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         fresh.set_result(self._context.state.applied.index)
         return fresh
@@ -149,7 +149,7 @@ class Reader:
         The future raises NotLeader if this node does not lead.
         """
         if self._may_confirm():
-            return self._wait(self._waiting.peer_requests)
+            return self._add_waiter(self._waiting.peer_requests)
         refused: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         refused.set_exception(self._not_leader())
         return refused
@@ -158,11 +158,11 @@ class Reader:
 
     def confirmed(self, reads: Sequence[tuple[int, int]]) -> None:
         """Take the (token, index) of successful rounds, and serve their reads once the index is applied."""
-        if self._ended is not None:
+        if self._stop_error is not None:
             return
         for token, index in reads:
-            if token == self._confirming:
-                self._confirming = 0
+            if token == self._confirming_token:
+                self._confirming_token = 0
             for waiter in self._rounds[token].peer_requests:
                 _settle(waiter.future, index)
         self._ready.extend(reads)
@@ -184,8 +184,8 @@ class Reader:
     def lost(self, tokens: Sequence[int]) -> None:
         """Queue the reads of these rounds for the next leader, because the leadership has ended first."""
         for token in tokens:
-            if token == self._confirming:
-                self._confirming = 0
+            if token == self._confirming_token:
+                self._confirming_token = 0
             if token in self._rounds:
                 self._rounds.pop(token).prepend_to(self._waiting)
         if self._waiting:
@@ -193,9 +193,9 @@ class Reader:
 
     def stop(self, error: NeumannError) -> None:
         """Fail all outstanding and later reads with this error, because the replica stops."""
-        self._ended = error
-        if self._requesting is not None:
-            self._requesting.cancel()
+        self._stop_error = error
+        if self._request_task is not None:
+            self._request_task.cancel()
 
         for token in list(self._rounds):
             self._fail(self._rounds.pop(token), error)
@@ -203,8 +203,8 @@ class Reader:
         waiting, self._waiting = self._waiting, _Round()
         self._fail(waiting, error)
 
-    def _take(
-        self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], seconds: Histogram
+    def _admit(
+        self, sink: ReadSink, ids: Sequence[int], rows: Sequence[str], latency: Histogram
     ) -> _Run | None:
         """Count these reads as waiting. If too many wait already, refuse them and return None.
 
@@ -214,7 +214,7 @@ class Reader:
         waiting = self._waiting_bytes
         if not waiting or waiting + cost <= self._waiting_bytes_max:
             self._waiting_bytes += cost
-            return _Run(sink, ids, rows, self._clock.monotonic_ns(), cost, seconds)
+            return _Run(sink, ids, rows, self._clock.monotonic_ns(), cost, latency)
 
         text = f"{waiting} bytes of reads wait already; the limit is {self._waiting_bytes_max}"
         sink.failed(ids, BackPressure(text, remedy="wait for responses before sending more"))
@@ -223,7 +223,7 @@ class Reader:
 
     # --- rounds ----------------------------------------------------------------------------------
 
-    def _wait(self, waiters: list[_Waiter]) -> asyncio.Future[int]:
+    def _add_waiter(self, waiters: list[_Waiter]) -> asyncio.Future[int]:
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         waiters.append(_Waiter(future, self._clock.monotonic_ns()))
         self._schedule()
@@ -232,9 +232,9 @@ class Reader:
     def _schedule(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._flush)
+            asyncio.get_running_loop().call_soon(self._run_scheduled)
 
-    def _flush(self) -> None:
+    def _run_scheduled(self) -> None:
         self._scheduled = False
         if self._waiting:
             with self._context.fail_on_error:
@@ -245,23 +245,23 @@ class Reader:
 
         If the replica or its timeline has ended, the waiting reads fail instead.
         """
-        if (error := self._ended or self._context.timeline_error()) is not None:
+        if (error := self._stop_error or self._context.timeline_error()) is not None:
             waiting, self._waiting = self._waiting, _Round()
             self._fail(waiting, error)
         elif self._may_confirm():
-            if not self._confirming:
-                self._confirming = token = self._begin()
+            if not self._confirming_token:
+                self._confirming_token = token = self._open_round()
                 self._raft.read_index(token)
                 self._context.pump()
-        elif self._requesting is None:
-            self._requesting = asyncio.get_running_loop().create_task(self._request_rounds())
-            self._requesting.add_done_callback(self._requests_ended)
+        elif self._request_task is None:
+            self._request_task = asyncio.get_running_loop().create_task(self._request_rounds())
+            self._request_task.add_done_callback(self._requests_ended)
 
     def _may_confirm(self) -> bool:
         """Return whether this replica leads, and may confirm reads itself."""
         return self._raft.role == "leader" and self._context.serves
 
-    def _begin(self) -> int:
+    def _open_round(self) -> int:
         """Move everything that waits into a new round, and return its token."""
         self._token += 1
         self._rounds[self._token], self._waiting = self._waiting, _Round()
@@ -273,7 +273,7 @@ class Reader:
             self._refuse_peer_requests()
             if not self._waiting:
                 return
-            token = self._begin()
+            token = self._open_round()
             try:
                 index = await request_read_index(self._context)
             except (Unavailable, OutcomeUnknown) as error:
@@ -286,7 +286,7 @@ class Reader:
                 self.confirmed([(token, index)])
 
     def _requests_ended(self, task: asyncio.Task[None]) -> None:
-        self._requesting = None
+        self._request_task = None
         if task.cancelled():
             return
         error = task.exception()
@@ -316,8 +316,8 @@ class Reader:
             self._fail(expired, Unavailable(text, remedy="is a majority of the voters up and connected?"))
 
     def _not_leader(self) -> NeumannError:
-        if self._ended is not None:
-            return self._ended
+        if self._stop_error is not None:
+            return self._stop_error
         return NotLeader("this node is not the leader", detail={"leader": self._raft.leader})
 
     def _fail(self, waiting: _Round, error: NeumannError) -> None:
@@ -368,7 +368,7 @@ class Reader:
     def _complete(self, run: _Run, versions: Sequence[Version | None]) -> None:
         """Deliver what was read for a run, postpone its other rows, and stop counting its memory."""
         self._waiting_bytes -= run.cost
-        run.seconds.observe_ns(self._clock.monotonic_ns() - run.arrived_ns, len(versions))
+        run.latency.observe_ns(self._clock.monotonic_ns() - run.arrived_ns, len(versions))
         _deliver(run.sink, run.ids, run.rows, versions)
 
 
@@ -448,7 +448,7 @@ class _Run(NamedTuple):
         ids: The id of each request.
         rows: The row key of each request.
         cost: Their memory until they are served, in bytes.
-        seconds: The histogram that gets their duration.
+        latency: The histogram that gets their duration.
     """
 
     sink: ReadSink
@@ -456,7 +456,7 @@ class _Run(NamedTuple):
     rows: Sequence[str]
     arrived_ns: int
     cost: int
-    seconds: Histogram
+    latency: Histogram
 
 
 class _Waiter(NamedTuple):
@@ -466,11 +466,11 @@ class _Waiter(NamedTuple):
     arrived_ns: int
 
 
-def _settle(future: asyncio.Future[int], end: int | NeumannError) -> None:
+def _settle(future: asyncio.Future[int], result: int | NeumannError) -> None:
     """Complete the future with an index or an error, unless it is done already."""
     if future.done():
         return
-    if isinstance(end, NeumannError):
-        future.set_exception(end)
+    if isinstance(result, NeumannError):
+        future.set_exception(result)
     else:
-        future.set_result(end)
+        future.set_result(result)

@@ -413,7 +413,7 @@ class Replica(Context):
 
     def fail(self, error: BaseException) -> None:
         """End this replica. Only the first error is kept and reported."""
-        error = self._marking_cleanup(error)
+        error = self._flag_expected_cleanup(error)
         if self.failure is not None or self.has_ended:
             return
 
@@ -424,7 +424,7 @@ class Replica(Context):
         self._halt(Unavailable(text, remedy="see the node's log"))
         self.changed()
 
-    def _marking_cleanup(self, error: BaseException) -> BaseException:
+    def _flag_expected_cleanup(self, error: BaseException) -> BaseException:
         """Flag and return the loss of a directory that an exiting application was free to delete.
 
         Any other error is returned unchanged.
@@ -720,13 +720,13 @@ class Replica(Context):
         return log.base.index >= point.index or log.end_at(point.index) == point
 
     def write_gate(self) -> NeumannError | None:
-        return self._gate(self.space.refusal, self.config.store.disk_free_bytes_min)
+        return self._write_refusal(self.space.refusal, self.config.store.disk_free_bytes_min)
 
     def expiry_gate(self) -> NeumannError | None:
         reserve = hard_reserve(self.config)
-        return self._gate(self.space.no_space_error(reserve), reserve)
+        return self._write_refusal(self.space.no_space_error(reserve), reserve)
 
-    def _gate(self, own_disk_error: NeumannError | None, free_bytes_min: int) -> NeumannError | None:
+    def _write_refusal(self, own_disk_error: NeumannError | None, free_bytes_min: int) -> NeumannError | None:
         """Return the first reason to refuse a write, or None. A majority must have `free_bytes_min` free."""
         if self.state.ended is not None:
             return self.timeline_error()
@@ -773,7 +773,7 @@ class Stalls:
         self._positions: dict[Callable[[], Hashable], tuple[Hashable, int]] = {}
         """For each kind of waiting work, its last position and the ticks for which that has not changed."""
         # Each kind of work is a method that returns its position. The text describes its stall.
-        self._texts: dict[Callable[[], Hashable], str] = {
+        self._reasons: dict[Callable[[], Hashable], str] = {
             self._write_position: "its disk has not taken what it was given",
             self._apply_position: "it has not applied what is committed",
             self._flush_position: "its snapshots have made no progress while writes wait for them",
@@ -796,7 +796,7 @@ class Stalls:
             self._positions.clear()
             return ""
 
-        for work, text in self._texts.items():
+        for work, text in self._reasons.items():
             if (position := work()) is None:
                 self._positions.pop(work, None)
                 continue

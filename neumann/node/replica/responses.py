@@ -111,8 +111,8 @@ async def end_all(*ends: End, failed: BaseException | None = None) -> None:
         if isinstance(failed, GeneratorExit):  # the coroutine is closed outside its task, and cannot await
             break
         try:
-            if (rest := end()) is not None:
-                await rest
+            if (awaitable := end()) is not None:
+                await awaitable
         except BaseException as error:  # a cancellation too: it takes effect when everything has ended
             if failed is None:
                 failed = error

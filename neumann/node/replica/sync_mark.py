@@ -36,7 +36,7 @@ class SyncMarkWriter:
         self._timer: asyncio.TimerHandle | None = None
         self._in_flight: SyncMark | None = None
         """The mark that is being written. There is at most one."""
-        self._after: list[_Callback] = []
+        self._callbacks: list[_Callback] = []
         """The callbacks of `lower` that wait for the next write."""
         self._stopped = False
 
@@ -47,12 +47,12 @@ class SyncMarkWriter:
             segment_first, offset, index, term, chain, last.manifest_index, last.manifest_term
         )
         if self._timer is None:
-            self._arm()
+            self._schedule_write()
 
     def manifest(self, index: int, term: int) -> None:
         """Record in the next mark that the manifest of a newer snapshot is durable."""
         self._wanted = self._wanted._replace(manifest_index=index, manifest_term=term)
-        self._arm()
+        self._schedule_write()
 
     def lower(self, mark: SyncMark, then: _Callback) -> None:
         """Make sure that no mark above `mark` is on disk or will be, and then call `then`.
@@ -74,7 +74,7 @@ class SyncMarkWriter:
         if highest.index <= mark.index:
             then(None)
             return
-        self._after.append(then)
+        self._callbacks.append(then)
         self._write()
 
     def stop(self) -> None:
@@ -90,7 +90,7 @@ class SyncMarkWriter:
             manifest_index=manifest.manifest_index, manifest_term=manifest.manifest_term, clean=True
         )
 
-    def _arm(self) -> None:
+    def _schedule_write(self) -> None:
         if self._timer is None and not self._stopped:
             self._timer = asyncio.get_running_loop().call_later(MARK_INTERVAL_S, self._write)
 
@@ -102,28 +102,28 @@ class SyncMarkWriter:
         if self._in_flight is not None or self._stopped:
             return
 
-        mark, after = self._wanted, self._after
-        self._in_flight, self._after = mark, []
+        mark, callbacks = self._wanted, self._callbacks
+        self._in_flight, self._callbacks = mark, []
         self._context.io_threads.mark.submit(
-            partial(self._file.write, mark), partial(self._mark_written, mark, after)
+            partial(self._file.write, mark), partial(self._mark_written, mark, callbacks)
         )
 
     def _mark_written(
-        self, mark: SyncMark, after: list[_Callback], _: object, error: BaseException | None
+        self, mark: SyncMark, callbacks: list[_Callback], _: object, error: BaseException | None
     ) -> None:
         """Run the callbacks that waited for this write, and arrange the next write if one is needed."""
         self._in_flight = None
         if error is not None:
-            waiting, self._after = [*after, *self._after], []
+            waiting, self._callbacks = [*callbacks, *self._callbacks], []
             for then in waiting:
                 then(error)
             self._context.fail(error)
             return
 
         self.written = mark
-        for then in after:
+        for then in callbacks:
             then(None)
-        if self._after:
+        if self._callbacks:
             self._write()
         elif self._wanted != mark:
-            self._arm()
+            self._schedule_write()

@@ -44,7 +44,7 @@ BUGS = (
             "neumann.node.replica.durability",
             "Durability._write_batch",
             "        floor = self._context",
-            "        self._release(after)\n        after = []\n        floor = self._context",
+            "        self._send_replies(replies)\n        replies = []\n        floor = self._context",
         ),
         "member",
     ),
