@@ -21,13 +21,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Hashable
 from functools import partial
 from types import TracebackType
 from typing import Protocol
 
 from neumann.config import Config
-from neumann.env import Entropy, Env
+from neumann.env import Env
 from neumann.env.files import is_full, write_durable
 from neumann.error_flags import CLEANUP_AT_EXIT, LOST_DIRECTORY
 from neumann.errors import (
@@ -50,13 +49,13 @@ from neumann.format.message import MemberReport, Message, SnapshotOffer, VoteRep
 from neumann.format.names import Paths
 from neumann.format.node_files import Diverged, SyncMark
 from neumann.format.special import Archived, Ended, Marker, Noop, Pause, Special
-from neumann.node.replica import flush_limits
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.archive.archived_log import ReplicaLog
 from neumann.node.replica.archive.archiving import LeaderArchiving
 from neumann.node.replica.archive.protector import Protector
 from neumann.node.replica.changes.watch_history import WatchHistory
 from neumann.node.replica.context import Context, IoThreads
+from neumann.node.replica.core_setup import make_core, tick_ms
 from neumann.node.replica.durability import Durability
 from neumann.node.replica.expiry import Expiry
 from neumann.node.replica.files.log_retention import LogRetention
@@ -64,8 +63,9 @@ from neumann.node.replica.files.repair import ReplicaRepair, SealedSegments
 from neumann.node.replica.files.scrub import CorruptFiles, Scrub
 from neumann.node.replica.files.snapshots import Snapshots
 from neumann.node.replica.files.space import SpaceWatch, hard_reserve
-from neumann.node.replica.leader import Duties, Membership
+from neumann.node.replica.leader import Duties
 from neumann.node.replica.log_time import LogTime
+from neumann.node.replica.membership import Membership
 from neumann.node.replica.metrics import Metrics
 from neumann.node.replica.opening import DurableState
 from neumann.node.replica.peers import Peers
@@ -76,9 +76,10 @@ from neumann.node.replica.reclaiming.reclaimer import Reclaimer
 from neumann.node.replica.reports.member_reports import MemberReports
 from neumann.node.replica.reports.reported_members import ReportedMembers
 from neumann.node.replica.responses import Sink, end_all
+from neumann.node.replica.stalls import Stalls
 from neumann.node.replica.sync_mark import SyncMarkWriter
 from neumann.node.replica.waiters import Waiters
-from neumann.raft import Raft, RaftConfig, Ready
+from neumann.raft import Ready
 from neumann.raft.progress import successor
 from neumann.storage.machine.state import MachineState
 from neumann.storage.store import pair
@@ -86,14 +87,6 @@ from neumann.storage.wal import Synced
 
 log = logging.getLogger("neumann.replica.replica")
 
-_TICK_MS_MIN, _TICK_MS_MAX = 10, 50
-"""A tick is half a heartbeat, within these bounds. Each one wakes an idle node, so it skips every second
-one while nothing happens."""
-_STALLED_TIMEOUTS = 10
-"""A leader steps down after this many election timeouts without progress."""
-_DEFERRED_TIMEOUTS = 64
-"""How long a leader that stepped down for its full disk does not campaign. With faster syncs than the others,
-it would win every election. This covers their doubled timeouts, and ends in case only it can be elected."""
 _HOLD_S = 0.005
 """The leader sends each frame to the fastest majority immediately, and to the other members in batches at
 this interval. If a member of that majority becomes slow, a write takes up to this much longer."""
@@ -758,87 +751,6 @@ class Replica(Context):
         )
 
 
-class Stalls:
-    """Watches a leader's waiting work. The replica calls `tick` on the event loop."""
-
-    def __init__(self, context: Context, durability: Durability, space: SpaceWatch, peers: Peers) -> None:
-        self._context = context
-        self._raft = context.raft
-        self._durability = durability
-        self._space = space
-        self._peers = peers
-        self._tick_ms = tick_ms(context.config)
-        self._timeout_ms = context.config.raft.election_timeout_ms
-        self._deferred_until_ns = 0
-        self._positions: dict[Callable[[], Hashable], tuple[Hashable, int]] = {}
-        """For each kind of waiting work, its last position and the ticks for which that has not changed."""
-        # Each kind of work is a method that returns its position. The text describes its stall.
-        self._reasons: dict[Callable[[], Hashable], str] = {
-            self._write_position: "its disk has not taken what it was given",
-            self._apply_position: "it has not applied what is committed",
-            self._flush_position: "its snapshots have made no progress while writes wait for them",
-            self._full_disk: "its disk is full, and a majority's are not",
-        }
-
-    @property
-    def is_counting(self) -> bool:
-        """Whether any work was waiting at the last tick."""
-        return bool(self._positions)
-
-    @property
-    def defers_campaigns(self) -> bool:
-        """Whether this node has stepped down for its full disk lately, and the disk is still full."""
-        return self._space.is_short and self._context.env.clock.monotonic_ns() < self._deferred_until_ns
-
-    def tick(self) -> str:
-        """Count a tick, and return why this leader has to step down now, or ""."""
-        if self._raft.role != "leader" or self._raft.is_sole_voter:
-            self._positions.clear()
-            return ""
-
-        for work, text in self._reasons.items():
-            if (position := work()) is None:
-                self._positions.pop(work, None)
-                continue
-            before, ticks = self._positions.get(work, (None, 0))
-            ticks = ticks + 1 if position == before else 0
-            self._positions[work] = (position, ticks)
-
-            unit_ms = max(self._timeout_ms, 1000 * self._durability.vote_sync_s)
-            if ticks * self._tick_ms > _STALLED_TIMEOUTS * unit_ms:
-                if self._full_disk():
-                    now_ns = self._context.env.clock.monotonic_ns()
-                    self._deferred_until_ns = now_ns + _DEFERRED_TIMEOUTS * self._timeout_ms * 1_000_000
-                return f"{text} for {_STALLED_TIMEOUTS} election timeouts"
-        return ""
-
-    # The position of each kind of work, or None if none waits.
-
-    def _write_position(self) -> int | None:
-        return self._durability.batch
-
-    def _apply_position(self) -> int | None:
-        applied_index = self._context.state.applied.index
-        return applied_index if applied_index < self._raft.commit_index else None
-
-    def _flush_position(self) -> int | None:
-        store = self._context.store
-        return store.manifest.point.index if flush_limits.holds_writes(store) else None
-
-    def _full_disk(self) -> bool | None:
-        """Return True if this disk is full and a majority's are not, or else None.
-
-        True serves as a position that never changes. A silent voter counts as having disk space, because the
-        next leader may reach it.
-        """
-        if self._space.refusal is None:
-            return None
-        voters = self._raft.voters
-        reported = self._peers.without_space(self._context.config.store.disk_free_bytes_min)
-        full = {self._raft.node_id, *(voter for voter in reported if not self._peers.is_silent(voter))}
-        return True if len({*voters} - full) > len(voters) // 2 else None
-
-
 class Guard(Protocol):
     """The check against split brain (discovery/split_brain.py). `serves` is False until it has passed."""
 
@@ -890,32 +802,3 @@ class FailOnError:
     ) -> None:
         if isinstance(error, Exception):
             self._context.fail(error)
-
-
-def tick_ms(config: Config) -> int:
-    """Return the time between two ticks of the core."""
-    return min(max(config.raft.heartbeat_ms // 2, _TICK_MS_MIN), _TICK_MS_MAX)
-
-
-def make_core(env: Env, config: Config, opened: DurableState) -> Raft:
-    """Create the Raft core from the state that was on disk."""
-    settings = RaftConfig(
-        node_id=opened.identity.node_id,
-        storage_id=opened.identity.storage_id,
-        tick_ms=tick_ms(config),
-        heartbeat_ticks=max(1, config.raft.heartbeat_ms // tick_ms(config)),
-        election_ticks=max(3, config.raft.election_timeout_ms // tick_ms(config)),
-        bytes_in_flight_max=config.raft.inflight_bytes_max,
-        holds_back=True,
-    )
-    return Raft(settings, opened.initial_state, _Jitter(env.entropy))
-
-
-class _Jitter:
-    """Adapts the environment's entropy to `raft.Random`, with which the core randomizes its timeouts."""
-
-    def __init__(self, entropy: Entropy) -> None:
-        self._entropy = entropy
-
-    def randrange(self, start: int, stop: int, /) -> int:
-        return start + self._entropy.randrange(stop - start)

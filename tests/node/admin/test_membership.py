@@ -22,7 +22,7 @@ from neumann.format.ids import Configuration
 from neumann.format.ids import Member as Line
 from neumann.format.message import Envelope, VoteReply, VoteRequest
 from neumann.node import leader_operations
-from neumann.node.replica.leader import Membership
+from neumann.node.replica.membership import Membership
 from neumann.node.replica.replica import Replica
 from neumann.node.status.verdict import verdict
 from tests.support.nodes import (

@@ -19,13 +19,14 @@ from neumann.format.command import VALUE, encode_put, pack_value, row_key
 from neumann.format.frame import Frame, Kind
 from neumann.format.names import Paths
 from neumann.node.replica import applier
-from neumann.node.replica.applier import Applier, ArchiveLag
+from neumann.node.replica.applier import Applier
+from neumann.node.replica.archive_lag import ArchiveLag
+from neumann.node.replica.core_setup import make_core
 from neumann.node.replica.files.repair import ReplicaRepair, SealedSegments
 from neumann.node.replica.log_time import LogTime
 from neumann.node.replica.opening import open_replica
 from neumann.node.replica.peers import Peers
 from neumann.node.replica.proposer import Proposer
-from neumann.node.replica.replica import make_core
 from neumann.runtime import real_env
 from neumann.storage.machine.state import MachineState
 from tests.node.replica.context import LoneContext

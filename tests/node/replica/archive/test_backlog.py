@@ -19,8 +19,8 @@ from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, BackPressure, ConfigError
 from neumann.format.frame import FrameHeader, Kind
 from neumann.node.node import Node
-from neumann.node.replica import applier
-from neumann.node.replica.applier import ArchiveLag
+from neumann.node.replica import archive_lag
+from neumann.node.replica.archive_lag import ArchiveLag
 from neumann.node.replica.replica import Replica
 from neumann.node.status.verdict import verdict
 from neumann.runtime import real_env
@@ -159,7 +159,7 @@ def test_the_lag_is_that_of_the_oldest_entry_that_is_not_archived() -> None:
 
 def test_the_lag_grows_as_long_as_the_archive_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: after 5.5 hours the oldest sample was dropped for each new one, and the lag stopped growing."""
-    monkeypatch.setattr(applier, "_LAG_SAMPLES_MAX", 8)
+    monkeypatch.setattr(archive_lag, "_LAG_SAMPLES_MAX", 8)
     samples = ArchiveLag()
     for second in range(1, 101):
         for index, kind in ((2 * second, Kind.DATA), (2 * second + 1, Kind.MARKER)):
@@ -175,7 +175,7 @@ def test_the_lag_grows_as_long_as_the_archive_fails(monkeypatch: pytest.MonkeyPa
 def test_entries_are_counted_from_the_start_of_a_long_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: the oldest count had been dropped, so all entries since the start of the node were reported as not
     archived."""
-    monkeypatch.setattr(applier, "_LAG_SAMPLES_MAX", 8)
+    monkeypatch.setattr(archive_lag, "_LAG_SAMPLES_MAX", 8)
     samples = ArchiveLag()
     for index in range(1, 101):
         kind = Kind.MARKER if index % 2 == 0 else Kind.DATA
