@@ -597,7 +597,7 @@ def _members_after_removal(replica: Replica) -> MembersReply:
 async def _change_members(replica: Replica, configuration: Configuration) -> None:
     """Propose a configuration and wait until it is committed, even if that ends this node's leadership."""
     raft = replica.raft
-    replica.membership.check_may_change()
+    replica.membership.prepare_change()
     term = raft.term
     index = replica.proposer.propose_now(configuration)
     replica.pump()

@@ -160,7 +160,7 @@ class Membership:
             ), "wait"
         return "", ""
 
-    def check_may_change(self) -> None:
+    def prepare_change(self) -> None:
         """Raise Unavailable if another membership change is pending.
 
         If the only member has moved, this proposes its new address and raises, because that change comes
@@ -170,7 +170,7 @@ class Membership:
             raise Unavailable("another membership change is in progress", remedy="try again")
 
     async def _change(self, configuration: Configuration) -> None:
-        self.check_may_change()
+        self.prepare_change()
         await self._proposer.submit_change(configuration)
 
     # --- replacing -------------------------------------------------------------------------------
