@@ -17,7 +17,7 @@ class EntryAges:
 
     To bound the memory, all entries of 0.2 s share one sample, and neighbouring samples are merged when there
     are too many. A sample has the time of its last entry. So an age is never too long, and too short only by
-    a small part of itself.
+    a small part of itself. Use this class on the event loop.
     """
 
     def __init__(self) -> None:

@@ -5,7 +5,7 @@ holds client commands, which go into the store's memtable. Any other frame holds
 a marker or a configuration. If this node proposed the frame, its requests wait in proposer.py, and each reply
 goes to the request's `Sink` (responses.py).
 
-Applying never blocks the event loop, so a slow node falls behind, but does not diverge. It waits while:
+A slow node falls behind, but does not diverge. Applying waits, without blocking the event loop, while:
 
 - an I/O thread reads *cold* rows, which a condition needs but which are not in memory;
 - an I/O thread reads frames back from the log, because they are no longer in memory;

@@ -16,7 +16,9 @@ _LAG_SAMPLES_MAX = 20_000
 
 
 class ArchiveLag:
-    """How far the archive is behind, in seconds and in client entries. Use it on the event loop.
+    """How far the archive is behind, in seconds and in client entries.
+
+    opening.py fills it in an I/O thread. After that, use it on the event loop.
 
     For seconds, it samples the times of client entries every 0.2 s. When there are too many samples, it
     merges each two neighbours, so the oldest unarchived entry stays known through a long outage. An entry's
@@ -37,8 +39,8 @@ class ArchiveLag:
         self.break_index = 0
         self.break_term = 0
         self.last_write_index = 0
-
         self.archived_time_ns = 0
+
         self._samples: deque[_Sample] = deque()
         self._entries = 0
         """The running count of client entries."""

@@ -154,7 +154,7 @@ class Context(ABC):
 
     @abstractmethod
     def expiry_gate(self) -> NeumannError | None:
-        """Return the same for the deletes of expired rows, which may use half of the disk's reserve."""
+        """Return `write_gate` for the deletes of expired rows, which may use half of the disk's reserve."""
 
     @abstractmethod
     def status(self) -> MemberReport:

@@ -45,6 +45,8 @@ class Durability:
     far its log once reached, and votes only for candidates whose logs reach as far. When the node has caught
     up, the core forgets the floor, but the record keeps it until the next vote. That is safe, because a floor
     only makes a voter stricter.
+
+    Call it on the event loop. Of its state, the I/O thread changes only `vote`.
     """
 
     def __init__(
@@ -66,7 +68,7 @@ class Durability:
         self._vote_file = vote_file
         self._io_thread = context.io_threads.wal
         self._is_portless = not context.config.node.listen
-        """A node without an RPC port has no peers that wait for its event loop, so it may sync there."""
+        """Only a node without an RPC port may sync on its event loop, because no peers wait for it."""
         self._wal = context.wal
         self._clock = context.env.clock
 

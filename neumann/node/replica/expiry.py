@@ -148,7 +148,7 @@ class Expiry:
         """The batches of deletes that await their outcome, by request id."""
         self._next_id = 0
         self._next_pass_ns = 0
-        """When the next pass is due. It is 0 until this leadership has read the table or used the note."""
+        """When the next pass is due. 0 until this leadership has used the note, or a pass ends or fails."""
         self._is_reading = False
         self._is_portless = not (context.config.node.listen or context.config.node.admin_listen)
         self._has_failed = False

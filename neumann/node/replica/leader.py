@@ -27,7 +27,7 @@ log = logging.getLogger("neumann.replica.leader")
 
 _SECOND_NS = 1_000_000_000
 _TIME_SEAL_INTERVAL_NS = 10 * _SECOND_NS
-"""The least time between two seals that only record the accuracy of log time."""
+"""The least time between two seals that only record the accuracy of log time, unless clocks step back."""
 _TIME_ACCURACY_LEVEL = 2
 """From this feature level on, markers record how accurate log time is."""
 

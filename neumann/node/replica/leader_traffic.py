@@ -11,7 +11,8 @@ class LeaderTraffic:
     """HEARTBEAT_BYTES count as one heartbeat if they arrive within an election timeout.
 
     Older bytes are forgotten. A slower leader fails its quorum check and steps down, and the rest of its
-    frame must not delay the election: a follower's own timeout may be twice as long.
+    frame must not delay the election: a follower's own timeout may be twice as long. Use this class on the
+    event loop.
     """
 
     def __init__(self, election_timeout_ms: int) -> None:

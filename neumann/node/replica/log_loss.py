@@ -34,7 +34,8 @@ _RESTORE_REMEDY = (
 class LogLoss:
     """The callback by which the log's recovery reports a loss, before it cuts anything.
 
-    `configuration` is the newest one outside of the log, and dates from `configuration_index`.
+    Only the thread that opens the replica uses it. `configuration` is the newest one outside of the log, and
+    dates from `configuration_index`.
 
     Attributes:
         vote: The vote record that is on disk now.

@@ -53,7 +53,7 @@ class Protected:
 
 
 class Metrics:
-    """One node's metrics since the start of the process."""
+    """One node's metrics since the start of the process. They have no lock, so count on the event loop."""
 
     def __init__(self) -> None:
         self.put_seconds = Histogram()

@@ -1,4 +1,4 @@
-"""Opens a member's data directory, and refuses one whose parts don't fit together.
+"""Opens a data directory that has a vote, and refuses one whose parts don't fit together.
 
 The parts are the vote, the log, the *sync mark*, which records how far the log was durable (sync_mark.py),
 and the *manifests* in store/, each of which describes a snapshot. A *published* snapshot also has a copy in
