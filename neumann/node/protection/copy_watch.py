@@ -1,8 +1,10 @@
-"""`[backup] copy_every`: the leader reads the records that `backup-copy` leaves in its repository.
+"""Reports whether the off-site copy of the repository is overdue (`[backup] copy_every`).
 
-It reports a job that has stopped, and one that succeeds without bringing new writes to the second site.
-The copy is a separate job, so no node needs credentials for the second site. Nothing in protection waits for
-this module or depends on its result: only the verdict does.
+The copy is made by a separate `backup-copy` job, so no node needs credentials for the second site. The leader
+reads the records that this job leaves in its repository, and reports two problems: the job has stopped, or it
+succeeds without bringing new writes to the second site.
+
+Only the cluster's verdict depends on the result. Nothing else in protection waits for this module.
 """
 
 from __future__ import annotations
@@ -42,8 +44,13 @@ _BACKUP_REMEDY = (
 
 
 class _Reading(NamedTuple):
-    """The last successful copy. The interval counts from `since_ns`, also if there is none. Some copy has
-    all writes through `copied_ns`, which is 0 without a copy."""
+    """What the repository's records say about the copies.
+
+    Attributes:
+        last: The last successful copy, if there is one.
+        since_ns: The time of that copy, or else the start of the watch. `copy_every` counts from here.
+        copied_ns: Some copy has all writes through this time. 0 without a copy.
+    """
 
     last: CopyRun | None
     since_ns: int
@@ -51,25 +58,35 @@ class _Reading(NamedTuple):
 
 
 class _Uncopied(NamedTuple):
-    """No write that the copies lack is older than `since_ns`. With `is_found`, one has that time. Otherwise
-    the log need not be searched until a write of that time would be overdue."""
+    """What is known about the oldest write that no copy has.
+
+    Attributes:
+        since_ns: No such write is older than this.
+        is_found: Whether a write with that time was found. If not, the log need not be searched until a write
+            of that time would be overdue.
+    """
 
     since_ns: int
     is_found: bool = False
 
 
 class CopyWatch:
-    """`current` returns the node's leadership, or None while it does not lead."""
+    """Polls the copy records while this node leads. Its state belongs to the node's event loop.
+
+    `current` returns the node's leadership, or None while it does not lead.
+    """
 
     def __init__(self, node: Node, calls: Calls, current: Callable[[], Leadership | None]) -> None:
         self._node = node
         self._calls = calls
         self._current = current
+
         self._leadership: Leadership | None = None
-        """The one that the next three fields belong to. The next may have another repository."""
+        """The leadership that the next three fields belong to. A later one may have another repository."""
         self._reading: _Reading | None = None
         self._uncopied: _Uncopied | None = None
         self._error: NeumannError | None = None
+
         self._due_s = 0.0
         self._wanted = asyncio.Event()
         self._updated = asyncio.Event()
@@ -83,7 +100,7 @@ class CopyWatch:
             await wait_for(self._wanted, _POLL_S if self._node.config.backup.copy_every else _RETRY_S)
 
     async def refresh(self) -> None:
-        """Read them now. Waits for a bounded time: a repository that hangs must not hang the status."""
+        """Read the records now, but wait only briefly: a repository that hangs must not hang the status."""
         if (leadership := self._watched()) is not None and leadership.stream.is_attached:
             self._due_s = 0.0
             self._updated.clear()
@@ -91,7 +108,7 @@ class CopyWatch:
             await wait_for(self._updated, _REFRESH_S)
 
     def status(self) -> CopyStatus | None:
-        """None unless this node leads and has `copy_every`."""
+        """Return the status of the copy, or None unless this node leads and has `copy_every`."""
         if self._watched() is None:
             return None
         every_s = self._node.config.backup.copy_every
@@ -103,6 +120,7 @@ class CopyWatch:
         return self._node.env.clock.elapsed_ns() / NS_PER_S
 
     def _watched(self) -> Leadership | None:
+        """Return the leadership to watch, if any, and discard what was read under an earlier one."""
         leadership = self._current() if self._node.config.backup.copy_every else None
         if leadership is not self._leadership:
             self._leadership = leadership
@@ -113,12 +131,14 @@ class CopyWatch:
         return leadership
 
     def _problem(self, every_s: float) -> Problem | None:
+        """Return the problem to report, or None if neither the job nor a write is known to be late."""
         reading, uncopied = self._reading, self._uncopied
         is_on_time = reading is not None and self._age_s(reading.since_ns) < 2 * every_s
         if is_on_time and uncopied is not None and self._is_overdue(uncopied):
             return self._write_problem(uncopied)
         if is_on_time:
             return None
+
         if self._error is not None:
             cause = f"the last off-site copy is unknown: {self._error.message}"
             return Problem(COPY_STEP, cause, self._error.remedy or _REMEDY)
@@ -129,6 +149,7 @@ class CopyWatch:
         return Problem(COPY_STEP, cause, _REMEDY)
 
     def _write_problem(self, uncopied: _Uncopied) -> Problem | None:
+        """Return the problem of a job that runs on time, but may have left an overdue write uncopied."""
         since = time_text(uncopied.since_ns, 0)
         if uncopied.is_found:
             cause = (
@@ -147,11 +168,12 @@ class CopyWatch:
         return (self._node.env.clock.wall_ns() - time_ns) / NS_PER_S
 
     def _is_overdue(self, uncopied: _Uncopied) -> bool:
-        """A write may wait for the next backup, and then for two runs of the job."""
+        """Return whether the write has had its time: until the next backup, and then two runs of the job."""
         settings = self._node.config.backup
         return self._age_s(uncopied.since_ns) >= 2 * settings.copy_every + settings.backup_every
 
     async def _update(self, leadership: Leadership) -> None:
+        """Read the records, and search the log if a write may be overdue."""
         reading, uncopied = self._reading, self._uncopied
         failure = None
         try:
@@ -163,6 +185,8 @@ class CopyWatch:
                 uncopied = await self._search(leadership, reading.copied_ns)
         except NeumannError as error:
             failure = error
+
+        # The leadership may have ended during those calls.
         if leadership is self._watched():
             self._reading = reading
             self._uncopied = uncopied
@@ -171,7 +195,10 @@ class CopyWatch:
             self._updated.set()
 
     async def _search(self, leadership: Leadership, copied_ns: int) -> _Uncopied:
-        """Search the repository's log, which unlike this node's memory outlasts restarts and elections."""
+        """Find the first write after `copied_ns`.
+
+        This searches the repository's log, which outlasts restarts and elections, unlike this node's memory.
+        """
         lag_s = leadership.report.status().lag_s
         uploaded_ns = self._node.env.clock.wall_ns() - round(lag_s * NS_PER_S)
         history = leadership.replica.manifest.history
@@ -184,16 +211,20 @@ class CopyWatch:
         return open_repository(self._node.env, leadership.location, leadership.settings.encryption_key_file)
 
     def _read(self, leadership: Leadership) -> _Reading:
-        """Blocks. Until the first copy, a record holds the start of the watch for all later leaders."""
+        """Read the copy records, or start the watch if there are none. This blocks."""
         repository = self._open(leadership)
         now_ns = self._node.env.clock.wall_ns()
         copies = [one for one in successful_copies(repository) if one.time_ns <= now_ns + _CLOCK_SKEW_NS]
         if copies:
             last = max(copies, key=lambda one: one.time_ns)
             return _Reading(last, last.time_ns, copied_through_ns(copies))
+
+        # Until the first copy, a record holds the start of the watch for all later leaders.
         watch = repository.read_unless_corrupt(LOG, _WATCH_RECORD)
         if watch and watch["since_ns"] <= now_ns + _CLOCK_SKEW_NS:
             return _Reading(None, watch["since_ns"])
+
+        # Write that record, but not into an empty mount point.
         timeline = leadership.replica.identity.timeline
         if not repository.backend.exists(f"{names.WAL}/{names.history_name(timeline)}"):
             raise ownership.not_mounted(repository.location, timeline)

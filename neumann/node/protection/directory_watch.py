@@ -1,8 +1,11 @@
 """Checks whether this member sees the newest archived file in its archive directory, and may write there.
 
-It writes nothing, and sends no request to S3 or over ssh. The history file alone would show less: an outdated
-copy has it too, and a cleanup by age deletes it. A shell does the check, because it expands a path as it does
-for archive_command, and can be killed if the mount hangs.
+The member reports the result to the leader (own_setup.py), so that a missing mount is noticed before a
+failover. The check writes nothing, and sends no request to S3 or over ssh.
+
+Looking only for the history file would show less: an outdated copy of the archive has it too, and a cleanup
+by age deletes it. A shell does the check, because it expands a path as it does for archive_command, and can
+be killed if the mount hangs.
 """
 
 from __future__ import annotations
@@ -34,12 +37,16 @@ test -w "${{file%/*}}/" || result=$((result + 2))
 exit $result
 """
 _RESULTS = {10: (), 11: (MISSING,), 12: (UNWRITABLE,), 13: (MISSING, UNWRITABLE)}
+"""The obstacles that each exit status of the script stands for."""
 
 
 class DirectoryWatch:
-    """Checks after a new segment or a reload, within the limits of the interval. A single node never does.
+    """Repeats the check every 10 to 30 s: early after a new segment, a reload or a changed result.
 
-    obstacles   the last result; None if there is nothing to check
+    A single node never checks. The state belongs to the node's event loop.
+
+    Attributes:
+        obstacles: What the last check found, such as MISSING. None if there is nothing to check.
     """
 
     def __init__(self, node: Node) -> None:
@@ -57,6 +64,7 @@ class DirectoryWatch:
                 await asyncio.sleep(started_s + _INTERVAL_S_MIN - loop.time())
             else:
                 self.obstacles = None
+
             if self.obstacles != before:
                 continue  # Confirm a new result soon: the file may have been about to arrive, or to leave.
             due_s = started_s + _INTERVAL_S_MAX
@@ -64,7 +72,10 @@ class DirectoryWatch:
                 await asyncio.sleep(_TICK_S)
 
     async def check(self, files: list[str]) -> None:
-        """Update `obstacles`. This lasts as long as its shell, so shells cannot pile up on a hung mount."""
+        """Run the script on these files, and update `obstacles`.
+
+        The call lasts as long as its shell, so shells cannot pile up on a hung mount.
+        """
         script = _SCRIPT.format(files=" ".join(files))
         shell = asyncio.ensure_future(self._node.env.run_command(script, self._node.paths.root, _KILL_S))
         try:
@@ -76,6 +87,7 @@ class DirectoryWatch:
             if shell.cancel():
                 await asyncio.wait([shell], timeout=_EXIT_S)
                 shell.cancel()  # on a hung mount, even a killed process may not end
+
         if end.status in _RESULTS:
             self.obstacles = _RESULTS[end.status]
         elif end.reason != "timeout" and self.obstacles != (UNCHECKED,):
@@ -84,9 +96,13 @@ class DirectoryWatch:
 
 
 def _newest_archived(replica: Replica | None) -> str:
-    """The name of the file to look for. Empty for a single node, and if the log no longer has that file."""
+    """Return the name of the file to look for.
+
+    The name is empty for a single node, while archiving is off, and if the log no longer has that file.
+    """
     if replica is None or replica.has_ended or replica.raft.is_alone or not replica.state.archiving.on:
         return ""
+
     history, through = replica.manifest.history, replica.state.archiving.through
     if through <= history.base.index:
         return names.history_name(history.timeline)
@@ -95,10 +111,11 @@ def _newest_archived(replica: Replica | None) -> str:
 
 
 def expected_files(config: Config, name: str) -> list[str]:
-    """The local paths at which this node would archive that file, as words for a shell."""
+    """Return the local paths at which this node would archive the file `name`, as words for a shell."""
     if config.backup.protect.startswith("/"):
         wal = f"{names.ENCRYPTED}/{names.WAL}" if config.backup.encryption_key_file else names.WAL
         return [shlex.quote(f"{config.backup.protect}/{wal}/{name}")]
+
     files = copy_command.local_files(config.wal.archive_command)
     # A command substitution runs a program, which might write or use the network.
     return [substitute(file, name, name) for file in files if "$(" not in file and "`" not in file]

@@ -1,8 +1,8 @@
-"""Makes a series of short runs expire as often as one long run does.
+"""Keeps a series of short application runs from expiring backups more often than one long run does.
 
-Expiry follows each automatic backup, and reads up to a year of manifests. A store without a volume takes a
-backup in each run, so the record `log/expiry` tells a run when an earlier one last expired. Losing the record
-only costs an expiry.
+Expiry follows each automatic backup, and reads up to a year of manifests. A store without a volume starts a
+new timeline and takes a backup in each run, so the record `log/expiry` tells a run when an earlier one last
+expired backups. Losing the record only costs an extra expiry.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ _NAME = "expiry"
 
 
 def is_due(repository: RepositoryFiles, keep: Keep, timeline: str, now_ns: int, interval_ns: int) -> bool:
-    """False if another timeline has applied the same limits within the interval, and within a day."""
+    """Return whether this timeline should expire backups now.
+
+    It need not if another timeline has applied the same limits within the interval, and within a day.
+    """
     last = repository.read_cache(LOG, _NAME)
     if not last or last["timeline"] == timeline or last["keep"] != list(keep):
         return True

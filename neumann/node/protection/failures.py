@@ -1,4 +1,7 @@
-"""The steps of protection that are failing now."""
+"""Tracks which steps of protection are failing now, for the status and for retries.
+
+A *step* is a named kind of work on the repository, such as "upload", "probe" or "backup".
+"""
 
 from __future__ import annotations
 
@@ -18,8 +21,9 @@ _LABELS = {
 }
 """The values of the label `verb` in neumann_backup_failures_total: the commands that do the same work."""
 ACCESS_STEPS = ("upload", "probe")
-"""They fail when the repository is unusable, and other steps then fail for the same reason."""
+"""These steps fail when the repository is unusable, and other steps then fail for the same reason."""
 _TOLERATED = {"upload": 2, "probe": 0}
+"""How many attempts in a row may fail with a transient error before the step is failing. The default is 1."""
 _BACKOFF_S = (1.0, 1.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
 
 
@@ -30,15 +34,16 @@ class Failure(NamedTuple):
     attempts: int
 
     def is_like(self, other: Failure) -> bool:
-        """Whether one remedy ends both."""
+        """Return whether both failures have the same error code and the same remedy."""
         return (self.error.code, self.error.remedy) == (other.error.code, other.error.remedy)
 
 
 class Failures:
-    """Counts and logs failures: the first one of a step, and then at doubling intervals."""
+    """Counts and logs the failures of one leader's steps, on the node's event loop."""
 
     def __init__(self, metrics: Protected) -> None:
         self.steps: dict[str, Failure] = {}
+        """The steps whose last attempt has failed."""
         self.recoveries = 0
         """How often the repository has become usable again."""
         self._metrics = metrics
@@ -58,22 +63,26 @@ class Failures:
         if (failure := self.steps.pop(step, None)) is None:
             return
         _log.warning("%s works again after %d failed attempts", step, failure.attempts)
+
         if was_failing and step in ACCESS_STEPS:
             self.recoveries += 1
             # The status must not repeat a remedy that the operator has just followed.
             self.steps = {other: one for other, one in self.steps.items() if not one.is_like(failure)}
 
     def is_failing(self, step: str) -> bool:
-        """Whether the step's failures count against SAFE. A transient error that a retry fixes does not."""
+        """Return whether the step's failures count against the verdict SAFE.
+
+        A transient error that a retry fixes does not.
+        """
         if (failure := self.steps.get(step)) is None:
             return False
         is_transient = type(failure.error) in (Unavailable, ConcurrentWriter, OutcomeUnknown)
         return not is_transient or failure.attempts > _TOLERATED.get(step, 1)
 
     def backoff_s(self, step: str) -> float:
-        """The pause before a failed step is repeated. It grows, because an object store bills each try."""
+        """Return the pause before a failed step is repeated. It grows, as an object store bills each try."""
         return _BACKOFF_S[min(self.steps[step].attempts, len(_BACKOFF_S)) - 1]
 
     def error(self, step: str) -> NeumannError | None:
-        """The error of the step's last attempt; None if that succeeded."""
+        """Return the error of the step's last attempt, or None if that succeeded."""
         return self.steps[step].error if step in self.steps else None

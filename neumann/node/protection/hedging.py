@@ -1,4 +1,12 @@
-"""Runs blocking calls to a repository in threads, so that a request that hangs delays nothing else."""
+"""Runs blocking calls to a repository in threads, so that a request that hangs delays nothing else.
+
+A thread cannot be interrupted, and a timeout short enough for the RPO (recovery point objective) would never
+let a slow link finish. So calls are *hedged*: one that seems to hang is started again beside the first
+attempt, and the first result counts.
+
+A call that is only slow must not be repeated, because its attempts would slow each other down. So a call
+counts as hanging only after it has received no bytes for some time, which is its *patience*.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +25,10 @@ T = TypeVar("T")
 _THREADS_MAX = 48
 """No call is repeated while this many threads are busy. Concurrent listings can take 16 of them at once."""
 _SLOWEST_BYTES_PER_S = 16 * 1024
-"""Buffers hide the progress of an upload, so it gets the time that it needs at this rate. Its repeats then
-take no more than this of the link."""
+"""The slowest link to allow for. Buffers hide the progress of an upload, so it gets the time that it needs at
+this rate. Its repeats then use no more than this bandwidth."""
 _FAST_NS = 10**9
+"""An upload that ends within this time shows that the link is fast."""
 _TIMER_RESOLUTION_S = 0.001
 
 
@@ -38,7 +47,7 @@ class _Call(Generic[T]):
         return (self._clock.monotonic_ns() - self._received_ns) / 1e9
 
     def attempt(self) -> T:
-        """Blocks."""
+        """Do the work once, in an I/O thread, and note whenever it receives bytes."""
         with activity.listening_to_call(self._note_received):
             return self._work()
 
@@ -47,12 +56,9 @@ class _Call(Generic[T]):
 
 
 class Calls:
-    """A pool of I/O threads for idempotent work.
+    """A pool of I/O threads that runs idempotent work as hedged calls.
 
-    A thread cannot be interrupted, and a timeout short enough for the RPO would never let a slow link finish.
-    So a call that seems to hang is started again beside the first attempt, and the first result counts.
-    A call that is only slow must not be repeated, because its attempts would slow each other down.
-    `on_done` is called after each attempt.
+    Use it only from the event loop. `on_done` is called there after each attempt.
     """
 
     def __init__(self, env: Env, on_done: Callable[[], None] = lambda: None) -> None:
@@ -65,14 +71,20 @@ class Calls:
         """The size of the last upload, or 0 if it took a second or more."""
 
     async def run(self, work: Callable[[], T], patience_s: float) -> T:
-        """The result of `work`, which sends little. It is repeated whenever it has received nothing for
-        `patience_s`. Failures of the storage are raised as NeumannError."""
+        """Return the result of `work`, which should send little data.
+
+        The work is repeated whenever it has received nothing for `patience_s`. Failures of the storage are
+        raised as NeumannError.
+        """
         [result] = await self.run_all([work], patience_s)
         return result
 
     async def run_all(self, works: Sequence[Callable[[], T]], patience_s: float) -> list[T]:
-        """The results of concurrent calls, or the first of their errors. Slow calls are repeated one
-        at a time, because in an outage they would otherwise take the threads that uploads need."""
+        """Run calls concurrently, and return their results or raise the first of their errors.
+
+        Slow calls are repeated one at a time, because in an outage they would otherwise take the threads that
+        uploads need.
+        """
         return await self._hedge(works, patience_s, first_s=patience_s, interval_s=patience_s)
 
     async def upload(self, work: Callable[[], T], patience_s: float, size: int) -> T:
@@ -85,6 +97,7 @@ class Calls:
         clock = self._env.clock
         interval_s = max(patience_s, size / _SLOWEST_BYTES_PER_S)
         first_s = patience_s if size <= 2 * self._fast_bytes else interval_s
+
         started_ns = clock.monotonic_ns()
         try:
             [result] = await self._hedge([work], patience_s, first_s=first_s, interval_s=interval_s)
@@ -103,6 +116,7 @@ class Calls:
             for call in calls:
                 self._attempt(call)
             await asyncio.wait([call.result for call in calls], timeout=first_s)
+
             for call in calls:
                 while not call.result.done():
                     wait_s = patience_s - call.silent_s
@@ -118,6 +132,7 @@ class Calls:
                     call.result.exception()  # asyncio would log an error that nobody has retrieved
 
     def _attempt(self, call: _Call[T]) -> None:
+        """Start an attempt on an idle thread, or on a new one."""
         io_thread = self._idle.pop() if self._idle else self._env.io_thread("protect")
         self._busy += 1
         io_thread.submit(call.attempt, partial(self._done, io_thread, call.result))
@@ -125,15 +140,18 @@ class Calls:
     def _done(
         self, io_thread: IoThread, result: asyncio.Future[Any], value: Any, error: BaseException | None
     ) -> None:
+        """Release the thread of a finished attempt, and deliver its outcome if it is the first."""
         self._busy -= 1
         self._on_done()
         if self._is_closed:
             io_thread.close()
         else:
             self._idle.append(io_thread)
+
         if isinstance(error, NeumannError | OSError):  # Any other is a bug, whose traceback is logged.
             _free_buffers(error)
         if result.done():
+            # Another attempt was faster, or the caller was cancelled.
             return
         if error is None:
             result.set_result(value)
@@ -148,8 +166,11 @@ class Calls:
 
 
 def _free_buffers(error: BaseException) -> None:
-    """Detach an error from its frames and causes, which refer to the data of the attempt. The status keeps
-    the error, and in an idle process the garbage collector may not break their cycles for minutes."""
+    """Detach an error from its frames and causes, which refer to the data of the attempt.
+
+    The status keeps the error, and in an idle process the garbage collector may not break their cycles for
+    minutes.
+    """
     causes = error.__cause__, error.__context__
     traceback.clear_frames(error.__traceback__)
     error.__traceback__ = error.__cause__ = error.__context__ = None
@@ -159,7 +180,7 @@ def _free_buffers(error: BaseException) -> None:
 
 
 def storage_error(error: OSError) -> NeumannError:
-    """An error of the operating system, with the remedy for a repository."""
+    """Convert an error of the operating system into one with a remedy for the repository."""
     where = f"{error.filename}: " if error.filename else ""
     if is_full(error):
         return repository_full(f"{where}{error.strerror}")

@@ -1,7 +1,8 @@
-"""The heavy steps of protection. They run in a helper process (env/helper_jobs.py).
+"""The heavy steps of protection: taking, verifying, expiring and listing backups.
 
-Each job takes and returns a map, because after an upgrade in place the helper runs a later release than the
-node (see env/worker.py).
+The functions marked `@EnvJob` run in a helper process (env/helper_jobs.py). The node starts them with
+`submit`. Each job takes and returns a map, because after an upgrade in place the helper runs a later release
+than the node (see env/worker.py).
 """
 
 from __future__ import annotations
@@ -60,8 +61,10 @@ LARGE_FILES = 100
 
 
 async def submit(env: Env, job: HelperJob[RequestT, ResultT], params: RequestT) -> ResultT:
-    """Run a job on a repository. Cancelling this kills the helper. A listing has a helper of its own, so it
-    does not wait for a backup."""
+    """Run a job in a helper process, and return its result. Cancelling this kills the helper.
+
+    A listing has a helper of its own, so it does not wait for a backup.
+    """
     return await env.jobs.run(job, params, is_idle=True)
 
 
@@ -71,14 +74,17 @@ def repository_request(config: Config, location: str) -> RepositoryRequest:
 
 
 def open_backend(env: Env, config: BackupConfig, location: str) -> Backend:
-    """The backend at `location`, with the settings of [backup]. A directory need not exist."""
+    """Open the backend at `location` with the settings of [backup]. A directory need not exist."""
     return backends_of(env).repository(location, config.encryption_key_file)
 
 
 @contextlib.contextmanager
 def _opened(env: Env, params: RepositoryRequest) -> Iterator[tuple[RepositoryFiles, Config]]:
-    """The helper's side of `repository_request`. Jobs that share a process share no connection or cache: a
-    check must read what the repository has, with the current credentials."""
+    """Open the repository that a `repository_request` names, for one job.
+
+    Jobs that share a process share no connection or cache: a verification must read what the repository has,
+    with the current credentials.
+    """
     config = decode_config(params["config"])
     try:
         yield open_repository(env, params["location"], config.backup.encryption_key_file), config
@@ -90,9 +96,10 @@ def _opened(env: Env, params: RepositoryRequest) -> Iterator[tuple[RepositoryFil
 
 @EnvJob
 def take_backup(env: Env, params: TakeBackupRequest) -> TakeBackupResult:
-    """Copy a published snapshot.
+    """Copy a published snapshot into the repository.
 
-    The leader has verified that the repository's log is a prefix of its own."""
+    The leader has verified that the repository's log is a prefix of its own.
+    """
     with _opened(env, params) as (repository, config):
         taken = take.take_backup(repository, _LocalCluster(params, env.disk), env.clock, config=config)
     return {"id": taken.id, "rows": taken.rows, "moved_bytes": taken.moved_bytes, "repaired": taken.repaired}
@@ -110,7 +117,10 @@ def verify_backup(env: Env, params: VerifyBackupRequest) -> VerifyBackupResult:
 
 @EnvJob
 def expire_backups(env: Env, params: ExpireBackupsRequest) -> ExpireBackupsResult:
-    """Apply the retention policy, unless an earlier timeline did so within the interval of backups."""
+    """Apply the retention policy, unless an earlier timeline did so within the interval of backups.
+
+    If retention is suspended, `held` in the result gives the reason.
+    """
     timeline = params["timeline"]
     with _opened(env, params) as (repository, config):
         try:
@@ -118,10 +128,12 @@ def expire_backups(env: Env, params: ExpireBackupsRequest) -> ExpireBackupsResul
         except Corrupt as error:
             held = f"the retention limits are unknown: {error}"
             return {"confirmed": False, "held": held, "deleted": 0}
+
         now_ns = env.clock.wall_ns()
         interval_ns = round(config.backup.backup_every * 1e9) or DAY_NS
         if not expiry_schedule.is_due(repository, keep, timeline, now_ns, interval_ns):
             return {"confirmed": False, "held": "", "deleted": 0}
+
         expiry = expire.expire(
             repository,
             keep,
@@ -136,7 +148,7 @@ def expire_backups(env: Env, params: ExpireBackupsRequest) -> ExpireBackupsResul
 
 
 def listing_params(node: Node) -> ListingParams:
-    """The params of `list_backups` for this node's [backup] repo."""
+    """Return the parameters of `list_backups` for this node's [backup] repo."""
     if node.replica is None:
         return {"cluster_id": b"", "timeline": "", "is_serving": False, "is_stored": False}
     config, (is_serving, _, _) = node.config.backup, node.serving()
@@ -150,36 +162,45 @@ def listing_params(node: Node) -> ListingParams:
 
 @EnvJob
 def list_backups(env: Env, params: ListBackupsRequest) -> ListBackupsResult:
-    """Make the JSON document of `backup-list`.
+    """Build the JSON document of `backup-list`.
 
-    With `is_stored`, that of a large repository is cached there."""
+    With `is_stored`, a large repository also gets a cached copy of the document, for `stored_listing`.
+    """
     timeline = params["timeline"]
     is_serving = params.get("is_serving", bool(timeline))  # During an upgrade in place, the node is older.
     cluster = ClusterView(None, Running(timeline, is_serving, params["cluster_id"]))
+
     with _opened(env, params) as (repository, config):
         keep = limits.for_leader_listing(repository, config.backup)
         version, now_ns = _listing_version(repository, keep, timeline), env.clock.wall_ns()
         report = verify.verify(repository, verify.QUICK, env=env, cluster=cluster)
         document = listing.listing_json(listing.list_repository(repository, keep, now_ns, report), report)
+
         if params["is_stored"] and sum(run["files"] for run in document["log"]) > LARGE_FILES:
             record = {"version": version, "listed_ns": now_ns, "listing": document}
-            with contextlib.suppress(NeumannError, OSError):  # it is a cache, and the status reports writes
+            # The record is only a cache, and the status already reports a repository that refuses writes.
+            with contextlib.suppress(NeumannError, OSError):
                 repository.write_record(LOG, _LISTING, record)
     return {"listing": json.dumps(document)}
 
 
 def stored_listing(env: Env, config: BackupConfig, timeline: str) -> tuple[dict[str, Any], int] | None:
-    """The cached document and its time, unless anything but the log has changed since. Blocks."""
+    """Read the cached listing and its time. This blocks.
+
+    Returns None if there is none, or if anything but the log has changed since.
+    """
     repository = open_repository(env, config.repo, config.encryption_key_file)
     record = repository.read_cache(LOG, _LISTING)
     if not record:
         return None
+
     keep = limits.for_leader_listing(repository, config)
     is_valid = record["version"] == _listing_version(repository, keep, timeline)
     return (record["listing"], record["listed_ns"]) if is_valid else None
 
 
 def _listing_version(repository: RepositoryFiles, keep: Keep, timeline: str) -> str:
+    """Return a digest of the state that a cached listing depends on, apart from the log."""
     records = [repository.backend.list(f"{RECORDS}/{kind}") for kind in (BACKUP, CHECK, COPY, PIN)]
     state = keep, timeline, [*repository.backend.list(names.SNAPSHOTS)], records
     return hashlib.sha256(repr(state).encode()).hexdigest()
@@ -196,7 +217,10 @@ class _Folder(NamedTuple):
 
 
 class _LocalCluster:
-    """See take.Cluster. The leader has taken and counted the snapshot, and it archives its log itself."""
+    """A `take.Cluster` that answers from the job's request and the local disk.
+
+    The leader has already taken the snapshot and counted its rows, and it archives its log itself.
+    """
 
     def __init__(self, params: TakeBackupRequest, disk: Disk) -> None:
         self._directory: str = params["directory"]

@@ -1,5 +1,14 @@
-"""Protection during one term of one leader: it runs the stream, the monitor and the schedule, and finishes
-their work at a shutdown."""
+"""Runs protection during one term of one leader, and finishes its work at a shutdown.
+
+`Protection` (service.py) creates a `Leadership` whenever its node leads. That connects four components:
+    Stream: uploads the log.
+    Monitor: *probes* the repository for the files that a restore of `latest` needs, and *looks* for rivals,
+        which are other timelines in conflict with this one.
+    Schedule: repairs the repository, and takes, verifies and expires backups.
+    Report: derives the status from the other three.
+
+A shutdown calls `flush` while the replica still runs, then `cancel`, `finish` and optionally `confirm`.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +45,8 @@ _RESTART_PAUSE_S = 20.0
 
 
 class Leadership:
-    """It runs from its construction until `cancel`."""
+    """The background tasks of one term. They run on the node's event loop from construction until
+    `cancel`."""
 
     def __init__(self, node: Node, replica: Replica, calls: Calls) -> None:
         self.replica = replica
@@ -47,6 +57,7 @@ class Leadership:
         self._history = replica.manifest.history
         self._calls = calls
         self._opened: Backend | None = None
+
         self._failures = Failures(replica.metrics.protected)
         self.stream = Stream(replica, self._backend, calls, self._failures)
         monitor = Monitor(replica, self.location, self._repository, self.stream, calls, self._failures)
@@ -56,17 +67,18 @@ class Leadership:
         self.report = Report(
             node, replica, self.location, self.stream, monitor, self.schedule, self._failures
         )
+
         loops = self._stream_log, monitor.run, monitor.rivals.run, self.stream.clean, self.schedule.run
         self._tasks = [asyncio.get_running_loop().create_task(self._keep_running(loop)) for loop in loops]
 
     def serves(self, replica: Replica | None) -> bool:
-        """Whether this is the work for that replica and the repository that it is configured with now."""
+        """Return whether this leadership works for that replica, and for the repository configured now."""
         now, own = self._node.config.backup, self.settings
         is_same = (now.protect, now.encryption_key_file) == (own.protect, own.encryption_key_file)
         return replica is self.replica and is_same
 
     def is_current(self, replica: Replica | None) -> bool:
-        """Whether it serves that replica, and its term has not ended."""
+        """Return whether this leadership `serves` that replica, and its term has not ended."""
         return self.serves(replica) and self.term == self.replica.raft.term
 
     def cancel(self) -> list[asyncio.Task[None]]:
@@ -76,7 +88,7 @@ class Leadership:
         return self._tasks
 
     def _backend(self) -> Backend:
-        """Blocks: the first call reads whether the repository is encrypted."""
+        """Return the repository's backend. The first call blocks, to read whether it is encrypted."""
         if self.settings.encryption_key_file and self.replica.state.feature_level < ENCRYPTION_LEVEL:
             raise RefusedByState(
                 "nothing is uploaded: an encrypted repository needs this release on all members",
@@ -89,7 +101,10 @@ class Leadership:
         return open_repository(self._node.env, self.location, self.settings.encryption_key_file)
 
     async def _keep_running(self, loop: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """An unexpected error is a bug. It must neither end protection nor leave the verdict SAFE."""
+        """Run a background loop, and restart it after an unexpected error.
+
+        Such an error is a bug. It must neither end protection nor leave the verdict SAFE.
+        """
         while True:
             try:
                 await loop()
@@ -102,6 +117,7 @@ class Leadership:
             self._failures.clear("internal")
 
     async def _stream_log(self) -> None:
+        """Run the stream, once archiving is on and the history file is in the repository."""
         replica = self.replica
         self.stream.seal_inherited_log()
         await replica.waiters.until(
@@ -110,10 +126,11 @@ class Leadership:
         await self.stream.run()
 
     async def upload(self, path: str, name: str) -> None:
-        """Upload a file for the archiver."""
+        """Upload a sealed segment or the history file, for the replica's archiver."""
         if names.parse_history(name) is None:
             await self.stream.upload_segment(path, name)
             return
+
         # The log records the archive only with its first segment, and a short run may end before that.
         archiver = self.replica.archiving.archiver
         is_new = not archiver.may_have_archived(name, self.location)
@@ -131,13 +148,16 @@ class Leadership:
     # --- a shutdown ---------------------------------------------------------------------------------
 
     async def flush(self) -> None:
-        """Before a shutdown: wait until the repository can restore what is committed, or a step fails. A
-        single node also takes, verifies and expires an overdue backup, because it may never run for longer.
-        The caller limits the time."""
+        """Wait before a shutdown until the repository can restore what is committed, or a step fails.
+
+        A single node also takes and verifies an overdue backup and expires old ones, because it may never run
+        for longer. The caller limits the time.
+        """
         through = self.replica.raft.commit_index
         self.stream.is_hurried = True
         is_alone = self.replica.raft.is_sole_voter
         verified = self.schedule.verified
+
         # A shutdown cancels the first backup of a new store. A node that keeps running finishes it instead,
         # or it would create files while an exit handler deletes the directory.
         is_wanted = (
@@ -152,6 +172,7 @@ class Leadership:
             view = self._monitor.view
             if view is None or self.stream.index < through or self.stream.has_garbage:
                 return False
+
             has_backed_up = self.schedule.verified is not verified  # one backup is enough
             is_due = not has_backed_up and is_wanted(view)
             is_sealing = not self.stream.is_confirmed and self.replica.state.pause is None
@@ -163,9 +184,12 @@ class Leadership:
             await self.schedule.record_limits()
 
     def needs_overtime(self) -> bool:
-        """Whether an automatically restored store has only its first look for rivals left, or its first
-        backup, check or expiry. Each run of a job without a volume starts these again, so it might never
-        finish them."""
+        """Return whether the shutdown of an automatically restored store should get extra time.
+
+        It should if the writes are uploaded, and only the first look for rivals is left, or the first backup,
+        verification or expiry. Each run of a job without a volume starts these again, so it might never
+        finish them.
+        """
         is_uploaded = self.stream.index >= self.replica.applier.lag.last_write_index
         is_looking = self.stream.is_attached and self._monitor.view is None
         is_unfinished = is_looking or self.schedule.is_in_first_round
@@ -193,12 +217,13 @@ class Leadership:
             )
 
     async def confirm(self) -> None:
-        """After `finish`: find out whether a restore of `latest` reaches what was uploaded."""
+        """Check after `finish` whether a restore of `latest` reaches the upload. `report` has the answer."""
         if self._monitor.is_stale or self._monitor.lack_of_files() or "probe" in self._failures.steps:
             await self._monitor.probe()
             self._failures.clear("probe")
         else:
             await self._monitor.rivals.look()
+        # A failed look does not raise, but records its error under this step.
         if (error := self._failures.error("timelines")) is not None:
             raise error
 
@@ -211,8 +236,9 @@ class Leadership:
             self._monitor.rivals.request(index)
 
     def unprotected(self, index: int) -> str:
-        """Why `wait_protected` cannot return for this index yet, or "". Requests the checks it needs."""
+        """Return why `wait_protected` must still wait for this index, or "". Also request the checks."""
         self.request_checks(index)
+
         status = self.report.status()
         is_known = self.stream.is_confirmed and not self._monitor.is_stale
         if self.report.reaches(index) and is_known and not status.broken:
@@ -223,17 +249,21 @@ class Leadership:
 
     @property
     def is_in_conflict(self) -> bool:
-        """Whether it was last seen that `latest` lacks this node's writes until an operator acts."""
+        """Whether, at the last check, `latest` lacked this node's writes until an operator acts."""
         return self._monitor.rivals.lasting_conflict is not None or self.stream.refusal is not None
 
     async def look_for_conflict(self) -> Problem | None:
-        """Start a look for rivals. If a conflict is known, wait for that look, and return the conflict that
-        it confirms: an operator may have ended it since. Waits for a bounded time."""
+        """Start a look for rivals, and return a known conflict if a new check confirms it.
+
+        An operator may have ended the conflict since it was seen. So if one is known, this waits for the new
+        check, for a bounded time.
+        """
         if self.stream.refusal is not None:
             if (refusal := await self.stream.confirm_refusal(_REFRESH_S)) is None:
                 return None
             await self.replica.reader.read_index()  # a deposed leader takes its successor for a second writer
             return Problem("upload", refusal.message, refusal.remedy)
+
         rivals = self._monitor.rivals
         if not (self.stream.is_attached or self.is_in_conflict):  # the history file may not be there yet
             return None
@@ -243,10 +273,11 @@ class Leadership:
         return None
 
     async def refresh(self, index: int = 0) -> None:
-        """Probe if the last probe is some seconds old, and let a new leader finish its first steps. Waits for
-        a bounded time: a repository that hangs must not hang the status.
+        """Probe if the last probe is some seconds old, and let a new leader finish its first steps.
 
-        A caller that waits for an `index` never relies on an earlier look for rivals."""
+        The wait is bounded: a repository that hangs must not hang the status. A caller that waits for an
+        `index` never relies on an earlier look for rivals.
+        """
         try:
             async with asyncio.timeout(_REFRESH_S):
                 if 0 < index <= self._monitor.rivals.index:

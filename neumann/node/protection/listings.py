@@ -1,8 +1,10 @@
-"""The output of `backup-list` for a node's repository, at a cost that a web page can pay every few seconds.
+"""Serves the output of `backup-list` cheaply enough for the web console to poll it every few seconds.
 
-A listing reads every segment since the last backup, so a worker makes it. With `protect`, that of a large
-repository is also stored there (`list_backups`). It is used while backups, checks, pins and copies are
-unchanged. Its log may then be an hour old: the status has the current end.
+A listing reads every segment since the last backup, so a helper process builds it. With `protect`, the helper
+also stores the listing of a large repository in that repository (`helper_jobs.list_backups`).
+
+The stored listing is used while backups, checks, pins and copies are unchanged. What it says about the log
+may then be an hour old, but the status has the log's current end.
 """
 
 from __future__ import annotations
@@ -23,12 +25,14 @@ from neumann.node.protection.hedging import Calls
 
 _log = logging.getLogger("neumann.protection")
 _FRESH_S = 5.0
+"""How long a result is reused."""
 _PATIENCE_S = 10.0
 _STORED_S, _STORED_WITH_PROBLEMS_S = 3600.0, 60.0
+"""The ages at which a stored listing is renewed."""
 
 
 class Listings:
-    """Serves the listing of one node, and renews the stored one in the background."""
+    """Serves one node's listing on its event loop, and renews the stored listing in the background."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -36,9 +40,10 @@ class Listings:
         self._reading: asyncio.Task[dict[str, Any]] | None = None
         self._renewing: asyncio.Task[None] | None = None
         self._read_s = 0.0
+        """When the last read ended, on the loop's clock."""
 
     async def read(self) -> dict[str, Any]:
-        """The listing. Concurrent callers share one, and so do those of the next few seconds."""
+        """Return the listing. Concurrent callers share one read, and so do those of the next few seconds."""
         loop, reading = asyncio.get_running_loop(), self._reading
         if reading is None or (reading.done() and loop.time() - self._read_s > _FRESH_S):
             reading = self._reading = loop.create_task(self._read())
@@ -53,6 +58,7 @@ class Listings:
         self._calls.close()
 
     async def _read(self) -> dict[str, Any]:
+        """Return the stored listing if it is valid, or else build a new one."""
         env, config = self._node.env, self._node.config.backup
         params = helper_jobs.listing_params(self._node)
         try:
@@ -62,6 +68,8 @@ class Listings:
                 return await self._list()
         finally:
             self._read_s = asyncio.get_running_loop().time()
+
+        # The caller gets even an old listing immediately, and does not wait for its renewal.
         listing, listed_ns = stored
         limit_s = _STORED_WITH_PROBLEMS_S if listing["wrong"] else _STORED_S
         is_old = not 0 <= (env.clock.wall_ns() - listed_ns) / 1e9 < limit_s
@@ -70,6 +78,7 @@ class Listings:
         return listing
 
     async def _list(self) -> dict[str, Any]:
+        """Build a new listing in a helper process."""
         node, params = self._node, helper_jobs.listing_params(self._node)
         repository = helper_jobs.repository_request(node.config, node.config.backup.repo)
         request: ListBackupsRequest = {**repository, **params}

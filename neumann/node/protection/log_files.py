@@ -1,4 +1,8 @@
-"""Blocking operations on `wal/` in a repository. Each can be repeated, and can run twice concurrently."""
+"""Reads and writes the log files in a repository's `wal/`, for the leader's uploads and checks.
+
+The log consists of sealed segments, followed by *parts*, which hold the frames of a segment that has not been
+uploaded yet. Each function blocks, can be repeated, and can run twice concurrently (see hedging.py).
+"""
 
 from __future__ import annotations
 
@@ -32,8 +36,10 @@ _LISTINGS = 3
 class LogEnd(NamedTuple):
     """The end of a timeline's log after some index.
 
-    `last` is its last frame, or None if there is none. `parts` has the size of each part after the last
-    segment. `open_part` is the one that ends with `last`, if more frames can be appended to it.
+    Attributes:
+        last: The last frame, or None if there is none.
+        parts: The size of each part after the last segment, by name.
+        open_part: The part that ends with `last`, if more frames can be appended to it. Otherwise "".
     """
 
     last: FrameHeader | None
@@ -67,22 +73,27 @@ def read_seal(backend: Backend, name: str, entry: Entry) -> Sealed | None:
 
 
 def read_part(backend: Backend, name: str) -> tuple[FrameHeader, bool] | None:
-    """(last intact frame, whether nothing follows it). None if the part has no such frame."""
+    """Return a part's last intact frame and whether the file ends with it, or None without such a frame."""
     try:
         if (stored := backend.read(key_of(name))) is None:
             raise missing(backend.path(key_of(name)))
         size = intact_frames(stored.data, name).bytes
     except Corrupt:
         return None
+
     frames = headers_of(stored.data[:size], name)
     return (frames[-1], size == len(stored.data)) if frames else None
 
 
 def find_end(backend: Backend, history: History, archived_index: int) -> LogEnd:
-    """Find the end of the log after `archived_index`. This takes four requests at any age of the repository:
-    history, listing, the end of the last segment, and the last part."""
+    """Find the end of the log after `archived_index`, and delete trailing parts without an intact frame.
+
+    This takes four requests at any age of the repository: the history file, a listing, the end of the last
+    segment, and the last part.
+    """
     writer.ensure_history(backend, history)
     backend.check_conditions(key_of(names.history_name(history.timeline)))  # the stream relies on them
+
     for _ in range(_LISTINGS - 1):
         with contextlib.suppress(FileNotFoundError):  # a segment may have replaced a listed part
             return _listed_end(backend, history.timeline, archived_index)
@@ -90,15 +101,17 @@ def find_end(backend: Backend, history: History, archived_index: int) -> LogEnd:
 
 
 def list_log(backend: Backend, timeline: Timeline, index: int) -> dict[str, Entry]:
-    """The timeline's segments and parts that begin after this index."""
+    """List the timeline's segments and parts that begin after this index."""
     listed: dict[str, Entry] = {}
     after = after_index(timeline, index)
+    # A timeline's history file sorts after its log.
     while after < names.history_name(timeline):
         page = backend.list(names.WAL, after=after, limit=PAGE)
         listed |= page
         if len(page) < PAGE:
             break
         after = max(page)
+
     return {
         name: one
         for name, one in listed.items()
@@ -107,16 +120,19 @@ def list_log(backend: Backend, timeline: Timeline, index: int) -> dict[str, Entr
 
 
 def is_empty(backend: Backend) -> bool:
-    """Whether the first page of a listing shows that no timeline has a segment or a part."""
+    """Return whether the first page of a listing shows that no timeline has a segment or a part."""
     page = backend.list(names.WAL, limit=PAGE)
     return len(page) < PAGE and not any(map(parse_name, page))
 
 
 def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> LogEnd:
+    """Make one attempt for `find_end`. Raises FileNotFoundError if a listed part has vanished."""
     listed = list_log(backend, timeline, archived_index)
     segments = list(filter(names.parse_segment, listed))
     seals = (read_seal(backend, name, listed[name]) for name in reversed(segments))
     last = next((seal.last for seal in seals if seal is not None), None)
+
+    # The newest part with an intact frame ends the log, if it follows the last readable seal.
     parts = {
         name: entry.size
         for name, entry in listed.items()
@@ -133,11 +149,14 @@ def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> Lo
 
 
 def put_segment(backend: Backend, history: History, name: str, data: bytes, source: str) -> Sealed:
-    """Store a sealed segment that was read from `source`. It replaces a corrupt file, but never an intact
-    one."""
+    """Store a sealed segment that was read from `source`.
+
+    It replaces a corrupt file, but never an intact one: other intact contents raise WrongHistory.
+    """
     scan, seal = scan_segment(data, source, bodies=True), seal_frame(data[-SEAL_BYTES_MAX:])
     if scan.end is not End.SEALED or seal is None:
         raise Corrupt(scan.corruption, remedy="run neumann-admin verify-checksums on the leader")
+
     writer.ensure_history(backend, history)
     try:
         writer.put(backend, key_of(name), data, repairs=True)

@@ -1,4 +1,10 @@
-"""Probes the repository on a schedule, and compares what it finds with the leader's own log."""
+"""Probes the repository on a schedule, and compares what it finds with the leader's own log.
+
+A *probe* (probe.py) reads what a restore of `latest` needs: a base backup, and the log after it. The monitor
+checks those findings for gaps, and for log that a *second writer* has added to this timeline. It then looks
+for rival timelines (rivals.py), and publishes a `View`. schedule.py acts on that view, and report.py turns it
+into the status.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +32,14 @@ _UPLOAD_WAIT_S = 0.25
 
 
 class View(NamedTuple):
-    """The result of a probe that started at `started_s`, on the elapsed clock, and at `wall_ns`.
+    """The evaluated result of a complete probe.
 
-    `hole` is the first index that a restore of `latest` would not find, or 0. `fault` is a problem that only
-    an operator can solve.
+    Attributes:
+        end: The last index that the base and the sealed segments reach without a gap.
+        hole: The first index that a restore of `latest` would not find, or 0.
+        fault: A problem that only an operator can solve.
+        started_s: When the probe started, on the elapsed clock.
+        wall_ns: The same time on the wall clock.
     """
 
     findings: Findings
@@ -49,7 +59,12 @@ async def wait_for(event: asyncio.Event, timeout_s: float) -> None:
 
 
 class Monitor:
-    """`view` is the last result, and `changed` is set after each one."""
+    """Runs the probes of one leader. Its state belongs to the node's event loop.
+
+    Attributes:
+        view: The last result, or None before the first complete probe.
+        changed: Set after each scheduled probe, to wake the schedule.
+    """
 
     def __init__(
         self,
@@ -63,6 +78,7 @@ class Monitor:
         self.view: View | None = None
         self.changed = asyncio.Event()
         self.rivals = Rivals(replica, repository, stream, calls, failures)
+
         self._replica = replica
         self._history = replica.manifest.history
         self._location = location
@@ -70,12 +86,17 @@ class Monitor:
         self._stream = stream
         self._calls = calls
         self._failures = failures
+
         self._wanted = asyncio.Event()
+        """Set to start the next probe early."""
         self._findings: Findings | None = None
+        """What the last probe found, even if incomplete. The next probe uses it as its cache."""
         self._interval_s = _LOCAL_INTERVAL_S
         self._running_since_s: float | None = None
+        """When the running probe began. None between probes."""
         self._failed_s = 0.0
         self._opened: RepositoryFiles | None = None
+        """The repository that the last probe used (see `_take_opened`)."""
         self._opened_s = 0.0
 
     @property
@@ -93,14 +114,17 @@ class Monitor:
 
     @property
     def conflict(self) -> Problem | None:
-        """Why `latest` does not mean this timeline, or may not."""
+        """Why `latest` does not resolve to this timeline, or may not. None if it does."""
         if (standing := self.rivals.standing) is None:
             cause = f"the leader is checking what `latest` means in {self._location}"
             return Problem("starting", cause, "wait a few seconds")
         return standing.problem
 
     async def refresh(self, age_s: float = 0.0) -> None:
-        """Wait for a result or a failure that is at most this old now."""
+        """Request a probe unless one has succeeded or failed within the last `age_s`, and wait for it.
+
+        The wait also ends if uploads are failing.
+        """
         since_s = self.now_s - age_s
 
         def is_over() -> bool:
@@ -114,7 +138,7 @@ class Monitor:
             await self._replica.waiters.until(lambda: is_over() or self._is_idle())
 
     def retry(self, age_s: float) -> None:
-        """A caller is waiting, so end the backoff after a probe that failed more than this long ago."""
+        """End the backoff for a waiting caller, if the last probe failed more than `age_s` ago."""
         if "probe" in self._failures.steps and self.now_s - self._failed_s > age_s:
             self._wanted.set()
 
@@ -122,14 +146,16 @@ class Monitor:
         return self._running_since_s is None and not self._wanted.is_set()
 
     async def run(self) -> None:
-        """Probe until cancelled. The stream goes first, because the RPO depends on it."""
+        """Probe until cancelled."""
         stream = self._stream
         while True:
+            # The stream of log uploads goes first, because it determines how much a disaster can lose.
             await self._replica.waiters.until(lambda: stream.is_attached and stream.lag_s is not None)
             self._running_since_s = self.now_s
             try:
                 await self.probe()
                 self._failures.clear("probe")
+                # An incomplete probe is continued immediately.
                 pause_s = self._interval_s if self._findings and self._findings.is_complete else 0.0
             except NeumannError as error:
                 self._failures.add("probe", error)
@@ -137,13 +163,14 @@ class Monitor:
                 self._failed_s, pause_s = self.now_s, self._failures.backoff_s("probe")
             finally:
                 self._running_since_s = None
+
             self._wanted.clear()
             self.changed.set()
             self._replica.waiters.notify()
             await wait_for(self._wanted, pause_s)
 
     async def probe(self) -> None:
-        """Probe once, and look for rivals."""
+        """Probe once. If the findings are complete, look for rivals and update `view`."""
         replica, stream, before = self._replica, self._stream, self._findings
         started = self.now_s, replica.env.clock.wall_ns()
         commit_index, archived = replica.raft.commit_index, replica.state.archiving.through
@@ -166,8 +193,11 @@ class Monitor:
         self._interval_s = _REMOTE_INTERVAL_S if capabilities.parallel_reads > 1 else _LOCAL_INTERVAL_S
         if not findings.is_complete:
             return
+
+        # The log has a hole if it ends before what was archived, or if a segment begins after its end.
         end = findings.end
         hole = end + 1 if end < archived or max(findings.segments, default=0) > end else 0
+
         fault = None
         if is_inside:
             cause = f"{self._location} is inside the data directory, and would be lost with it"
@@ -178,17 +208,20 @@ class Monitor:
             fault = Problem("second-writer", error.message, error.remedy)
         elif findings.base is not None or findings.uses_parent:
             stream.reconcile(mark, findings)
+
         self.rivals.higher_backups = findings.higher
-        if stream.is_hurried:  # a caller needs a look after that upload, and can then share this one
+        if stream.is_hurried:
+            # A caller needs a look that follows its upload. After this wait, it can share the one below.
             await replica.waiters.until(lambda: stream.index >= commit_index, _UPLOAD_WAIT_S)
         await self.rivals.look()
         self.view = View(findings, end, hole, fault, *started)
 
     def _take_opened(self) -> RepositoryFiles | None:
-        """The repository of the last probe, if that succeeded; None if this probe has to open it again.
+        """Take the last probe's repository for reuse, or return None if it has to be opened again.
 
-        Opening a bucket costs a listing, so that happens once in each interval. Opening a directory checks
-        its mount and links, so every probe does it."""
+        It is reused only if that probe succeeded. Opening a bucket costs a listing, so that happens once in
+        each interval. Opening a directory checks its mount and links, so every probe does it.
+        """
         opened, self._opened = self._opened, None
         is_recent = self.now_s - self._opened_s < self._interval_s
         if opened is not None and is_recent and not opened.backend.capabilities.directories:
@@ -197,7 +230,7 @@ class Monitor:
         return None
 
     def _foreign_index(self, findings: Findings) -> int:
-        """An index at which the repository contradicts this node's log, or 0."""
+        """Return an index at which the repository contradicts this node's log, or 0."""
         wal = self._replica.wal
         points = [findings.base.point if findings.base else None, *findings.segments.values()]
         ends = (point for point in points if point is not None and point.index >= wal.base.index)
@@ -206,11 +239,11 @@ class Monitor:
     # --- what the findings mean for a restore of `latest` ------------------------------------------
 
     def known_corruption(self) -> str:
-        """The `corruption` that the last probe has found."""
+        """Return the `corruption` that the last probe has found, or ""."""
         return self.corruption(self.view) if self.view is not None else ""
 
     def corruption(self, view: View) -> str:
-        """Why `latest` cannot be restored from the repository, or is not known to be restorable; else ""."""
+        """Return why `latest` cannot be restored, or is not known to be restorable; otherwise ""."""
         base = view.findings.base
         if cold := view.findings.cold_backup:
             return (
@@ -224,14 +257,17 @@ class Monitor:
                 f"a lifecycle rule of the bucket has moved {base.cold[0]}, which backup {base.backup} "
                 f"in {self._location} needs, to cold storage"
             )
+
         if (verdict := view.findings.verdict(base.backup)).has_failed:
             return f"backup {base.backup} in {self._location} failed its last check: {verdict.problem}"
         return self._gap(view) or self.pending_check()
 
     def pending_check(self) -> str:
-        """Describes the check of the base backup, if only that is needed to vouch for `latest`; else "".
+        """Describe the verification of the base backup, if `latest` awaits only that; otherwise return "".
 
-        A listing cannot tell a modified table file from one that `cp -a` has moved to a new disk."""
+        It is needed because a listing cannot tell a modified table file from one that `cp -a` has moved to a
+        new disk.
+        """
         view = self.view
         if view is None or (base := view.findings.base) is None or not base.is_changed:
             return ""
@@ -240,11 +276,13 @@ class Monitor:
         return f"backup {base.backup} in {self._location} is being checked: its files were moved or modified"
 
     def _gap(self, view: View) -> str:
+        """Describe the gap in the log after the base, or return "" if there is none."""
         timeline = self._history.timeline
         lost = self._replica.archiving.archiver.given_up_through
         hole = view.hole or (lost if lost > view.end else 0)
         if not hole:
             return ""
+
         if (base := view.findings.base) is not None and not base.backup:
             # This is normal for a store that was written before it was protected, until its first backup.
             lack = f"{self._location} has no complete backup of timeline {timeline}"
@@ -252,7 +290,11 @@ class Monitor:
         return f"the log of timeline {timeline} in {self._location} is missing or corrupt at index {hole}"
 
     def lack_of_files(self) -> str:
-        """Like `corruption`, but the files of its ancestors may stand in for a timeline's first backup."""
+        """Describe what a restore of `latest` would miss, or return "".
+
+        Unlike `corruption`, this lets the files of a timeline's ancestors stand in for its first backup. It
+        also reports a lost part, and a repository without any log.
+        """
         if (view := self.view) is None:
             return ""
         if self._replica.state.archiving.through < self._stream.lost_through:

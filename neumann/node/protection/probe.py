@@ -1,10 +1,16 @@
 """Reads what a restore of `latest` needs from a repository, in about ten requests at any age.
 
-That is the newest complete backup of the timeline, its checks, and the log after it. A listing gives only the
-first index of each segment, so the end of each unknown segment is read once. What was read is cached in the
-record `log/seals-<timeline>`, for the next leader. A file that differs from its cached listing entry is read
-completely. A restore works without the cache, but uses it to notice a lost end of the log. It is not part
-of `log/headers`, which is too large to rewrite every few segments.
+The leader runs this *probe* periodically, in an I/O thread (monitor.py). It finds:
+    1. The *base*, from which a restore starts: the newest complete backup of the timeline.
+    2. The *checks* of the backups, which are the recorded results of verifications and restore tests.
+    3. The log after the base.
+
+A listing gives only the first index of each segment, so the end of each unknown segment is read once. A file
+that differs from its cached listing entry is read completely.
+
+What was read is cached in the record `log/seals-<timeline>`, for the next leader. A restore works without
+that cache, but uses it to notice a lost end of the log. It is not part of the record `log/headers`, which is
+too large to rewrite every few segments.
 """
 
 from __future__ import annotations
@@ -36,18 +42,25 @@ from neumann.format.ids import LogPoint
 from neumann.node.protection import log_files
 
 _CANDIDATES_MAX = 4
+"""How many of the newest backups are tried as the base. Deleted ones do not count."""
 _NEW_CHECKS_MAX = 3
 _NEW_SEGMENTS_MAX = 1000
 _UNSAVED_MAX = 4
+"""How many changes to the cache may wait before it is written to the repository."""
 _SAVE_INTERVAL_S = 300.0
 _RESTORE_JUMP = 100_000_000
-"""A restore advances the index by at least ten times as much."""
+"""A backup this far above the commit index is another timeline's. A restore advances the index by at least
+ten times as much."""
 
 
 class Base(NamedTuple):
-    """The state that a restore starts from. `backup` is "" for the empty state of a new cluster.
-    `is_changed`: one of its table files has changed since the backup was last checked. `cold` has the
-    keys of its files in cold storage."""
+    """The state that a restore starts from.
+
+    Attributes:
+        backup: The backup's id, or "" for the empty state of a new cluster.
+        is_changed: Whether one of its table files has changed since the backup was last checked.
+        cold: The keys of its files in cold storage.
+    """
 
     backup: str
     point: LogPoint
@@ -60,18 +73,24 @@ class Base(NamedTuple):
 class Findings:
     """What a probe found. The next probe takes it as its cache.
 
-    start         the index of the base, or without one, where the timeline begins
-    segments      the last point of each segment after the base, by first index; None if it is corrupt
-    log_bytes     the size of those segments without compression
-    checks        the newest checks of this timeline's backups by record name, newest first
-    losses        what checks have found corrupt, without the backups that were deleted since
-    check_names   the records of all checks when `losses` was read
-    higher        backups with an index above this timeline's, which another timeline has stored
-    uses_parent   the timeline has had no backup since its restore, and the files of its ancestors reach it
-    cold_backup   the newest backup, if its manifest is in cold storage; there is no base then
-    lacks_log     the repository has no log at all, so a restore of `latest` takes it for an incomplete copy
-    is_complete   False if there were too many unknown segments for one probe
-    read_files    how many log files this leader's probes had to read
+    Attributes:
+        start: The index of the base, or without one, where the timeline begins.
+        segments: The last point of each segment after the base, by first index. None for a segment that is
+            corrupt or cannot be read.
+        log_bytes: The size of those segments without compression.
+        has_changed_part: Whether a part was modified without a change in size, or newly reported as lost.
+        checks: The newest checks of this timeline's backups by record name, newest first.
+        losses: What checks have found corrupt, without the backups that were deleted since.
+        check_names: The records of all checks when `losses` was read.
+        higher: Backups with an index above this timeline's, which another timeline has stored.
+        uses_parent: Whether the timeline has had no backup since its restore, and the files of its ancestors
+            reach it.
+        cold_backup: The newest backup, if its manifest is in cold storage. There is no base then.
+        lacks_log: Whether the repository has no log at all, so that a restore of `latest` takes it for an
+            incomplete copy.
+        is_complete: False if there were too many unknown segments for one probe.
+        read_files: How many log files this leader's probes had to read.
+        unsaved: Counts the changes to `cache` since it was last written (see `_count_unsaved`).
     """
 
     base: Base | None = None
@@ -106,12 +125,12 @@ class Findings:
         return bool(self.cold_backup if self.base is None else self.base.cold)
 
     def verdict(self, backup: str) -> Verdict:
-        """What the records that were read say about a complete backup."""
+        """Return whether a complete backup is good, according to the records that were read."""
         checks = [check for check in self.checks.values() if check.backup == backup]
         return verdict_of(checks, is_lost=backup in self.losses.backups)
 
     def last_check(self, backup: str) -> Check | None:
-        """The newest check of a backup."""
+        """Return the newest check of a backup, if any was read."""
         return next((check for check in self.checks.values() if check.backup == backup), None)
 
 
@@ -123,8 +142,11 @@ def probe(
     uploaded: Mapping[str, log_files.Sealed],
     archive_timeout_s: float = WalConfig().archive_timeout,
 ) -> Findings:
-    """Probe the repository. `before` is the previous result, which stays unchanged. `uploaded` are the
-    segments that the caller has written since then."""
+    """Probe the repository for the timeline of `history`, and store the cache if that is due.
+
+    `before` is the previous result, which stays unchanged. `uploaded` are the segments that the caller has
+    written since then.
+    """
     writer.ensure_history(repository.backend, history)
     repository.backend.repair_keys()
     if not claim.is_complete(repository.backend):
@@ -159,15 +181,20 @@ def probe(
 
 
 def _is_save_due(unsaved: int, archive_timeout_s: float) -> bool:
-    """A restore overlooks the loss of segments that the stored cache does not name. So the cache waits for
-    one more segment only if that is sealed within the interval. Without a timeout, it may take any time."""
+    """Return whether the cache has to be written now.
+
+    A restore overlooks the loss of segments that the stored cache does not name. So the write waits for one
+    more segment only if that is sealed within the interval. Without a timeout, sealing may take any time.
+    """
     may_wait = unsaved <= _UNSAVED_MAX and 0 < (unsaved + 1) * archive_timeout_s <= _SAVE_INTERVAL_S
     return unsaved > 0 and not may_wait
 
 
 def _ancestors_reach(repository: RepositoryFiles, history: History, backups: list[tuple[int, int]]) -> bool:
-    """Whether a backup of an ancestor, and unbroken log after it, lead to the beginning of this timeline. The
-    restore that created it may have read another repository, or the log of a node."""
+    """Return whether an ancestor's backup, and unbroken log after it, lead to the start of this timeline.
+
+    They need not: the restore that created the timeline may have read another repository, or a node's log.
+    """
     while len(history.records) > 1:
         fork_index = history.records[-1].fork_index
         history = History(history.cluster_id, history.records[:-1])
@@ -178,6 +205,8 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
             run.find_base(own, {})
         except ColdObject:  # the first backup of this timeline does not need those files
             return False
+
+        # The ancestor's log has to reach the fork. If it has no base, its own parent is tried next.
         listed = run.list_log(fork_index)
         if sum(name.endswith(names.SEGMENT) for name in listed.keys() - cache.ends) > _NEW_SEGMENTS_MAX:
             return False  # A copy has no cache. Reading only some segments would just delay the first backup.
@@ -190,6 +219,8 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
 
 
 class _Probe:
+    """One pass over a timeline's files, which fills `findings`. Call `find_base` before reading the log."""
+
     def __init__(self, repository: RepositoryFiles, history: History, before: Findings) -> None:
         self.backend = repository.backend
         self.findings = Findings(unsaved=before.unsaved, read_files=before.read_files)
@@ -197,24 +228,30 @@ class _Probe:
         self._history = history
         self._before = before
         self._suspects: set[str] = set()
+        """The log files that a check has newly reported as lost. Their cached ends are not trusted."""
 
     def _count_unsaved(self, *, is_urgent: bool) -> None:
+        """Count a change to the cache. An urgent one exceeds the limit, so that this probe saves it."""
         self.findings.unsaved += _UNSAVED_MAX + 1 if is_urgent else 1
 
     # --- the base backup ---------------------------------------------------------------------------
 
     def is_deleted(self, backup: str) -> bool:
-        """Whether a listed directory is only kept in place by the files of other programs."""
+        """Return whether a backup is gone, and only files of other programs keep its directory in place."""
         repository = self._repository
         return bool(deleted_backups(repository.files, repository.snapshots, [backup]))
 
     def find_base(self, backups: list[str], listed: Mapping[str, Mapping[str, Entry] | None]) -> None:
-        """Choose as a restore does: the newest complete backup, or else the empty state. `listed` has the
-        files of those backups whose directories are already known."""
+        """Choose the base as a restore does: the newest complete backup, or else the empty state.
+
+        This also reads the checks. `backups` has the candidates, newest first. `listed` has the files of
+        those backups whose directories are already known.
+        """
         history, pool, deleted = self._history, None, 0
         for number, backup in enumerate(backups):
             if number - deleted == _CANDIDATES_MAX:
                 break
+
             directory = f"{names.SNAPSHOTS}/{backup}"
             key = f"{directory}/{names.MANIFEST}"
             try:
@@ -229,6 +266,8 @@ class _Probe:
                 deleted += 1
             if manifest is None or manifest.history != history:
                 continue
+
+            # A backup is complete if each of its table files is in its own directory or in the shared pool.
             wanted = [names.table_name(ref.digest) for ref in manifest.tables]
             files = self._entries(directory, listed.get(backup)) if wanted else {}
             if any(name not in files for name in wanted):
@@ -241,6 +280,8 @@ class _Probe:
                 is_changed = not cold and self._have_changed(backup, check, tables)
                 self.findings.base = Base(backup, manifest.point, manifest.time_ns, is_changed, cold)
                 return
+
+        # Only a timeline that begins at index 0 can be replayed from the empty state.
         if not history.base.index and not self.findings.cold_backup:
             self.findings.base = Base("", history.base, 0)
         self._read_checks(backups, "")
@@ -248,11 +289,12 @@ class _Probe:
     def _entries(
         self, directory: str, listed: Mapping[str, Entry] | None = None
     ) -> dict[str, tuple[str, Entry]]:
+        """Return the key and entry of each file by name. List the directory unless `listed` is given."""
         entries = self.backend.list(directory) if listed is None else listed
         return {name: (f"{directory}/{name}", entry) for name, entry in entries.items()}
 
     def _have_changed(self, backup: str, check: str, tables: Mapping[str, Entry]) -> bool:
-        """Compare table files with their first listing after the backup's last check."""
+        """Return whether table files differ from their first listing after the backup's last check."""
         now = [Stamp.of(entry) for entry in tables.values()]
         if (first := self._before.cache.tables.get((backup, check))) is None:
             first = now
@@ -261,9 +303,10 @@ class _Probe:
         return first != now
 
     def _read_checks(self, backups: list[str], base: str) -> str:
-        """Read a few more checks than last time. Returns the record name of the base's last one."""
+        """Read a few more checks than the last probe had, and return the name of the base's newest one."""
         listed = check_names(self._repository)
         self._read_losses(listed, base)
+
         own = [(name, backup) for name, backup in listed if backup in backups]
         last_of_base = next((name for name, backup in own if backup == base), "")
         unread = [name for name, _ in own if name not in self._before.checks][:_NEW_CHECKS_MAX]
@@ -276,9 +319,11 @@ class _Probe:
         return last_of_base
 
     def _read_losses(self, checks: list[tuple[str, str]], base: str) -> None:
-        """A new loss comes with the record of a check, unless there was no backup to record it with."""
+        """Read the record of losses if it may have changed, and otherwise keep the previous result."""
         before, findings = self._before, self.findings
         findings.losses, findings.check_names = before.losses, before.check_names
+
+        # A new loss comes with the record of a check, unless there was no backup to record it with.
         if checks != before.check_names or before.losses != Losses() or not base:
             # A failed probe would stop the backup that repairs this, and every check reports the record.
             with contextlib.suppress(Corrupt):
@@ -309,12 +354,13 @@ class _Probe:
         self._suspects = findings.cache.reported - self._before.cache.reported
         findings.unsaved += len(self._suspects)
         findings.has_changed_part |= not self._suspects.isdisjoint(findings.parts)
+
         for name, end in self._read_ends(segments):
             findings.segments[own[name]] = end
         findings.log_bytes = sum(end.plain_bytes or end.stamp.size for end in findings.cache.ends.values())
 
     def end_of_parts(self) -> int:
-        """The last index that the segments, and the parts after them, reach without a gap."""
+        """Return the last index that the segments, and the parts after them, reach without a gap."""
         index = self.findings.end
         parts = {name: one for name, one in self.findings.parts.items() if first_index_of(name) > index}
         for name, end in sorted(self._read_ends(parts)):
@@ -323,7 +369,10 @@ class _Probe:
         return index
 
     def _read_ends(self, files: Mapping[str, Entry]) -> Iterator[tuple[str, LogPoint | None]]:
-        """The end of the last frame of each file; None if it is corrupt or cannot be read."""
+        """Yield each file's name and the end of its last frame, or None if it is corrupt or unreadable.
+
+        Only new, changed and suspect files are read. The ends are also added to the new cache.
+        """
         cache = self._before.cache.ends
         unknown = [
             name for name, one in files.items() if name not in cache or cache[name].stamp != Stamp.of(one)
@@ -332,10 +381,12 @@ class _Probe:
         self.findings.is_complete &= len(unknown) <= _NEW_SEGMENTS_MAX
         unknown = unknown[:_NEW_SEGMENTS_MAX]
         self.findings.read_files += len(unknown)
+
         threads = min(self.backend.capabilities.parallel_reads, len(unknown) // _UNSAVED_MAX + 1)
         with contextlib.closing(Prefetcher(self._repository.files, threads)) as fetcher:
             ends = fetcher.each(lambda _, name: self._read_end(name, files[name]), unknown)
             read = dict(zip(unknown, ends, strict=True))
+
         for name, entry in files.items():
             end = read[name] if name in read else cache.get(name)
             if end is not None:
@@ -345,11 +396,12 @@ class _Probe:
             yield name, None if end is None or entry.is_cold else end.point
 
     def _read_end(self, name: str, entry: Entry) -> FileEnd | None:
-        """None if the file cannot be read now, although the repository can."""
+        """Read the end of a file. Return None if it cannot be read now, although the repository can."""
         try:
             if name.endswith(names.PART):
                 part = log_files.read_part(self.backend, name)
                 return FileEnd.of(entry, part[0] if part else None)
+            # A cached segment gets here only if it has changed or was reported, so verify all of it.
             is_suspect = name in self._before.cache.ends or name in self._suspects
             if is_suspect and not log_files.is_intact(self.backend, name):
                 return FileEnd.of(entry, None)

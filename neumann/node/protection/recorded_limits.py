@@ -1,4 +1,8 @@
-"""Records the leader's retention limits in the repository, where every `expire` reads them."""
+"""Records the leader's retention limits in the repository, where every `expire` reads them.
+
+A limit is *held back* while the record keeps a longer value than the leader's, which the reports of the other
+voters may still change. The rules are in backup/retention/limits.py. This module decides when to apply them.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +25,12 @@ _RETRY_S = 60.0
 
 
 class RecordedLimits:
-    """Compares the record at the start of a term, after a reload, and after each backup, which writes it.
-    While the other voters hold a limit back, it also compares whenever their reports change."""
+    """Keeps the record up to date for one leader, on the node's event loop.
+
+    It compares the record with the configuration at the start of a term, after a reload, and after each
+    backup, which also writes the record. While a limit is held back, it also compares whenever the voters'
+    reports change.
+    """
 
     def __init__(
         self,
@@ -38,6 +46,7 @@ class RecordedLimits:
         self._repository = repository
         self._monitor = monitor
         self._calls = calls
+
         self._compared: tuple[dict[str, limits.Limit], str] | None = None
         """The configured limits and the newest backup at the last comparison."""
         self._compared_voters: limits.VoterLimits | None = None
@@ -45,7 +54,10 @@ class RecordedLimits:
         self._retry_at_s = 0.0
 
     async def before_backup(self) -> None:
-        """Replace a deleted record that held a limit back. The backup would write this node's shorter one."""
+        """Rewrite a record that holds a limit back, in case it was deleted.
+
+        Otherwise the backup would create the record with this node's shorter limit.
+        """
         if self._is_held_back:
             self._compared = None
             await self.update()
@@ -56,12 +68,14 @@ class RecordedLimits:
         view = monitor.view
         if view is None or view.fault is not None or monitor.conflict is not None:
             return  # the repository may belong to another instance
+
         base = view.findings.base
         current = limits.configured(config), base.backup if base is not None else ""
         voters = self._reported_limits()
         is_due = current != self._compared or (self._is_held_back and voters != self._compared_voters)
         if not is_due or monitor.now_s < self._retry_at_s:
             return
+
         try:
             self._is_held_back = await self._calls.run(
                 lambda: limits.record_as_leader(self._repository(), self._cluster_id.hex(), config, voters),

@@ -1,6 +1,10 @@
-"""What a leader reports about its repository: the status, and whether a restore of `latest` reaches an index.
+"""Derives a leader's protection status, and whether a restore of `latest` reaches an index.
 
-It only reads what the stream, the monitor and the schedule know, and makes no request.
+It makes no request, and only reads what three other components know. The *stream* uploads the log. The
+*monitor* probes the repository's files, with a `View` as the result, and looks for rival timelines. The
+*schedule* takes and verifies backups.
+
+A *second writer* is another instance that has archived different log on this timeline.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from neumann.node.replica.replica import Replica
 from neumann.remedy import admin_command, free_repository
 
 LAG_S_MAX = 5.0
-"""For SAFE, in addition to `upload_interval`."""
+"""How far uploads may lag, in addition to `upload_interval`, for the verdict SAFE."""
 _ARCHIVER_FAILURES_MAX = 3
 _STARTING_S_MAX = 20.0
 _AUTOMATIC = f"the leader is repairing this; to follow it: {admin_command('status', '--wait', 300)}"
@@ -32,7 +36,7 @@ _WAIT = f"wait a few seconds: {admin_command('status', '--wait', 30)}"
 
 
 class Report:
-    """The state of protection under one leader."""
+    """A read-only summary of protection under one leader, for use on the node's event loop."""
 
     def __init__(
         self,
@@ -55,7 +59,7 @@ class Report:
         self._started_ns = replica.env.clock.monotonic_ns()
 
     def obstacle(self) -> Problem | None:
-        """What is known to keep the uploaded writes out of a restore of `latest`."""
+        """Return what is known to keep the uploaded writes out of a restore of `latest`, if anything."""
         view = self._monitor.view
         if view is not None and view.fault is not None and view.fault.step == "second-writer":
             return view.fault
@@ -63,8 +67,10 @@ class Report:
             if isinstance(error := self._failures.error(step), WrongHistory):
                 is_second_writer = error.detail.get("reason") == SECOND_WRITER
                 return Problem("second-writer" if is_second_writer else step, error.message, error.remedy)
+
         if (standing := self._monitor.rivals.standing) is not None and not standing.has_writes:
             return standing.problem
+
         if lack := self._monitor.lack_of_files():
             if lack == self._monitor.pending_check():
                 return Problem("starting", lack, _WAIT)
@@ -72,14 +78,16 @@ class Report:
         return None
 
     def reaches(self, index: int) -> bool:
-        """Whether a restore of `latest` is known to have the writes through this index: they were uploaded,
-        and a look that began after that found no obstacle. `wait_protected` and `close` require this, and
-        SAFE requires it for the log up to the last probe."""
+        """Return whether a restore of `latest` is known to have the writes through this index.
+
+        They must be uploaded, and a look for rivals that began after that must have found no obstacle.
+        `wait_protected` and `close` require this, and SAFE requires it for the log up to the last probe.
+        """
         is_confirmed = index <= min(self._stream.index, self._monitor.rivals.index)
         return is_confirmed and self._monitor.view is not None and self.obstacle() is None
 
     def status(self) -> ProtectionStatus:
-        """The one status that every interface shows."""
+        """Build the status that every interface shows."""
         stream, view = self._stream, self._monitor.view
         limit_s = LAG_S_MAX + self._node.config.backup.upload_interval
         problems = tuple(self._problems(view, limit_s))
@@ -121,7 +129,7 @@ class Report:
         )
 
     def _problems(self, view: View | None, limit_s: float) -> Iterator[Problem]:
-        """The most fundamental one comes first: its remedy is the cluster's."""
+        """Yield the problems, the most fundamental first: its remedy becomes the cluster's."""
         failures, lag_s = self._failures, self._stream.lag_s
         if view is not None and view.fault is not None:
             yield view.fault
@@ -140,9 +148,11 @@ class Report:
             refusal = self._stream.segment_error
             remedy = self._remedy(refusal) if isinstance(refusal, DiskFull) else _CHECK_STORAGE
             yield Problem("archive", f"a segment cannot be uploaded: {archiver.last_error}", remedy)
+
         if lag_s is not None and lag_s > limit_s:
             remedy = f"after large writes on a slow link, wait; otherwise {_CHECK_STORAGE}"
             yield Problem("lag", f"{self._location} lacks the writes of the last {lag_s:.0f} s", remedy)
+
         if view is None or lag_s is None or not self._stream.is_confirmed:
             if not failing:
                 yield self._unconfirmed(view)
@@ -158,15 +168,18 @@ class Report:
         elif corruption := self._monitor.corruption(view):
             remedy = COLD_REMEDY if view.findings.is_base_cold else _AUTOMATIC
             yield Problem("restore", f"the latest state cannot be restored: {corruption}", remedy)
+
         if (conflict := self._monitor.conflict) is not None:
             yield conflict
+
         every_s = self._node.config.backup.backup_every
         if 0 < 2 * every_s <= (age_s := self._schedule.backup_age_s(view)):
             cause = f"no backup has been verified for {age_s:,.0f} s, and backup_every is {every_s:g} s"
             yield Problem("backup-age", cause, "neumann-admin backup && neumann-admin backup-verify")
 
     def _unconfirmed(self, view: View | None) -> Problem:
-        """A request to a hung mount never fails, so only the elapsed time reveals it."""
+        """Return the problem of a leader that has not confirmed its log, although no step is failing."""
+        # A request to a hung mount never fails, so only the elapsed time reveals it.
         waited_s = (self._replica.env.clock.monotonic_ns() - self._started_ns) / 1e9
         if view is None and waited_s > _STARTING_S_MAX:
             return Problem("probe", f"{self._location} is slow, or does not respond", _CHECK_STORAGE)
@@ -181,6 +194,7 @@ class Report:
 
 
 def _damage(losses: Losses) -> DamageStatus | None:
+    """Summarize the corrupt backups and the periods lost with them, or return None if there are none."""
     if not losses.backups:
         return None
     spans = [span for backup, span in losses.spans.items() if backup in losses.backups]

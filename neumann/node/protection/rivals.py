@@ -1,15 +1,20 @@
-"""Finds out whether a restore of `latest` means the leader's timeline.
+"""Checks whether a restore of `latest` resolves to the leader's timeline.
 
-A *look* lists wal/, without the bulk of the log. It vouches for what was uploaded before it began: a restore
-that it does not see yet either has those writes, or conflicts with them (archive/timelines.py). The verdict
-comes from the code that restores use, and is kept while the files of the other timelines stay the same.
+It may not if the repository was also restored elsewhere. A timeline that conflicts with the leader's is a
+*rival*, and one check for rivals is a *look*. A look has two stages:
+    1. List wal/, but skip the *old log*: the bulk of each timeline's log, before its known end.
+    2. Resolve `latest` with the code that restores use. The result, a `Standing`, is kept while the files of
+        the other timelines stay the same.
 
-Names sort by timeline, and a restore always creates a higher one. So a look for `wait_protected` begins at
-the end of the cluster's first timeline, which saves a request. Only files of another cluster can come before
-that, and the *full* look of each probe finds those.
+A look vouches for what was uploaded before it began: a restore that it does not see yet either has those
+writes, or conflicts with them (backup/archive/timelines.py).
 
 The instance of any earlier timeline may still write, so each look lists the end of every log. A listing
 cannot jump, so each long log in between costs a request. Those requests run concurrently.
+
+Names sort by timeline, and a restore always creates a higher one. So a look for `wait_protected` begins at
+the end of the cluster's first timeline, which saves a request. Only files of another cluster can come before
+that, and the *full* look after each periodic probe (monitor.py) finds those.
 """
 
 from __future__ import annotations
@@ -50,9 +55,10 @@ _CONFLICT_AGAIN_S = 60.0
 class _Others(NamedTuple):
     """What listings show of other timelines.
 
-    markers    their history files, and the markers of retired timelines
-    log_ends   the last segment of each of them, and the parts after it
-    backups    backups with an index above this timeline's
+    Attributes:
+        markers: Their history files, and the marker files of retired timelines.
+        log_ends: The last segment of each timeline, and the parts after it.
+        backups: The backups with an index above this timeline's.
     """
 
     markers: Mapping[str, Entry]
@@ -67,8 +73,16 @@ _NO_OTHERS = _Others({}, {}, ())
 
 
 class Rivals:
-    """`standing` is the result of the last look, which vouches for the log through `index`. It is None before
-    the first one. The probe sets `higher_backups`."""
+    """Runs the looks of one leader, one at a time.
+
+    Call it from the node's event loop. The methods that block run in I/O threads. In all methods, `pushed` is
+    the index through which the archiver had uploaded this timeline's segments when the look began.
+
+    Attributes:
+        standing: The result of the last successful look, or None before the first.
+        index: That look vouches for the log through this index.
+        higher_backups: The backups with an index above this timeline's. The monitor sets them.
+    """
 
     def __init__(
         self,
@@ -81,17 +95,21 @@ class Rivals:
         self.standing: Standing | None = None
         self.index = 0
         self.higher_backups: tuple[str, ...] = ()
+
         self._replica = replica
         self._history = replica.manifest.history
         self._repository = repository
         self._stream = stream
         self._calls = calls
         self._failures = failures
+
+        # What earlier looks have learned.
         self._others = _NO_OTHERS
         self._long_logs: set[Timeline] = set()
         """The timelines in whose old log a page has ended."""
         self._parallel_reads = 1
         self._decided_ns = 0
+
         self._lock = asyncio.Lock()
         self._wanted = asyncio.Event()
         self._wanted_index = 0
@@ -101,8 +119,10 @@ class Rivals:
 
     @property
     def lasting_conflict(self) -> Problem | None:
-        """Why `latest` lacks this timeline's writes, if the last look found a cause that only an operator can
-        end: a rival, or the retirement of this timeline."""
+        """Why `latest` lacks this timeline's writes, if only an operator can end the cause.
+
+        That is so if the last look found a rival, or found this timeline retired.
+        """
         if self.standing is None or self.standing.has_writes:
             return None
         is_retired = names.retired_name(self._history.timeline) in self._others.markers
@@ -114,7 +134,7 @@ class Rivals:
         self._wanted.set()
 
     def request_look(self) -> Callable[[], bool]:
-        """Have `run` begin a new look. The result tells whether that or a later one has succeeded."""
+        """Have `run` begin a new look. Return a test of whether that or a later one has succeeded."""
         number = self._wanted_look = self._started + 1
         self._wanted.set()
         return lambda: self._succeeded >= number
@@ -138,11 +158,14 @@ class Rivals:
                 await self._wanted.wait()
 
     async def look(self, *, is_full: bool = True) -> None:
-        """Wait for a look that begins after this call. Concurrent callers share it. If it fails, the step
-        "timelines" has the error."""
+        """Wait for a look that begins after this call. Concurrent callers share it.
+
+        If the look fails, its error is not raised, but recorded as a failure of the step "timelines".
+        """
         earlier = self._started
         if is_full:
             self._wanted_full_look = earlier + 1
+
         async with self._lock:
             if self._finished > earlier:
                 return
@@ -159,6 +182,7 @@ class Rivals:
             self._finished = self._started
 
     async def _look(self) -> None:
+        """List the repository, and update `standing` and `index`."""
         index = self._stream.index
         pushed = self._replica.archiving.archiver.pushed_through
         starts = self._starts_of_ranges(pushed)
@@ -172,6 +196,7 @@ class Rivals:
             if seal.index >= wal.base.index and wal.end_at(seal.index) != seal:
                 self._stream.detach()
                 raise await second_writer.record(self._replica, self._calls, backend, seal.index)
+
         if others == _NO_OTHERS:
             self.standing = Standing()
         elif not self._is_decided(others, index):
@@ -181,7 +206,10 @@ class Rivals:
         self.index = index
 
     def _starts_of_ranges(self, pushed: int) -> list[str]:
-        """Divide a look at the ends of the long logs of other timelines, where it needs a new page anyway."""
+        """Divide a look into ranges of names, and return the name after which each begins.
+
+        It is divided at the ends of the long logs of other timelines, where it needs a new page anyway.
+        """
         first = self._start_of_look(pushed)
         ends = (self._end_of_old_log(one, pushed) for one in self._others.log_ends if one in self._long_logs)
         return [first, *sorted(end for end in ends if end > first)]
@@ -203,13 +231,14 @@ class Rivals:
         return listed
 
     def _start_of_look(self, pushed: int) -> str:
+        """Return the name after which the look begins, or "" to list from the start."""
         if self._succeeded < self._wanted_full_look:
             return ""
         after = self._end_of_old_log(self._history.records[0].timeline, pushed)
         return after if all(name > after for name in self._others.file_names()) else ""
 
     def _end_of_old_log(self, timeline: Timeline, pushed: int) -> str:
-        """The name up to which a look may skip the log of a timeline; "" if its end is unknown."""
+        """Return the name up to which a look may skip a timeline's log, or "" if its end is unknown."""
         others = self._others
         if timeline == self._history.timeline:
             return after_index(timeline, pushed)
@@ -220,13 +249,16 @@ class Rivals:
         return ""
 
     def _is_decided(self, others: _Others, index: int) -> bool:
+        """Return whether `standing` can be kept, given these files and uploads through `index`."""
         standing = self.standing
         if standing is None:
             return False
         if standing.problem is None:
             return others == self._others
         if standing.has_writes:
+            # A successor has all writes of this timeline only until this timeline writes again.
             return others == self._others and index == self.index
+
         # A rival that keeps writing changes nothing about a conflict, and each decision reads its log.
         age_s = (self._replica.env.clock.elapsed_ns() - self._decided_ns) / 1e9
         is_same = others.markers == self._others.markers and others.backups == self._others.backups
@@ -235,7 +267,7 @@ class Rivals:
         )
 
     def _decide(self) -> Standing:
-        """Blocks. Rivals are on the disk before anybody is told of them."""
+        """Resolve `latest`, and record any rivals on the disk before they can be reported. This blocks."""
         standing = standing_of(self._repository(), self._history.timeline)
         if standing.rivals:
             seen_rivals.record(self._replica.env.disk, self._replica.paths, standing.rivals)
@@ -244,13 +276,18 @@ class Rivals:
     def _read(
         self, earlier: dict[str, Entry], after: str, pushed: int
     ) -> tuple[Backend, _Others, list[LogPoint]]:
-        """List the last range, and evaluate it with the `earlier` ones. Blocks. Also returns the ends of this
-        timeline's segments after the index `pushed`."""
+        """List the last range, and classify its files together with the `earlier` ones. This blocks.
+
+        Returns the backend, the files of other timelines, and the ends of this timeline's segments after
+        `pushed`.
+        """
         backend = self._stream.backend()
         own = self._history.timeline
         markers: dict[str, Entry] = {}
         log_ends: dict[Timeline, dict[str, Entry]] = {}
         seals: list[LogPoint] = []
+
+        # The names are in order, so each segment replaces the end that its timeline had so far.
         for name, entry in sorted((earlier | self._list(backend, after, pushed)).items()):
             if (segment := names.parse_segment(name)) is not None:
                 timeline, first_index = segment
@@ -265,6 +302,7 @@ class Rivals:
             elif (retired := names.parse_retired(name)) is not None:
                 markers[name] = entry
                 log_ends.pop(retired, None)
+
         log_ends.pop(own, None)
         if markers.pop(names.history_name(own), None) is None:
             self._stream.detach()  # attaching finds out what is left, and uploads the rest again
@@ -272,19 +310,25 @@ class Rivals:
         return backend, _Others(markers, log_ends, self.higher_backups), seals
 
     def _list(self, backend: Backend, after: str, pushed: int, through: str = _LAST_NAME) -> dict[str, Entry]:
-        """List this range of names in wal/. A page that ends in old log skips the rest of that log."""
+        """List a range of names in wal/. A page that ends in old log skips the rest of that log.
+
+        This blocks, and adds the timelines whose log it skips to `_long_logs`.
+        """
         own_end = self._end_of_old_log(self._history.timeline, pushed)
         known = [name for name in self._others.file_names() if name <= through]
         short_page = self._short_page(after, through)
         listed: dict[str, Entry] = {}
         is_in_unknown_files = False
         while after < through:
+            # Where a page may run into old log, request little more than the names that are expected.
             expected = sum(name > after for name in known) if after or through != _LAST_NAME else 0
             limit = PAGE if after >= own_end or is_in_unknown_files else min(PAGE, expected + short_page)
             page = backend.list(names.WAL, after=after, limit=limit)
             listed |= {name: entry for name, entry in page.items() if name <= through}
             if len(page) < limit:
                 break
+
+            # The page was full. Its last name decides where the next one begins, and how large it is.
             after = max(page)
             if (last := parse_name(after)) is not None:
                 end = self._end_of_old_log(last.timeline, pushed)
@@ -297,8 +341,10 @@ class Rivals:
         return listed
 
     def _short_page(self, after: str, through: str) -> int:
-        """How many names of old log a page in this range may take. A larger page saves requests only if it
-        can pass short logs."""
+        """Return how many names of old log a page in this range may take.
+
+        A larger page saves requests only if it can get past short logs.
+        """
         logs = {one for one, end in self._others.log_ends.items() if after < min(end) <= through}
         if self._others.log_ends and all(one in self._long_logs for one in logs):
             return _NAMES_PER_ANCESTOR

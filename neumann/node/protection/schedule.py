@@ -1,6 +1,15 @@
-"""Decides what a leader does next in its repository, and does it: repair, back up, verify, expire, list.
+"""Decides what a leader does next in its repository, and does it.
 
-All decisions rest on the last probe, so a new leader needs nothing from the old one.
+It runs one *step* at a time:
+    repair: Upload missing or corrupt segments again.
+    backup: Take a snapshot, and copy it to the repository.
+    verify: Read a backup, and record the result as a *check*. This follows each backup.
+    expire: Apply the retention policy. This follows the verification.
+    list: Store the listing of a large repository, for the web console.
+
+All decisions rest on the `View` from the last probe of the repository (monitor.py), so a new leader needs
+nothing from the old one. The view's *base* is the state that a restore would start from, normally the newest
+complete backup. It is *cold* if it has files in cold storage.
 """
 
 from __future__ import annotations
@@ -55,11 +64,12 @@ class Verified(NamedTuple):
 
 
 class Schedule:
-    """The work of one leader.
+    """Runs the steps of one leader. Its state belongs to the node's event loop.
 
-    steps           what remains to do after a backup: (step, backup id)
-    verified        its last verified backup
-    failed_backup   its last attempt to take a backup, if that failed
+    Attributes:
+        steps: What remains to do after a backup, as (step, backup id).
+        verified: The last backup that this leader took and verified.
+        failed_backup: Its last attempt to take a backup, if that failed.
     """
 
     def __init__(
@@ -75,6 +85,7 @@ class Schedule:
         self.steps: list[tuple[str, str]] = []
         self.verified: Verified | None = None
         self.failed_backup: StepResult | None = None
+
         self._node = node
         self._replica = replica
         self._history = replica.manifest.history
@@ -85,16 +96,18 @@ class Schedule:
         self._monitor = monitor
         self._failures = failures
         self._limits = limits
+
         self._is_requested = False
         self._last_step = ""
         self._has_expired = False
         self._backup_started_s = 0.0
         self._reuploaded: set[str] = set()
+        """The segments whose repair was attempted since the schedule was last idle."""
         self._has_listed = self._is_listing_due = False
 
     @property
     def is_in_first_round(self) -> bool:
-        """Whether it has begun its work, and has not yet got as far as an expiry."""
+        """Whether the schedule has begun a step, but has not yet finished an expiry."""
         return bool(self._last_step) and not self._has_expired
 
     def request_backup(self) -> None:
@@ -112,6 +125,7 @@ class Schedule:
             if view is None or self._is_blocked(view):
                 continue
             self._publish(view)
+
             if (work := self._next_work(view)) is None:
                 attempts = 0
                 continue
@@ -120,6 +134,7 @@ class Schedule:
             self._is_requested &= step != "backup"
             if step == "backup" and view.findings.is_base_cold:
                 _log.warning("%s: %s", self._monitor.corruption(view), COLD_REMEDY)
+
             try:
                 await run()
                 self._failures.clear(step)
@@ -129,10 +144,13 @@ class Schedule:
                 self._failures.add(step, error)
                 if step == "backup":
                     self.failed_backup = StepResult("", self._clock.wall_ns(), str(error))
+
+            # Probe the effect of the step. The steps that follow a backup normally need no backoff.
             await self._monitor.refresh()
             is_cold = self._monitor.view is not None and self._monitor.view.findings.is_base_cold
             if self.steps and step not in self._failures.steps and not is_cold:
                 continue
+
             # A repair that never helps must not fill the repository with backups.
             attempts = attempts + 1 if step in self._failures.steps or self._monitor.known_corruption() else 0
             if attempts > 1:
@@ -144,57 +162,73 @@ class Schedule:
             await self._limits.update()
 
     async def _pause(self, attempts: int) -> None:
+        """Back off after futile attempts, but only until a backup is requested or an outage ends."""
         pause_s = (
             min(2.0 ** (attempts - 2), _QUICK_PAUSE_S_MAX) if attempts < _QUICK_ATTEMPTS else _SLOW_PAUSE_S
         )
         until_s, failures = self._monitor.now_s + pause_s, self._failures
         recoveries = failures.recoveries  # the end of an outage is the best time for another attempt
+
         while self._monitor.now_s < until_s and not self._is_requested and failures.recoveries == recoveries:
             await asyncio.sleep(_SCHEDULE_S)
 
     def _is_blocked(self, view: View) -> bool:
-        """Whether nothing may be written now."""
+        """Return whether nothing may be written to the repository now."""
         is_foreign = view.fault is not None and view.fault.step == "second-writer"
         is_unreadable = not self._stream.is_attached or "probe" in self._failures.steps
         return is_foreign or is_unreadable or not self._replica.leads or self._replica.state.ended is not None
 
     def _next_work(self, view: View) -> tuple[str, Callable[[], Coroutine[Any, Any, None]]] | None:
+        """Return the most urgent step and the function that runs it, or None if nothing is due.
+
+        This may also queue an expiry. If nothing is due, it clears the failures that no longer matter.
+        """
         base = view.findings.base
+
+        # Verify a base whose files have changed, or that was just taken.
         if base is not None and base.is_changed:
             return "verify", lambda: self._verify(base.backup)
         if self.steps and base is not None and not base.cold and self.steps[0] == ("verify", base.backup):
             return "verify", lambda: self._verify(base.backup)
+
+        # Prefer filling a hole in the log to taking a backup.
         if segments := self._segments_to_repair(view):
             return "repair", lambda: self._upload_again(segments)
         is_needed = self._monitor.corruption(view) or self._is_requested
+
+        # If the last backup was never verified, doing that may save a new one.
         if not is_needed and base is not None and self.is_backup_due(view) and self._lacks_only_a_check(view):
             self.steps = [("expire", base.backup)]
             return "verify", lambda: self._verify(base.backup)
+
         # Backups may be due all the time, and expiry may fail all the time. Neither must starve the other.
         is_expiry_next = self.steps and self._last_step != "expire"
-        # The log alone protects a new store, so its first backup leaves the link to the stream.
-        # One that has failed stays due, or its failure would be cleared below.
+        # The log alone protects a new store, so its first backup leaves the bandwidth to the log's upload.
+        # A backup that has failed stays due, or its failure would be cleared below.
         may_wait = self._stream.has_backlog and "backup" not in self._failures.steps
         is_due = self.is_overdue(view) if may_wait else self.is_backup_due(view)
         if is_needed or (is_due and not is_expiry_next):
             return "backup", self._back_up
         if self.steps:
             return "expire", self._expire
+
         # A probe that found no cache is the first in an old repository, which has no stored listing either.
         if self._is_listing_due or (
             view.findings.read_files > helper_jobs.LARGE_FILES and not self._has_listed
         ):
             return "list", self._list
+
         for step in ("backup", "verify", "repair"):  # nothing needs them any more
             self._failures.clear(step)
         self._reuploaded.clear()
         return None
 
     def _segments_to_repair(self, view: View) -> list[SegmentInfo]:
-        """The missing and corrupt segments, if this node still has them all and has not tried in vain."""
+        """Return the missing and corrupt segments, if this node has them all and has not tried in vain."""
         wal, findings = self._replica.wal, view.findings
         if not view.hole or findings.base is None or view.hole <= wal.base.index:
             return []
+
         missing = [
             segment
             for segment in wal.segments(view.hole)
@@ -209,8 +243,10 @@ class Schedule:
             await self._stream.upload_segment(segment.path, segment.name)
             _log.warning("uploaded %s again: it was missing or corrupt in %s", segment.name, self._location)
 
+    # --- when a backup is due ----------------------------------------------------------------------
+
     def is_backup_due(self, view: View) -> bool:
-        """Whether the next backup should start, or its check has not ended."""
+        """Return whether the next backup should start. It stays due until its verification has ended."""
         config = self._node.config.backup
         if not config.backup_every:
             return False
@@ -226,7 +262,10 @@ class Schedule:
         return Replay(view.end - view.findings.start, view.findings.log_bytes, self._replica.store.disk_bytes)
 
     def is_overdue(self, view: View) -> bool:
-        """Whether a backup or its check cannot be put off. A new store with little log needs neither."""
+        """Return whether a backup or its check cannot be put off.
+
+        A new store with little log needs neither.
+        """
         config, findings = self._node.config.backup, view.findings
         return self.is_backup_due(view) and (
             bool(findings.base and findings.base.backup)
@@ -235,8 +274,11 @@ class Schedule:
         )
 
     def _lacks_only_a_check(self, view: View) -> bool:
-        """Whether the newest backup is unverified, as after a restart in between. An old one gets one
-        attempt, or runs that only have time for a backup would never verify any."""
+        """Return whether to verify the newest backup, which has no check, instead of taking another.
+
+        A restart between the two steps leaves such a backup. Even an old one gets one attempt, or application
+        runs that only have time for a backup would never verify any.
+        """
         base = view.findings.base
         if base is None or not base.backup or view.findings.last_check(base.backup) is not None:
             return False
@@ -244,8 +286,11 @@ class Schedule:
         return not self._last_step or 0 <= age_s < self._node.config.backup.backup_every
 
     def _verified_ages_s(self, view: View) -> list[float]:
-        """The age of the newest verified backup, by each clock that can tell. After a clock was wrong, the
-        backup's own time may never look right."""
+        """Return the age of the newest verified backup, by each clock that can tell.
+
+        After a wall clock was wrong, the backup's own time may never look right. So the elapsed clock counts
+        too, if this leader took the backup.
+        """
         if (verified := self._newest_verified(view)) is None:
             return []
         ages = [(self._clock.wall_ns() - verified.time_ns) / 1e9]
@@ -254,16 +299,18 @@ class Schedule:
         return [age for age in ages if age >= 0]
 
     def backup_age_s(self, view: View) -> float:
-        """The age of the newest verified backup, or of the timeline if there is none."""
+        """Return the age of the newest verified backup, or of the timeline if there is none."""
         if self._newest_verified(view) is None:
             return (self._clock.wall_ns() - self._history.records[-1].time_ns) / 1e9
         return min(self._verified_ages_s(view), default=0.0)
 
     def _newest_verified(self, view: View) -> StepResult | None:
-        """With the time of the backup, not of its check."""
+        """Return the newest verified backup, with the time of the backup and not of its check."""
         findings = view.findings
         if (base := findings.base) is not None and findings.verdict(base.backup).is_verified:
             return StepResult(base.backup, base.time_ns)
+
+        # Fall back to the backups before the base.
         base_index = base.point.index if base is not None else 0
         good = [
             check
@@ -274,11 +321,15 @@ class Schedule:
         newest = next((check for check in good if findings.verdict(check.backup).is_verified), None)
         return StepResult(newest.backup, newest.time_ns) if newest is not None else None
 
+    # --- backup, verification, expiry and listing --------------------------------------------------
+
     async def _back_up(self) -> None:
-        """The snapshot is a periodic one, because a requested one would hold its disk space for a day."""
+        """Take a snapshot, and upload it as a backup."""
         await self._limits.before_backup()
         replica, self._backup_started_s = self._replica, self._monitor.now_s
         leader_operations.check_leads(replica)
+
+        # The snapshot is a periodic one, because a requested one would hold its disk space for a day.
         term = replica.raft.term
         index = replica.duties.propose_marker(snapshot=True, publish=Publish.PERIODIC)
         snapshot = names.snapshot_name(index, term)
@@ -288,9 +339,11 @@ class Schedule:
         replica.snapshots.record_requested(index)
 
     async def _upload_snapshot(self, snapshot: str) -> None:
+        """Count the snapshot's rows, have a helper copy it, and queue its verification and an expiry."""
         node = self._node
         while (counted := await node.counts.poll(snapshot))["rows"] is None:
             pass  # each call waits for some seconds
+
         info = cluster_info(self._replica, counted["rows"])
         directory = f"{node.paths.snapshots}/{snapshot}"
         count = cast(CountedSnapshot, counted)  # Once it has `rows`, no field is None.
@@ -301,6 +354,7 @@ class Schedule:
             "info": info,
         }
         taken = await helper_jobs.submit(self._node.env, helper_jobs.TAKE_BACKUP, request)
+
         rows = row_count(taken["rows"])
         _log.info("backup: %s, %s, %d bytes copied", taken["id"], rows, taken["moved_bytes"])
         if repaired := taken.get("repaired"):
@@ -310,8 +364,10 @@ class Schedule:
         self.failed_backup, self.steps = None, [("verify", taken["id"]), ("expire", taken["id"])]
 
     async def _verify(self, backup: str) -> None:
+        """Verify a backup in a helper process. Raises Corrupt if that finds problems."""
         request: VerifyBackupRequest = {**self._repository_request(), "backup": backup}
         problems = (await helper_jobs.submit(self._node.env, helper_jobs.VERIFY_BACKUP, request))["problems"]
+
         if is_own := ("verify", backup) in self.steps:
             self.steps.remove(("verify", backup))
         if problems:
@@ -329,6 +385,7 @@ class Schedule:
         self.steps.clear()
         self._has_expired = True
         self._is_listing_due = self._replica.archiving.archiver.status.files_total > helper_jobs.LARGE_FILES
+
         if expiry["held"]:
             _log.warning("expire: suspended: %s", expiry["held"])
         elif expiry["confirmed"]:

@@ -1,6 +1,7 @@
-"""What a leader does when the repository has log of its timeline that is not its own.
+"""Records and reports a *second writer*: the repository has log of this timeline that is not the leader's.
 
-Either its disks were rolled back to an image, or a copy of them runs elsewhere. Only an operator knows which.
+Either the cluster's disks were rolled back to an image, or a copy of them runs elsewhere. Only an operator
+knows which.
 """
 
 from __future__ import annotations
@@ -24,8 +25,10 @@ _PATIENCE_S = 20.0
 async def record(replica: Replica, calls: Calls, backend: Backend, index: int) -> WrongHistory:
     """Note the second writer on the disk, and only then return the error that reports it.
 
-    A copy continues the whole log of an idle store, which would look like an old image at its next start.
-    One of several voters notes nothing: no start replaces it, and the other writer may be its successor."""
+    A copy of an idle store continues its whole log, so without the note, the store would look like an old
+    image at its next start. A node that is one of several voters notes nothing: no start replaces its state,
+    and the other writer may be its successor.
+    """
     paths = replica.paths
     if replica.raft.is_sole_voter:
         try:
@@ -37,6 +40,7 @@ async def record(replica: Replica, calls: Calls, backend: Backend, index: int) -
                 paths.rivals,
                 error.message,
             )
+
     options = repository_options(backend.location, replica.config.backup.encryption_key_file)
     return writer.second_writer(
         backend, replica.identity.timeline, index, [*options, "--data-dir", paths.root]

@@ -22,7 +22,7 @@ _WRITING = Mutex()
 
 
 def read(disk: Disk, paths: Paths) -> set[str]:
-    """The recorded rivals, as text. Raises Corrupt or OSError if the record can't be read."""
+    """Return the recorded rivals, as text. Raises Corrupt or OSError if the record can't be read."""
     try:
         return set(decode_note(read_file(disk, paths.rivals), paths.rivals))
     except FileNotFoundError:

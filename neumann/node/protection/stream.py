@@ -1,13 +1,18 @@
 """Uploads the leader's own log: committed frames as parts, and each sealed segment as a whole.
 
-The stream first *attaches*: it finds the end of the log in the repository and checks that this is a point in
-its own log. A point includes a checksum of all entries up to it, so that proves the repository's log to be a
-prefix. Then it appends to the part there, or creates the next one. Both fail if another writer came first,
-and after any failure the stream attaches again. So an old leader does no harm, and a copy of the cluster is
-refused.
+A *part* is a file with frames of a segment that has not been uploaded yet. The stream works in three stages:
+    1. It *attaches*: it finds the end of the log in the repository, and checks that this is a point in its
+        own log. A point includes a checksum of all entries up to it, so the repository's log is then a prefix
+        of its own.
+    2. It appends new frames to the last part, or creates the next one. Both fail if another writer came
+        first, and after any failure the stream attaches again. So an old leader does no harm, and a copy of
+        the cluster is refused.
+    3. When a segment is sealed, the replica's archiver passes it to `upload_segment`. `clean` then deletes
+        the parts that it replaces.
 
 A new leader reads only the last part. It cannot know whether earlier ones are intact, so it seals the open
-segment, whose upload makes all of them unnecessary. A part that is lost later is repaired in the same way.
+segment, whose upload makes all of them unnecessary. A part that is lost later is repaired in the same way,
+once the *probe*, the periodic check of the repository (monitor.py), has noticed it.
 """
 
 from __future__ import annotations
@@ -41,6 +46,7 @@ _SEGMENT_PATIENCE_S = 10.0
 _LAGGING_S = 1.0
 _BACKLOG_BYTES = 256 * 1024
 _BYTES_MAX, _FRAMES_MAX = 4 * 1024 * 1024, 8192
+"""The limits of one write to a part."""
 _PARTS_MAX = 900
 """More parts would not fit in one page of a listing, so the segment is sealed."""
 _FINISH_ATTEMPTS = 3
@@ -51,9 +57,10 @@ _CLEAN_MAX = 1000
 class Mark(NamedTuple):
     """What the stream had written when a probe began.
 
-    parts      the size of each part of the open segment, as a listing must show it
-    uploaded   segments that no probe has seen yet, and that this one need not read
-    writes     how many writes of parts had ended
+    Attributes:
+        parts: The size of each part of the open segment, as a listing must show it.
+        uploaded: The segments that no probe has seen yet, and that this one need not read.
+        writes: How many writes of parts had ended.
     """
 
     parts: Mapping[str, int]
@@ -62,12 +69,18 @@ class Mark(NamedTuple):
 
 
 class Stream:
-    """The upload of one leader, and how far it has come.
+    """Uploads the log of one leader, and tracks how far it has come.
 
-    index, time_ns   the last entry in the repository, and its log time (0 while that is unknown)
-    lost_through     a part is known to be missing or changed until the sealed segments reach this index
-    segment_error    why the last upload of a sealed segment failed; None if it succeeded
-    backend          returns the open repository, and blocks the first time
+    The state belongs to the node's event loop. Only `detach` and `_record_use` change it from I/O threads.
+
+    Attributes:
+        index: The last entry in the repository.
+        time_ns: The log time of that entry, or 0 while it is unknown.
+        uploaded_ns: When the last upload succeeded, on the wall clock.
+        lost_through: A part is known to be missing or changed until the sealed segments reach this index.
+        segment_error: Why the last upload of a sealed segment failed, or None if it succeeded.
+        is_hurried: Set by callers to upload without waiting for `upload_interval`.
+        backend: Returns the open repository, and blocks the first time.
     """
 
     def __init__(
@@ -105,8 +118,10 @@ class Stream:
 
     @property
     def lag_s(self) -> float | None:
-        """At most how long ago the oldest entry was committed that the repository lacks. None until the
-        stream has caught up once."""
+        """An upper bound on the time since the commit of the oldest entry that the repository lacks.
+
+        It is None until the stream has caught up once.
+        """
         if self._covered_ns is None:
             return None
         if self.index >= self._replica.raft.commit_index:
@@ -128,7 +143,7 @@ class Stream:
 
     @property
     def is_attached(self) -> bool:
-        """Whether it knows where the repository's log ends."""
+        """Whether the stream knows where the repository's log ends."""
         return self._is_attached
 
     @property
@@ -137,15 +152,17 @@ class Stream:
         return bool(self._garbage)
 
     def detach(self) -> None:
-        """The repository's log may have changed: attach again before the next write."""
+        """Make the stream attach again before its next write, as the repository's log may have changed."""
         self._is_attached = False
 
+    # --- the results of probes ---------------------------------------------------------------------
+
     def mark(self) -> Mark:
-        """Call this before a probe, and pass the result to `forget_uploads` and `reconcile` afterwards."""
+        """Capture the state before a probe, for `forget_uploads` and `reconcile` after it."""
         return Mark(dict(self._parts), dict(self._uploaded), self._writes)
 
     def forget_uploads(self, before: Mark) -> None:
-        """The probe has these segments in its cache now."""
+        """Forget the uploaded segments that the probe now has in its cache."""
         self._uploaded = {
             name: one for name, one in self._uploaded.items() if before.uploaded.get(name) is not one
         }
@@ -154,6 +171,8 @@ class Stream:
         """Compare the parts that a probe has found with what the stream had written `before` it."""
         end = findings.end
         self._garbage |= {name for name in findings.parts if first_index_of(name) <= end}
+
+        # Only the parts after the last sealed segment matter. They may have grown during the probe.
         sealed = max(end, self._replica.archiving.archiver.pushed_through)
         expected = {name: size for name, size in before.parts.items() if first_index_of(name) > sealed}
         listed = {name: one.size for name, one in findings.parts.items() if first_index_of(name) > sealed}
@@ -167,16 +186,18 @@ class Stream:
             self.detach()  # another writer: attaching tells whether it has the same log
 
     def _distrust_parts(self) -> None:
-        """A part may be missing: replace all of them by a sealed segment."""
+        """Have a sealed segment replace all parts, because one of them may be missing."""
         self._unconfirmed_index = max(self._unconfirmed_index, self.index)
 
     def note_failure(self, error: NeumannError) -> None:
-        """Attach again. Corrupt may mean that the data key was replaced: recent uploads are then listed as
-        before, but cannot be read."""
+        """Detach after a failed upload or probe, and distrust the recent uploads if it found corruption."""
         self.detach()
         if isinstance(error, Corrupt):
+            # The data key may have been replaced. Recent uploads are then listed as before, but unreadable.
             self._unconfirmed_index = max(self._unconfirmed_index, self._replica.raft.commit_index)
             self._uploaded.clear()
+
+    # --- uploading parts ---------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Upload until cancelled."""
@@ -201,6 +222,7 @@ class Stream:
                 else:
                     await asyncio.sleep(_RETRY_S)
                 continue
+
             self._failures.clear("upload")
             self._seal_if_needed()
             if not has_more:
@@ -221,7 +243,10 @@ class Stream:
         return self.refusal if has_ended else None
 
     async def _pause(self, written_ns: int | None) -> None:
-        """Wait for more frames. The interval between uploads limits the number of requests."""
+        """Wait for more frames, and for the upload interval if a write began at `written_ns`.
+
+        The interval limits the number of requests.
+        """
         await asyncio.sleep(_STEP_S)
         while written_ns is not None and not self.is_hurried:
             interval_s = self._replica.config.backup.upload_interval or self._interval_s
@@ -235,6 +260,7 @@ class Stream:
             raise self.refusal
         if self._is_writing:
             self.detach()
+
         failures = 0
         while self.index < through:
             try:
@@ -250,21 +276,25 @@ class Stream:
                     raise
 
     async def _step(self, commit_index: int, *, is_final: bool = False) -> bool:
-        """Upload one run of frames. True if it was not all."""
+        """Attach if necessary, and upload one batch of frames. Return whether more are ready."""
         replica = self._replica
         if self.index >= self._goal_index or not self._goal_ns:
             self._goal_index = commit_index
             self._goal_ns = self._clock.elapsed_ns()
+
         was_attached = self._is_attached
         if not was_attached:
             await self._notice_remount()
             may_have_successor = is_final and not replica.raft.is_sole_voter
             await self._attach(commit_index if may_have_successor else None)
         self._skip_archived()
-        reached = min(commit_index, replica.wal.synced.point.index)  # R6, R16
+
+        # Upload only what is both committed and durable on this node (rules R6 and R16).
+        reached = min(commit_index, replica.wal.synced.point.index)
         self._wrote_last = replica.wal.base.index <= self.index < reached
         if self._wrote_last:
             await self._write(reached)
+
         if self.index >= self._goal_index:
             self._covered_ns = self._goal_ns
         if self._wrote_last or not was_attached:
@@ -272,8 +302,11 @@ class Stream:
         return self._wrote_last and self.index < reached
 
     async def _notice_remount(self) -> None:
-        """Withdraw the report of a missing volume once it is back. On a slow link, attaching and the next
-        upload can take minutes, in which the status must not advise `backup --init`."""
+        """Withdraw the report of a missing volume once it is back.
+
+        On a slow link, attaching and the next upload can take minutes, in which the status must not advise
+        `backup --init`.
+        """
         error = self._failures.error("upload")
         if error is not None and MISSING_HISTORY in error.detail:
             await self._calls.run(lambda: writer.ensure_history(self.backend(), self._history), _PATIENCE_S)
@@ -281,7 +314,11 @@ class Stream:
             self._failures.clear("upload")
 
     async def _attach(self, enough: int | None) -> None:
-        """Continue at the end of the repository's log. A stopping node is done if that reaches `enough`."""
+        """Continue at the end of the repository's log, or raise WrongHistory if it is another writer's.
+
+        A stopping node passes `enough`. If the log reaches that index, the node is done and compares nothing,
+        because its successor may have continued the log.
+        """
         replica, archived = self._replica, self._replica.state.archiving.through
 
         def find() -> tuple[Backend, log_files.LogEnd]:
@@ -296,6 +333,7 @@ class Stream:
         is_comparable = index >= replica.wal.base.index and (enough is None or index < enough)
         if end.last and is_comparable and replica.wal.end_at(index) != end.last.end:
             raise await second_writer.record(replica, self._calls, backend, index)
+
         # The open part has just been read, and a failed append may have taken effect there.
         is_unchanged = all(end.parts.get(n) == size or n == end.open_part for n, size in self._parts.items())
         is_intact = self._covered_ns is not None and index >= self.index and is_unchanged
@@ -307,11 +345,16 @@ class Stream:
         self._is_attached, self._has_written = True, False
         if end.parts and not is_intact:
             self._distrust_parts()
-        if archived <= self._history.base.index:  # only then does the log say that the history file exists
+        if archived <= self._history.base.index:
+            # The Raft log says that the history file exists only once a first segment is archived.
             self._unconfirmed_index = max(self._unconfirmed_index, archived + 1)
 
     def _record_use(self, backend: Backend) -> None:
-        """Blocks. Log counts as uploaded only after this, or its loss would look like an unused claim."""
+        """Record once that the repository holds log (backup/archive/claim.py). This blocks.
+
+        Log counts as uploaded only after this. Otherwise, a repository that lost it would look claimed but
+        unused.
+        """
         if not self._is_use_recorded:
             claim.record_use(backend, self._history)
             self._is_use_recorded = True
@@ -323,6 +366,7 @@ class Stream:
             if first_index - 1 <= self.index < seal.last_index:
                 self.index, self.time_ns = seal.last_index, seal.time_ns
         self._segments.clear()
+
         archived = self._replica.state.archiving.through
         if archived > self.index:
             self.index, self.time_ns = archived, self._replica.applier.lag.archived_time_ns
@@ -334,6 +378,7 @@ class Stream:
             }
 
     async def _write(self, reached: int) -> None:
+        """Write the next frames to a part: at most through `reached`, and within one segment."""
         replica, history = self._replica, self._history
         after = replica.wal.end_at(self.index)
         assert after is not None
@@ -341,6 +386,8 @@ class Stream:
         run = replica.raft.log.run_after(after.index, _BYTES_MAX, _FRAMES_MAX)
         last = min(reached, segment.last_index, run.last_index)
         size = replica.raft.log.bytes_between(after.index, last)
+
+        # Append to the open part, unless there is none or it belongs to an earlier segment.
         name, offset = self._open_part, self._parts.get(self._open_part, 0)
         if not offset or first_index_of(name) < segment.first_index:
             name, offset = names.segment_name(history.timeline, after.index + 1) + names.PART, 0
@@ -366,6 +413,7 @@ class Stream:
         except NeumannError:
             self._end_write()
             raise
+
         self._end_write()
         self.index, self.uploaded_ns, self._has_written = last, self._clock.wall_ns(), True
         self._open_part = name if backend.capabilities.append else ""
@@ -374,9 +422,14 @@ class Stream:
         self._is_writing = False
         self._writes += 1
 
+    # --- sealing and uploading segments ------------------------------------------------------------
+
     def seal_inherited_log(self) -> None:
-        """Seal before attaching shows the need for it. Writes that arrive meanwhile would join that segment,
-        and would count as protected only after they had also been sent with it and read back."""
+        """Seal the open segment at the start of a term, before attaching shows the need for it.
+
+        Otherwise, writes that arrive meanwhile would join that segment. They would count as protected only
+        after they had also been sent with it and read back.
+        """
         if self._replica.space.is_short:  # No writes can arrive, and a new segment may not fit.
             return
         if not self._replica.proposer.log_time.clocks_agree():  # A later reply may outvote a wrong clock.
@@ -386,6 +439,7 @@ class Stream:
             self._seal()
 
     def _seal_if_needed(self) -> None:
+        """Seal the open segment if its parts are unconfirmed, or too many."""
         sealed = self._sealed_index
         is_crowded = len(self._parts) >= _PARTS_MAX and sealed <= self._replica.state.archiving.through
         if self._unconfirmed_index > sealed or is_crowded:
@@ -393,6 +447,7 @@ class Stream:
 
     @property
     def _sealed_index(self) -> int:
+        """The index through which the log is sealed, counting a seal that this stream has proposed."""
         return max(self._replica.wal.sealed_through, self._replica.wal.base.index, self._seal_index)
 
     def _seal(self) -> None:
@@ -402,8 +457,11 @@ class Stream:
             replica.pump()
 
     async def upload_segment(self, path: str, name: str) -> None:
-        """Upload a sealed segment. It would hide another writer's parts, so this waits until the stream has
-        shown that it is the only writer."""
+        """Upload a sealed segment.
+
+        It would hide another writer's parts, so this waits until the stream has shown that it is the only
+        writer.
+        """
         replica, first_index = self._replica, first_index_of(name)
         own = replica.wal.sealed_end(first_index)
 
@@ -425,14 +483,18 @@ class Stream:
         except NeumannError as error:
             self.segment_error = error
             raise
+
         self.segment_error = None
         self._segments.append((first_index, done.last))
         self._uploaded[name] = done
         self.uploaded_ns = self._clock.wall_ns()
 
     def _goes_first(self, seal_index: int) -> bool:
-        """Whether a segment should wait for the stream, which lags within it. Beside each other, both would
-        send the same frames at half the rate. Only the newest segment waits, so that no backlog builds up."""
+        """Return whether a segment's upload should wait for the stream, which lags within that segment.
+
+        Side by side, both would send the same frames at half the rate. Only the newest segment waits, so that
+        no backlog builds up.
+        """
         replica = self._replica
         if (lag_s := self.lag_s) is None:
             is_lagging = self.has_backlog
@@ -447,6 +509,7 @@ class Stream:
             await asyncio.sleep(_CLEAN_INTERVAL_S)
             if not self._garbage or not self._is_attached:
                 continue
+
             going = sorted(self._garbage)[:_CLEAN_MAX]
             try:
                 await self._calls.run(partial(self._remove, going), _CLEAN_PATIENCE_S)
