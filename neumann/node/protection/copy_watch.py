@@ -112,7 +112,9 @@ class CopyWatch:
         if self._watched() is None:
             return None
         every_s = self._node.config.backup.copy_every
-        last = (self._reading and self._reading.last) or CopyRun("", 0, "", 0)
+        last = self._reading.last if self._reading is not None else None
+        if last is None:
+            last = CopyRun("", 0, "", 0)
         return CopyStatus(every_s, *last, self._problem(every_s))
 
     @property
@@ -214,9 +216,9 @@ class CopyWatch:
         """Read the copy records, or start the watch if there are none. This blocks."""
         repository = self._open(leadership)
         now_ns = self._node.env.clock.wall_ns()
-        copies = [one for one in successful_copies(repository) if one.time_ns <= now_ns + _CLOCK_SKEW_NS]
+        copies = [run for run in successful_copies(repository) if run.time_ns <= now_ns + _CLOCK_SKEW_NS]
         if copies:
-            last = max(copies, key=lambda one: one.time_ns)
+            last = max(copies, key=lambda run: run.time_ns)
             return _Reading(last, last.time_ns, copied_through_ns(copies))
 
         # Until the first copy, a record holds the start of the watch for all later leaders.

@@ -25,7 +25,10 @@ from neumann.node.replica.replica import Replica
 _log = logging.getLogger("neumann.protection")
 _TICK_S = 1.0
 _INTERVAL_S_MIN, _INTERVAL_S_MAX = 10.0, 30.0
-_KILL_S, _EXIT_S = 60.0, 0.5
+_KILL_S = 60.0
+"""The shell is killed after this long."""
+_EXIT_S = 0.5
+"""How long a cancelled check waits for its shell to exit."""
 
 # A command may name several files, such as a temporary one that it renames. Any of them counts.
 _SCRIPT = """
@@ -57,8 +60,10 @@ class DirectoryWatch:
         """Work until cancelled."""
         node, loop = self._node, asyncio.get_running_loop()
         while True:
-            config, name = node.config, _newest_archived(node.replica)
-            started_s, before = loop.time(), self.obstacles
+            config = node.config
+            name = _newest_archived(node.replica)
+            started_s = loop.time()
+            before = self.obstacles
             if name and (files := expected_files(config, name)):
                 await self.check(files)
                 await asyncio.sleep(started_s + _INTERVAL_S_MIN - loop.time())

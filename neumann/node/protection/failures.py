@@ -53,7 +53,10 @@ class Failures:
         attempts = self.steps[step].attempts + 1 if step in self.steps else 1
         self.steps[step] = Failure(error, attempts)
         self._metrics.failures[_LABELS.get(step, step)] += 1
-        if attempts & (attempts - 1) == 0:
+
+        # Log the first failure, and then at doubling intervals.
+        is_power_of_two = attempts & (attempts - 1) == 0
+        if is_power_of_two:
             _log.warning("%s failed and will be retried (attempt %d): %s", step, attempts, error)
         return attempts
 
@@ -67,7 +70,7 @@ class Failures:
         if was_failing and step in ACCESS_STEPS:
             self.recoveries += 1
             # The status must not repeat a remedy that the operator has just followed.
-            self.steps = {other: one for other, one in self.steps.items() if not one.is_like(failure)}
+            self.steps = {name: other for name, other in self.steps.items() if not other.is_like(failure)}
 
     def is_failing(self, step: str) -> bool:
         """Return whether the step's failures count against the verdict SAFE.

@@ -151,7 +151,9 @@ def listing_params(node: Node) -> ListingParams:
     """Return the parameters of `list_backups` for this node's [backup] repo."""
     if node.replica is None:
         return {"cluster_id": b"", "timeline": "", "is_serving": False, "is_stored": False}
-    config, (is_serving, _, _) = node.config.backup, node.serving()
+
+    config = node.config.backup
+    is_serving, _, _ = node.serving()
     return {
         "cluster_id": node.replica.identity.cluster_id,
         "timeline": str(node.replica.identity.timeline),
@@ -172,7 +174,8 @@ def list_backups(env: Env, params: ListBackupsRequest) -> ListBackupsResult:
 
     with _opened(env, params) as (repository, config):
         keep = limits.for_leader_listing(repository, config.backup)
-        version, now_ns = _listing_version(repository, keep, timeline), env.clock.wall_ns()
+        version = _listing_version(repository, keep, timeline)
+        now_ns = env.clock.wall_ns()
         report = verify.verify(repository, verify.QUICK, env=env, cluster=cluster)
         document = listing.listing_json(listing.list_repository(repository, keep, now_ns, report), report)
 

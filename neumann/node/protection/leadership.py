@@ -39,7 +39,10 @@ from neumann.node.replica.replica import Replica
 from neumann.remedy import admin_command, restart_safely
 
 _log = logging.getLogger("neumann.protection")
-_FRESH_S, _REFRESH_S = 3.0, 2.5
+_FRESH_S = 3.0
+"""A caller that needs a fresh probe accepts one of this age."""
+_REFRESH_S = 2.5
+"""How long a request for the current state waits for the repository."""
 _HISTORY_PATIENCE_S = 3.0
 _RESTART_PAUSE_S = 20.0
 
@@ -73,9 +76,12 @@ class Leadership:
 
     def serves(self, replica: Replica | None) -> bool:
         """Return whether this leadership works for that replica, and for the repository configured now."""
-        now, own = self._node.config.backup, self.settings
-        is_same = (now.protect, now.encryption_key_file) == (own.protect, own.encryption_key_file)
-        return replica is self.replica and is_same
+        configured = self._node.config.backup
+        return (
+            replica is self.replica
+            and configured.protect == self.settings.protect
+            and configured.encryption_key_file == self.settings.encryption_key_file
+        )
 
     def is_current(self, replica: Replica | None) -> bool:
         """Return whether this leadership `serves` that replica, and its term has not ended."""
@@ -200,6 +206,9 @@ class Leadership:
         if self.replica.state.archiving.through <= self._history.base.index:
             await self.upload("", names.history_name(self._history.timeline))
         await self.stream.finish(through)
+        self._warn_of_unfinished_work()
+
+    def _warn_of_unfinished_work(self) -> None:
         if (view := self._monitor.view) is not None and view.findings.uses_parent:
             _log.warning("stopping before the first backup since the restore: %s", USES_PARENT)
         elif check := self._monitor.pending_check():

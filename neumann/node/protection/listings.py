@@ -16,9 +16,7 @@ from functools import partial
 from typing import Any
 
 from neumann.errors import NeumannError
-from neumann.format.helper_messages import (
-    ListBackupsRequest,
-)
+from neumann.format.helper_messages import ListBackupsRequest
 from neumann.node.node import Node
 from neumann.node.protection import helper_jobs
 from neumann.node.protection.hedging import Calls
@@ -44,7 +42,8 @@ class Listings:
 
     async def read(self) -> dict[str, Any]:
         """Return the listing. Concurrent callers share one read, and so do those of the next few seconds."""
-        loop, reading = asyncio.get_running_loop(), self._reading
+        loop = asyncio.get_running_loop()
+        reading = self._reading
         if reading is None or (reading.done() and loop.time() - self._read_s > _FRESH_S):
             reading = self._reading = loop.create_task(self._read())
         return await asyncio.shield(reading)
@@ -79,7 +78,8 @@ class Listings:
 
     async def _list(self) -> dict[str, Any]:
         """Build a new listing in a helper process."""
-        node, params = self._node, helper_jobs.listing_params(self._node)
+        node = self._node
+        params = helper_jobs.listing_params(node)
         repository = helper_jobs.repository_request(node.config, node.config.backup.repo)
         request: ListBackupsRequest = {**repository, **params}
         result = await helper_jobs.submit(node.env, helper_jobs.LIST_BACKUPS, request)

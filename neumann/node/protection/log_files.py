@@ -113,8 +113,8 @@ def list_log(backend: Backend, timeline: Timeline, index: int) -> dict[str, Entr
         after = max(page)
 
     return {
-        name: one
-        for name, one in listed.items()
+        name: entry
+        for name, entry in listed.items()
         if (parsed := parse_name(name)) and parsed.timeline == timeline
     }
 
@@ -153,7 +153,8 @@ def put_segment(backend: Backend, history: History, name: str, data: bytes, sour
 
     It replaces a corrupt file, but never an intact one: other intact contents raise WrongHistory.
     """
-    scan, seal = scan_segment(data, source, bodies=True), seal_frame(data[-SEAL_BYTES_MAX:])
+    scan = scan_segment(data, source, bodies=True)
+    seal = seal_frame(data[-SEAL_BYTES_MAX:])
     if scan.end is not End.SEALED or seal is None:
         raise Corrupt(scan.corruption, remedy="run neumann-admin verify-checksums on the leader")
 

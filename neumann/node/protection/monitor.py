@@ -160,7 +160,8 @@ class Monitor:
             except NeumannError as error:
                 self._failures.add("probe", error)
                 stream.note_failure(error)
-                self._failed_s, pause_s = self.now_s, self._failures.backoff_s("probe")
+                self._failed_s = self.now_s
+                pause_s = self._failures.backoff_s("probe")
             finally:
                 self._running_since_s = None
 
@@ -171,26 +172,31 @@ class Monitor:
 
     async def probe(self) -> None:
         """Probe once. If the findings are complete, look for rivals and update `view`."""
-        replica, stream, before = self._replica, self._stream, self._findings
-        started = self.now_s, replica.env.clock.wall_ns()
-        commit_index, archived = replica.raft.commit_index, replica.state.archiving.through
-        mark, opened = stream.mark(), self._take_opened()
+        replica, stream = self._replica, self._stream
+
+        # Uploads continue during the probe, so its findings are compared with the state at its start.
+        previous = self._findings
+        started_s, started_ns = self.now_s, replica.env.clock.wall_ns()
+        commit_index = replica.raft.commit_index
+        archived = replica.state.archiving.through
+        mark = stream.mark()
+        opened = self._take_opened()
         archive_timeout_s = replica.config.wal.archive_timeout
 
         def read() -> tuple[RepositoryFiles, Findings, bool]:
-            repository, root = opened or self._repository(), replica.paths.root
-            is_inside = self._location.startswith("/") and _is_inside(self._location, root)
-            return (
-                repository,
-                probe(repository, self._history, commit_index, before, mark.uploaded, archive_timeout_s),
-                is_inside,
+            repository = opened or self._repository()
+            is_inside = self._location.startswith("/") and _is_inside(self._location, replica.paths.root)
+            findings = probe(
+                repository, self._history, commit_index, previous, mark.uploaded, archive_timeout_s
             )
+            return repository, findings, is_inside
 
         repository, findings, is_inside = await self._calls.run(read, _PATIENCE_S)
         self._opened = repository
         stream.forget_uploads(mark)
-        self._findings, capabilities = findings, repository.backend.capabilities
-        self._interval_s = _REMOTE_INTERVAL_S if capabilities.parallel_reads > 1 else _LOCAL_INTERVAL_S
+        self._findings = findings
+        is_remote = repository.backend.capabilities.parallel_reads > 1
+        self._interval_s = _REMOTE_INTERVAL_S if is_remote else _LOCAL_INTERVAL_S
         if not findings.is_complete:
             return
 
@@ -214,7 +220,7 @@ class Monitor:
             # A caller needs a look that follows its upload. After this wait, it can share the one below.
             await replica.waiters.until(lambda: stream.index >= commit_index, _UPLOAD_WAIT_S)
         await self.rivals.look()
-        self.view = View(findings, end, hole, fault, *started)
+        self.view = View(findings, end, hole, fault, started_s, started_ns)
 
     def _take_opened(self) -> RepositoryFiles | None:
         """Take the last probe's repository for reuse, or return None if it has to be opened again.

@@ -151,33 +151,46 @@ def probe(
     repository.backend.repair_keys()
     if not claim.is_complete(repository.backend):
         claim.record_use(repository.backend, history)
+
+    # Only a leader's first probe starts from the stored cache.
     before = before or Findings(uses_parent=True, cache=ProbeCache.read(repository, history.timeline))
-    known = {name: FileEnd.of(one.entry, one.last, one.plain_bytes) for name, one in uploaded.items()}
-    cache = replace(before.cache, ends=before.cache.ends | known)
-    before = replace(before, cache=cache, unsaved=before.unsaved + len(known))
-    run = _Probe(repository, history, before)
+    run = _Probe(repository, history, _with_uploads(before, uploaded))
+    findings = run.findings
+
     listed = run.backend.list_nested(names.SNAPSHOTS)
     backups = sorted(filter(None, map(names.parse_snapshot, listed)), reverse=True)
     highest = commit_index + _RESTORE_JUMP
-    own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] < highest]
-    run.find_base(own, listed)
+    run.find_base(_backup_names(backups, history.base.index, highest - 1), listed)
+    findings.higher = tuple(names.snapshot_name(index, term) for index, term in backups if index >= highest)
+
     run.read_log(run.list_log())
-    if not (run.findings.segments or run.findings.parts):
-        run.findings.lacks_log = log_files.is_empty(run.backend)
-    losses = run.findings.losses
-    lost = sorted(losses.backups & listed.keys())
-    run.findings.losses = losses._replace(backups=frozenset(filterfalse(run.is_deleted, lost)))
-    run.findings.higher = tuple(names.snapshot_name(*one) for one in backups if one[0] >= highest)
-    if (
-        before.uses_parent
-        and run.findings.base is None
-        and not (run.findings.checks or run.findings.cold_backup)
-    ):
-        run.findings.uses_parent = _ancestors_reach(repository, history, backups)
-    if _is_save_due(run.findings.unsaved, archive_timeout_s):
-        run.findings.cache.write(repository, history.timeline)
-        run.findings.unsaved = 0
-    return run.findings
+    if not (findings.segments or findings.parts):
+        findings.lacks_log = log_files.is_empty(run.backend)
+
+    # A corrupt backup no longer counts as a loss once it is deleted.
+    lost = sorted(findings.losses.backups & listed.keys())
+    findings.losses = findings.losses._replace(backups=frozenset(filterfalse(run.is_deleted, lost)))
+
+    has_had_backup = findings.base is not None or findings.checks or findings.cold_backup
+    if before.uses_parent and not has_had_backup:
+        findings.uses_parent = _ancestors_reach(repository, history, backups)
+
+    if _is_save_due(findings.unsaved, archive_timeout_s):
+        findings.cache.write(repository, history.timeline)
+        findings.unsaved = 0
+    return findings
+
+
+def _with_uploads(findings: Findings, uploaded: Mapping[str, log_files.Sealed]) -> Findings:
+    """Return a copy of `findings` with these segments in its cache, so that they need not be read."""
+    ends = {name: FileEnd.of(seal.entry, seal.last, seal.plain_bytes) for name, seal in uploaded.items()}
+    cache = replace(findings.cache, ends=findings.cache.ends | ends)
+    return replace(findings, cache=cache, unsaved=findings.unsaved + len(ends))
+
+
+def _backup_names(backups: list[tuple[int, int]], first_index: int, last_index: int) -> list[str]:
+    """Return the names of the backups in this inclusive range of indexes."""
+    return [names.snapshot_name(index, term) for index, term in backups if first_index <= index <= last_index]
 
 
 def _is_save_due(unsaved: int, archive_timeout_s: float) -> bool:
@@ -200,9 +213,8 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
         history = History(history.cluster_id, history.records[:-1])
         cache = ProbeCache.read(repository, history.timeline)
         run = _Probe(repository, history, Findings(cache=cache))
-        own = [names.snapshot_name(*one) for one in backups if history.base.index <= one[0] <= fork_index]
         try:
-            run.find_base(own, {})
+            run.find_base(_backup_names(backups, history.base.index, fork_index), {})
         except ColdObject:  # the first backup of this timeline does not need those files
             return False
 
@@ -247,7 +259,9 @@ class _Probe:
         This also reads the checks. `backups` has the candidates, newest first. `listed` has the files of
         those backups whose directories are already known.
         """
-        history, pool, deleted = self._history, None, 0
+        history = self._history
+        pool = None  # The shared table files, which are listed at most once.
+        deleted = 0
         for number, backup in enumerate(backups):
             if number - deleted == _CANDIDATES_MAX:
                 break
@@ -307,10 +321,10 @@ class _Probe:
         listed = check_names(self._repository)
         self._read_losses(listed, base)
 
-        own = [(name, backup) for name, backup in listed if backup in backups]
-        last_of_base = next((name for name, backup in own if backup == base), "")
-        unread = [name for name, _ in own if name not in self._before.checks][:_NEW_CHECKS_MAX]
-        for name, _ in own:
+        own_checks = [(name, backup) for name, backup in listed if backup in backups]
+        last_of_base = next((name for name, backup in own_checks if backup == base), "")
+        unread = [name for name, _ in own_checks if name not in self._before.checks][:_NEW_CHECKS_MAX]
+        for name, _ in own_checks:
             check = self._before.checks.get(name)
             if check is None and (name in unread or name == last_of_base):
                 check = read_check(self._repository, name)
@@ -341,22 +355,24 @@ class _Probe:
     def read_log(self, listed: Mapping[str, Entry]) -> None:
         """Record these parts, and where each of these segments ends."""
         findings = self.findings
-        own = {name: first_index_of(name) for name in listed}
-        findings.parts = {name: listed[name] for name in own if name.endswith(names.PART)}
+        findings.parts = {name: entry for name, entry in listed.items() if name.endswith(names.PART)}
         findings.has_changed_part = any(
             old.size == new.size and old.version != new.version
             for name, old in self._before.parts.items()
             if (new := findings.parts.get(name)) is not None
         )
-        segments = {name: listed[name] for name in own if name not in findings.parts}
-        lost = findings.losses.segments
-        findings.cache.reported = {name for one in lost for name in (one, one + names.PART) if name in own}
+
+        # A loss is reported under the segment's name, so it may also concern the part of that name.
+        findings.cache.reported = {
+            name for lost in findings.losses.segments for name in (lost, lost + names.PART) if name in listed
+        }
         self._suspects = findings.cache.reported - self._before.cache.reported
         findings.unsaved += len(self._suspects)
         findings.has_changed_part |= not self._suspects.isdisjoint(findings.parts)
 
+        segments = {name: entry for name, entry in listed.items() if name not in findings.parts}
         for name, end in self._read_ends(segments):
-            findings.segments[own[name]] = end
+            findings.segments[first_index_of(name)] = end
         findings.log_bytes = sum(end.plain_bytes or end.stamp.size for end in findings.cache.ends.values())
 
     def end_of_parts(self) -> int:

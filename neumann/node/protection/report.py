@@ -20,6 +20,7 @@ from neumann.format.status import DamageStatus, Problem, ProtectionStatus, Resto
 from neumann.node.node import Node
 from neumann.node.protection.failures import ACCESS_STEPS, Failure, Failures
 from neumann.node.protection.monitor import Monitor, View
+from neumann.node.protection.probe import Base
 from neumann.node.protection.schedule import COLD_REMEDY, Schedule
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
@@ -93,23 +94,11 @@ class Report:
         problems = tuple(self._problems(view, limit_s))
         if not problems and (obstacle := self.obstacle()) is not None:
             problems = (obstacle,)
-        errors = (self._failures.error(step) for step in ACCESS_STEPS)
-        fatal = ("second-writer",) if view and view.findings.uses_parent else ("second-writer", "restore")
-        is_broken = any(isinstance(error, RefusedByState | WrongHistory) for error in errors) or any(
-            problem.step in fatal for problem in problems
-        )
+
+        is_broken = self._is_broken(view, problems)
         base = view.findings.base if view is not None else None
-        window = None
-        if (
-            base is not None
-            and not (is_broken or base.is_changed)
-            and not self._monitor.is_stale
-            and stream.is_confirmed
-        ):
-            last_index, last_ns = max((stream.index, stream.time_ns), (base.point.index, base.time_ns))
-            window = RestorableWindow(
-                str(self._history.timeline), base.point.index, last_index, base.time_ns, last_ns
-            )
+        window = None if base is None or is_broken else self._window(base)
+        newest_backup = StepResult(base.backup, base.time_ns) if base and base.backup else None
         checks = list(view.findings.checks.values()) if view is not None else []
         lag_s = stream.lag_s if stream.lag_s is not None else self._replica.archiving.archiver.lag().seconds
         return ProtectionStatus(
@@ -121,28 +110,58 @@ class Report:
             broken=is_broken,
             last_upload_ns=stream.uploaded_ns,
             last_probe_ns=view.wall_ns if view is not None else 0,
-            last_backup=self._schedule.failed_backup
-            or (StepResult(base.backup, base.time_ns) if base and base.backup else None),
+            last_backup=self._schedule.failed_backup or newest_backup,
             last_verification=_result(next((check for check in checks if check.kind != DRILL), None)),
             last_drill=_result(next((check for check in checks if check.kind == DRILL), None)),
             damage=_damage(view.findings.losses) if view is not None else None,
         )
 
+    def _is_broken(self, view: View | None, problems: tuple[Problem, ...]) -> bool:
+        """Return whether the repository is refused, has a second writer, or cannot restore `latest`."""
+        errors = (self._failures.error(step) for step in ACCESS_STEPS)
+        if any(isinstance(error, RefusedByState | WrongHistory) for error in errors):
+            return True
+
+        # A missing first backup is not fatal while the files of the earlier timeline stand in for it.
+        fatal = ("second-writer",) if view and view.findings.uses_parent else ("second-writer", "restore")
+        return any(problem.step in fatal for problem in problems)
+
+    def _window(self, base: Base) -> RestorableWindow | None:
+        """Return the window from the base to the last upload, or None while either is in doubt."""
+        stream = self._stream
+        if base.is_changed or self._monitor.is_stale or not stream.is_confirmed:
+            return None
+        last_index, last_ns = max((stream.index, stream.time_ns), (base.point.index, base.time_ns))
+        return RestorableWindow(
+            str(self._history.timeline), base.point.index, last_index, base.time_ns, last_ns
+        )
+
     def _problems(self, view: View | None, limit_s: float) -> Iterator[Problem]:
         """Yield the problems, the most fundamental first: its remedy becomes the cluster's."""
-        failures, lag_s = self._failures, self._stream.lag_s
+        failing = [step for step in self._failures.steps if self._failures.is_failing(step)]
         if view is not None and view.fault is not None:
             yield view.fault
+        yield from self._step_problems(view, failing)
+        yield from self._upload_problems(view, failing, limit_s)
+        if view is not None:
+            yield from self._restore_problems(view)
+
+    def _step_problems(self, view: View | None, failing: list[str]) -> Iterator[Problem]:
+        """Yield the failing steps, upload and probe first, except those that an earlier problem explains."""
         is_foreign = view is not None and view.fault is not None and view.fault.step == "second-writer"
         causes: list[Failure] = []
-        failing = [step for step in failures.steps if failures.is_failing(step)]
         for step in sorted(failing, key=lambda step: (step != "upload", step != "probe")):
-            failure, error = failures.steps[step], failures.steps[step].error
+            failure = self._failures.steps[step]
+            error = failure.error
             if (is_foreign and isinstance(error, WrongHistory)) or any(map(failure.is_like, causes)):
                 continue
             if step in ACCESS_STEPS:
                 causes.append(failure)
             yield Problem(step, f"{step} fails: {error.message}", self._remedy(error))
+
+    def _upload_problems(self, view: View | None, failing: list[str], limit_s: float) -> Iterator[Problem]:
+        """Yield the reasons why the repository's log is behind, or is not known to be current."""
+        lag_s = self._stream.lag_s
         archiver = self._replica.archiving.archiver.status
         if archiver.failures_in_a_row >= _ARCHIVER_FAILURES_MAX and "upload" not in failing:
             refusal = self._stream.segment_error
@@ -158,8 +177,9 @@ class Report:
                 yield self._unconfirmed(view)
         elif self._monitor.is_stale and not failing:
             yield Problem("probe", f"{self._location} does not respond", _CHECK_STORAGE)
-        if view is None:
-            return
+
+    def _restore_problems(self, view: View) -> Iterator[Problem]:
+        """Yield what the last probe means for a restore: missing files, a conflict, or an old backup."""
         if view.findings.uses_parent:
             cause = f"there is no backup since the restore yet, so {USES_PARENT}"
             yield Problem("restore", cause, _AUTOMATIC)

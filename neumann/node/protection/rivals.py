@@ -113,9 +113,13 @@ class Rivals:
         self._lock = asyncio.Lock()
         self._wanted = asyncio.Event()
         self._wanted_index = 0
+
+        # Looks are numbered from 1, in the order in which they begin. These fields hold such numbers.
+        self._started = 0
+        self._finished = 0
+        self._succeeded = 0
+        self._wanted_look = 0
         self._wanted_full_look = 1
-        self._started = self._finished = self._succeeded = self._wanted_look = 0
-        """Looks are numbered in the order in which they begin."""
 
     @property
     def lasting_conflict(self) -> Problem | None:
@@ -190,12 +194,8 @@ class Rivals:
         read = partial(self._read, earlier, starts[-1], pushed)
         backend, others, seals = await self._calls.run(read, _PATIENCE_S)
         self._parallel_reads = backend.capabilities.parallel_reads
-        wal = self._replica.wal
-        for seal in seals:
-            # A copy of this directory has sealed a segment, which hides the parts that this node uploads.
-            if seal.index >= wal.base.index and wal.end_at(seal.index) != seal:
-                self._stream.detach()
-                raise await second_writer.record(self._replica, self._calls, backend, seal.index)
+
+        await self._refuse_second_writer(backend, seals)
 
         if others == _NO_OTHERS:
             self.standing = Standing()
@@ -205,13 +205,25 @@ class Rivals:
         self._others = others
         self.index = index
 
+    async def _refuse_second_writer(self, backend: Backend, seals: list[LogPoint]) -> None:
+        """Raise WrongHistory if a segment of this timeline ends at a point that is not in this node's log.
+
+        A copy of the data directory has then sealed that segment, which hides the parts that this node uploads.
+        """
+        wal = self._replica.wal
+        for seal in seals:
+            if seal.index >= wal.base.index and wal.end_at(seal.index) != seal:
+                self._stream.detach()
+                raise await second_writer.record(self._replica, self._calls, backend, seal.index)
+
     def _starts_of_ranges(self, pushed: int) -> list[str]:
         """Divide a look into ranges of names, and return the name after which each begins.
 
         It is divided at the ends of the long logs of other timelines, where it needs a new page anyway.
         """
         first = self._start_of_look(pushed)
-        ends = (self._end_of_old_log(one, pushed) for one in self._others.log_ends if one in self._long_logs)
+        long_logs = (timeline for timeline in self._others.log_ends if timeline in self._long_logs)
+        ends = (self._end_of_old_log(timeline, pushed) for timeline in long_logs)
         return [first, *sorted(end for end in ends if end > first)]
 
     async def _list_ranges(self, ranges: list[tuple[str, str]], pushed: int) -> dict[str, Entry]:
@@ -261,9 +273,11 @@ class Rivals:
 
         # A rival that keeps writing changes nothing about a conflict, and each decision reads its log.
         age_s = (self._replica.env.clock.elapsed_ns() - self._decided_ns) / 1e9
-        is_same = others.markers == self._others.markers and others.backups == self._others.backups
         return (
-            is_same and others.log_ends.keys() == self._others.log_ends.keys() and age_s < _CONFLICT_AGAIN_S
+            others.markers == self._others.markers
+            and others.backups == self._others.backups
+            and others.log_ends.keys() == self._others.log_ends.keys()
+            and age_s < _CONFLICT_AGAIN_S
         )
 
     def _decide(self) -> Standing:
@@ -345,7 +359,7 @@ class Rivals:
 
         A larger page saves requests only if it can get past short logs.
         """
-        logs = {one for one, end in self._others.log_ends.items() if after < min(end) <= through}
-        if self._others.log_ends and all(one in self._long_logs for one in logs):
+        logs = {timeline for timeline, end in self._others.log_ends.items() if after < min(end) <= through}
+        if self._others.log_ends and logs <= self._long_logs:
             return _NAMES_PER_ANCESTOR
         return max(_NAMES_MIN, _NAMES_PER_ANCESTOR * (len(self._history.records) - 1))

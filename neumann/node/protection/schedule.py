@@ -48,7 +48,9 @@ from neumann.storage.wal import SegmentInfo
 
 _log = logging.getLogger("neumann.protection")
 _SCHEDULE_S = 1.0
-_QUICK_ATTEMPTS, _QUICK_PAUSE_S_MAX, _SLOW_PAUSE_S = 12, 20.0, 600.0
+_QUICK_ATTEMPTS = 12
+_QUICK_PAUSE_S_MAX = 20.0
+_SLOW_PAUSE_S = 600.0
 _SNAPSHOT_TIMEOUT_S = 3600.0
 COLD_REMEDY = (
     "the leader takes a new backup and keeps the cold one; change the lifecycle rule so that it moves only "
@@ -103,7 +105,8 @@ class Schedule:
         self._backup_started_s = 0.0
         self._reuploaded: set[str] = set()
         """The segments whose repair was attempted since the schedule was last idle."""
-        self._has_listed = self._is_listing_due = False
+        self._has_listed = False
+        self._is_listing_due = False
 
     @property
     def is_in_first_round(self) -> bool:
@@ -131,9 +134,10 @@ class Schedule:
                 continue
             step, run = work
             self._last_step = step
-            self._is_requested &= step != "backup"
-            if step == "backup" and view.findings.is_base_cold:
-                _log.warning("%s: %s", self._monitor.corruption(view), COLD_REMEDY)
+            if step == "backup":
+                self._is_requested = False
+                if view.findings.is_base_cold:
+                    _log.warning("%s: %s", self._monitor.corruption(view), COLD_REMEDY)
 
             try:
                 await run()
@@ -163,10 +167,12 @@ class Schedule:
 
     async def _pause(self, attempts: int) -> None:
         """Back off after futile attempts, but only until a backup is requested or an outage ends."""
-        pause_s = (
-            min(2.0 ** (attempts - 2), _QUICK_PAUSE_S_MAX) if attempts < _QUICK_ATTEMPTS else _SLOW_PAUSE_S
-        )
-        until_s, failures = self._monitor.now_s + pause_s, self._failures
+        if attempts < _QUICK_ATTEMPTS:
+            pause_s = min(2.0 ** (attempts - 2), _QUICK_PAUSE_S_MAX)
+        else:
+            pause_s = _SLOW_PAUSE_S
+        until_s = self._monitor.now_s + pause_s
+        failures = self._failures
         recoveries = failures.recoveries  # the end of an outage is the best time for another attempt
 
         while self._monitor.now_s < until_s and not self._is_requested and failures.recoveries == recoveries:
@@ -213,9 +219,8 @@ class Schedule:
             return "expire", self._expire
 
         # A probe that found no cache is the first in an old repository, which has no stored listing either.
-        if self._is_listing_due or (
-            view.findings.read_files > helper_jobs.LARGE_FILES and not self._has_listed
-        ):
+        lacks_listing = view.findings.read_files > helper_jobs.LARGE_FILES and not self._has_listed
+        if self._is_listing_due or lacks_listing:
             return "list", self._list
 
         for step in ("backup", "verify", "repair"):  # nothing needs them any more
@@ -326,7 +331,8 @@ class Schedule:
     async def _back_up(self) -> None:
         """Take a snapshot, and upload it as a backup."""
         await self._limits.before_backup()
-        replica, self._backup_started_s = self._replica, self._monitor.now_s
+        self._backup_started_s = self._monitor.now_s
+        replica = self._replica
         leader_operations.check_leads(replica)
 
         # The snapshot is a periodic one, because a requested one would hold its disk space for a day.
@@ -361,7 +367,8 @@ class Schedule:
             _log.warning(
                 "replaced the corrupt table files of %d backups in %s", len(repaired), self._location
             )
-        self.failed_backup, self.steps = None, [("verify", taken["id"]), ("expire", taken["id"])]
+        self.failed_backup = None
+        self.steps = [("verify", taken["id"]), ("expire", taken["id"])]
 
     async def _verify(self, backup: str) -> None:
         """Verify a backup in a helper process. Raises Corrupt if that finds problems."""
@@ -393,7 +400,8 @@ class Schedule:
 
     async def _list(self) -> None:
         """Prepare the listing for the web console. Protection does not depend on it."""
-        self._has_listed, self._is_listing_due = True, False
+        self._has_listed = True
+        self._is_listing_due = False
         try:
             request: ListBackupsRequest = {
                 **self._repository_request(),

@@ -50,7 +50,9 @@ _BYTES_MAX, _FRAMES_MAX = 4 * 1024 * 1024, 8192
 _PARTS_MAX = 900
 """More parts would not fit in one page of a listing, so the segment is sealed."""
 _FINISH_ATTEMPTS = 3
-_CLEAN_INTERVAL_S, _CLEAN_RETRY_S, _CLEAN_PATIENCE_S = 0.1, 1.0, 60.0
+_CLEAN_INTERVAL_S = 0.1
+_CLEAN_RETRY_S = 1.0
+_CLEAN_PATIENCE_S = 60.0
 _CLEAN_MAX = 1000
 
 
@@ -86,35 +88,53 @@ class Stream:
     def __init__(
         self, replica: Replica, backend: Callable[[], Backend], calls: Calls, failures: Failures
     ) -> None:
-        self.index = self.time_ns = self.uploaded_ns = self.lost_through = 0
+        self.index = 0
+        self.time_ns = 0
+        self.uploaded_ns = 0
+        self.lost_through = 0
         self.segment_error: NeumannError | None = None
-        self._unconfirmed_index = 0
-        """Until this index is archived, a part may be missing."""
-        self._writes = 0
-        self._is_running = False
-        self._is_retry_wanted = False
-        self._is_writing = False
-        """It stays set if a write is cancelled, because that write may still take effect."""
-        self._is_attached = self.is_hurried = False
-        self._parts: dict[str, int] = {}
-        self._garbage: set[str] = set()
-        """Parts that an uploaded segment has replaced."""
-        self._uploaded: dict[str, log_files.Sealed] = {}
+        self.is_hurried = False
+        self.backend = backend
+
         self._replica = replica
         self._history = replica.manifest.history
         self._clock = replica.env.clock
-        self.backend = backend
         self._calls = calls
         self._failures = failures
-        self._open_part = ""
-        self._interval_s = 0.0
-        self._has_written = self._wrote_last = False
+
+        # The upload loop.
+        self._is_running = False
+        self._is_attached = False
+        self._is_retry_wanted = False
         self._is_use_recorded = False
+        self._is_writing = False
+        """It stays set if a write is cancelled, because that write may still take effect."""
+        self._has_written = False
+        self._wrote_last = False
+        self._writes = 0
+        self._interval_s = 0.0
+
+        # The parts in the repository.
+        self._parts: dict[str, int] = {}
+        self._open_part = ""
+        """The part that can be appended to, if any."""
+        self._garbage: set[str] = set()
+        """Parts that an uploaded segment has replaced."""
+        self._unconfirmed_index = 0
+        """Until this index is archived, a part may be missing."""
+
+        # The sealed segments.
+        self._uploaded: dict[str, log_files.Sealed] = {}
+        """The uploaded segments that no probe has seen yet."""
         self._segments: list[tuple[int, FrameHeader]] = []
+        """The first index and the seal of each uploaded segment that `_skip_archived` has yet to handle."""
         self._seal_index = 0
-        self._covered_ns: int | None = None
+
+        # The lag. The goal is the commit index at some time. Once it is uploaded, that time is covered: the
+        # repository has all that was committed by then.
         self._goal_index = 0
         self._goal_ns = 0
+        self._covered_ns: int | None = None
 
     @property
     def lag_s(self) -> float | None:
@@ -164,7 +184,7 @@ class Stream:
     def forget_uploads(self, before: Mark) -> None:
         """Forget the uploaded segments that the probe now has in its cache."""
         self._uploaded = {
-            name: one for name, one in self._uploaded.items() if before.uploaded.get(name) is not one
+            name: seal for name, seal in self._uploaded.items() if before.uploaded.get(name) is not seal
         }
 
     def reconcile(self, before: Mark, findings: Findings) -> None:
@@ -339,10 +359,15 @@ class Stream:
         is_intact = self._covered_ns is not None and index >= self.index and is_unchanged
         if index < self.index:
             self._covered_ns = None
-        self.index, self.time_ns = index, end.last.time_ns if end.last else 0
-        self._parts, self._open_part = end.parts, end.open_part
+
+        self.index = index
+        self.time_ns = end.last.time_ns if end.last else 0
+        self._parts = end.parts
+        self._open_part = end.open_part
         self._interval_s = backend.append_interval_s
-        self._is_attached, self._has_written = True, False
+        self._is_attached = True
+        self._has_written = False
+
         if end.parts and not is_intact:
             self._distrust_parts()
         if archived <= self._history.base.index:
@@ -415,7 +440,9 @@ class Stream:
             raise
 
         self._end_write()
-        self.index, self.uploaded_ns, self._has_written = last, self._clock.wall_ns(), True
+        self.index = last
+        self.uploaded_ns = self._clock.wall_ns()
+        self._has_written = True
         self._open_part = name if backend.capabilities.append else ""
 
     def _end_write(self) -> None:
