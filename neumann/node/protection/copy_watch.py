@@ -94,14 +94,14 @@ class CopyWatch:
     async def run(self) -> None:
         """Read the records regularly, until cancelled."""
         while True:
-            leadership = self._watched()
+            leadership = self._follow_leadership()
             if leadership is not None and leadership.stream.is_attached and self._now_s >= self._due_s:
                 await self._update(leadership)
             await wait_for(self._wanted, _POLL_S if self._node.config.backup.copy_every else _RETRY_S)
 
     async def refresh(self) -> None:
         """Read the records now, but wait only briefly: a repository that hangs must not hang the status."""
-        if (leadership := self._watched()) is not None and leadership.stream.is_attached:
+        if (leadership := self._follow_leadership()) is not None and leadership.stream.is_attached:
             self._due_s = 0.0
             self._updated.clear()
             self._wanted.set()
@@ -109,7 +109,7 @@ class CopyWatch:
 
     def status(self) -> CopyStatus | None:
         """Return the status of the copy, or None unless this node leads and has `copy_every`."""
-        if self._watched() is None:
+        if self._follow_leadership() is None:
             return None
         every_s = self._node.config.backup.copy_every
         last = self._reading.last if self._reading is not None else None
@@ -121,7 +121,7 @@ class CopyWatch:
     def _now_s(self) -> float:
         return self._node.env.clock.elapsed_ns() / NS_PER_S
 
-    def _watched(self) -> Leadership | None:
+    def _follow_leadership(self) -> Leadership | None:
         """Return the leadership to watch, if any, and discard what was read under an earlier one."""
         leadership = self._current() if self._node.config.backup.copy_every else None
         if leadership is not self._leadership:
@@ -137,7 +137,7 @@ class CopyWatch:
         reading, uncopied = self._reading, self._uncopied
         is_on_time = reading is not None and self._age_s(reading.since_ns) < 2 * every_s
         if is_on_time and uncopied is not None and self._is_overdue(uncopied):
-            return self._write_problem(uncopied)
+            return self._uncopied_write_problem(uncopied)
         if is_on_time:
             return None
 
@@ -150,7 +150,7 @@ class CopyWatch:
         cause = f"no off-site copy has succeeded since {since}, which is more than twice copy_every ago"
         return Problem(COPY_STEP, cause, _REMEDY)
 
-    def _write_problem(self, uncopied: _Uncopied) -> Problem | None:
+    def _uncopied_write_problem(self, uncopied: _Uncopied) -> Problem | None:
         """Return the problem of a job that runs on time, but may have left an overdue write uncopied."""
         since = time_text(uncopied.since_ns, 0)
         if uncopied.is_found:
@@ -184,19 +184,19 @@ class CopyWatch:
             if reading.copied_ns != copied_before_ns:
                 uncopied = _Uncopied(reading.copied_ns) if reading.copied_ns else None
             if uncopied is not None and not uncopied.is_found and self._is_overdue(uncopied):
-                uncopied = await self._search(leadership, reading.copied_ns)
+                uncopied = await self._find_uncopied_write(leadership, reading.copied_ns)
         except NeumannError as error:
             failure = error
 
         # The leadership may have ended during those calls.
-        if leadership is self._watched():
+        if leadership is self._follow_leadership():
             self._reading = reading
             self._uncopied = uncopied
             self._error = failure
             self._due_s = self._now_s + (_INTERVAL_S if failure is None else _RETRY_S)
             self._updated.set()
 
-    async def _search(self, leadership: Leadership, copied_ns: int) -> _Uncopied:
+    async def _find_uncopied_write(self, leadership: Leadership, copied_ns: int) -> _Uncopied:
         """Find the first write after `copied_ns`.
 
         This searches the repository's log, which outlasts restarts and elections, unlike this node's memory.

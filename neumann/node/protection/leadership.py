@@ -166,7 +166,7 @@ class Leadership:
 
         # A shutdown cancels the first backup of a new store. A node that keeps running finishes it instead,
         # or it would create files while an exit handler deletes the directory.
-        is_wanted = (
+        needs_backup = (
             self.schedule.is_overdue if self.replica.archiving.is_stopping else self.schedule.is_backup_due
         )
         if is_alone:
@@ -180,7 +180,7 @@ class Leadership:
                 return False
 
             has_backed_up = self.schedule.verified is not verified  # one backup is enough
-            is_due = not has_backed_up and is_wanted(view)
+            is_due = not has_backed_up and needs_backup(view)
             is_sealing = not self.stream.is_confirmed and self.replica.state.pause is None
             is_busy = is_sealing or (is_alone and (is_due or self.schedule.steps))
             return view.fault is not None or not (is_busy or self._monitor.corruption(view))

@@ -30,7 +30,7 @@ from neumann.storage.wal.segment_file import (
 
 PAGE = 999
 """The most names that take one request: S3 sends 1,000, and its backend reads one beyond the limit."""
-_LISTINGS = 3
+_LISTING_ATTEMPTS = 3
 
 
 class LogEnd(NamedTuple):
@@ -94,10 +94,10 @@ def find_end(backend: Backend, history: History, archived_index: int) -> LogEnd:
     writer.ensure_history(backend, history)
     backend.check_conditions(key_of(names.history_name(history.timeline)))  # the stream relies on them
 
-    for _ in range(_LISTINGS - 1):
+    for _ in range(_LISTING_ATTEMPTS - 1):
         with contextlib.suppress(FileNotFoundError):  # a segment may have replaced a listed part
-            return _listed_end(backend, history.timeline, archived_index)
-    return _listed_end(backend, history.timeline, archived_index)
+            return _try_find_end(backend, history.timeline, archived_index)
+    return _try_find_end(backend, history.timeline, archived_index)
 
 
 def list_log(backend: Backend, timeline: Timeline, index: int) -> dict[str, Entry]:
@@ -125,7 +125,7 @@ def is_empty(backend: Backend) -> bool:
     return len(page) < PAGE and not any(map(parse_name, page))
 
 
-def _listed_end(backend: Backend, timeline: Timeline, archived_index: int) -> LogEnd:
+def _try_find_end(backend: Backend, timeline: Timeline, archived_index: int) -> LogEnd:
     """Make one attempt for `find_end`. Raises FileNotFoundError if a listed part has vanished."""
     listed = list_log(backend, timeline, archived_index)
     segments = list(filter(names.parse_segment, listed))

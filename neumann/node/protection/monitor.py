@@ -94,10 +94,10 @@ class Monitor:
         self._interval_s = _LOCAL_INTERVAL_S
         self._running_since_s: float | None = None
         """When the running probe began. None between probes."""
-        self._failed_s = 0.0
+        self._failed_at_s = 0.0
         self._opened: RepositoryFiles | None = None
         """The repository that the last probe used (see `_take_opened`)."""
-        self._opened_s = 0.0
+        self._opened_at_s = 0.0
 
     @property
     def now_s(self) -> float:
@@ -129,7 +129,7 @@ class Monitor:
 
         def is_over() -> bool:
             is_fresh = self.view is not None and self.view.started_s >= since_s
-            has_failed = "probe" in self._failures.steps and self._failed_s >= since_s
+            has_failed = "probe" in self._failures.steps and self._failed_at_s >= since_s
             return is_fresh or has_failed or self._failures.is_failing("upload")
 
         while not is_over():
@@ -139,7 +139,7 @@ class Monitor:
 
     def retry(self, age_s: float) -> None:
         """End the backoff for a waiting caller, if the last probe failed more than `age_s` ago."""
-        if "probe" in self._failures.steps and self.now_s - self._failed_s > age_s:
+        if "probe" in self._failures.steps and self.now_s - self._failed_at_s > age_s:
             self._wanted.set()
 
     def _is_idle(self) -> bool:
@@ -160,7 +160,7 @@ class Monitor:
             except NeumannError as error:
                 self._failures.add("probe", error)
                 stream.note_failure(error)
-                self._failed_s = self.now_s
+                self._failed_at_s = self.now_s
                 pause_s = self._failures.backoff_s("probe")
             finally:
                 self._running_since_s = None
@@ -208,7 +208,7 @@ class Monitor:
         if is_inside:
             cause = f"{self._location} is inside the data directory, and would be lost with it"
             fault = Problem("location", cause, writer.OWN_REPOSITORY)
-        elif index := self._foreign_index(findings):
+        elif index := self._contradicting_index(findings):
             stream.detach()
             error = await second_writer.record(replica, self._calls, repository.backend, index)
             fault = Problem("second-writer", error.message, error.remedy)
@@ -229,13 +229,13 @@ class Monitor:
         each interval. Opening a directory checks its mount and links, so every probe does it.
         """
         opened, self._opened = self._opened, None
-        is_recent = self.now_s - self._opened_s < self._interval_s
+        is_recent = self.now_s - self._opened_at_s < self._interval_s
         if opened is not None and is_recent and not opened.backend.capabilities.directories:
             return opened
-        self._opened_s = self.now_s
+        self._opened_at_s = self.now_s
         return None
 
-    def _foreign_index(self, findings: Findings) -> int:
+    def _contradicting_index(self, findings: Findings) -> int:
         """Return an index at which the repository contradicts this node's log, or 0."""
         wal = self._replica.wal
         points = [findings.base.point if findings.base else None, *findings.segments.values()]
@@ -266,7 +266,7 @@ class Monitor:
 
         if (verdict := view.findings.verdict(base.backup)).has_failed:
             return f"backup {base.backup} in {self._location} failed its last check: {verdict.problem}"
-        return self._gap(view) or self.pending_check()
+        return self._describe_gap(view) or self.pending_check()
 
     def pending_check(self) -> str:
         """Describe the verification of the base backup, if `latest` awaits only that; otherwise return "".
@@ -277,11 +277,11 @@ class Monitor:
         view = self.view
         if view is None or (base := view.findings.base) is None or not base.is_changed:
             return ""
-        if view.findings.verdict(base.backup).has_failed or self._gap(view):
+        if view.findings.verdict(base.backup).has_failed or self._describe_gap(view):
             return ""
         return f"backup {base.backup} in {self._location} is being checked: its files were moved or modified"
 
-    def _gap(self, view: View) -> str:
+    def _describe_gap(self, view: View) -> str:
         """Describe the gap in the log after the base, or return "" if there is none."""
         timeline = self._history.timeline
         lost = self._replica.archiving.archiver.given_up_through
@@ -307,7 +307,7 @@ class Monitor:
             return f"a part of the log of timeline {self._history.timeline} was lost in {self._location}"
         if view.findings.lacks_log and self._stream.index <= view.end:  # The next upload ends this.
             return f"{self._location} has a backup, but no log"
-        return self._gap(view) if view.findings.uses_parent else self.corruption(view)
+        return self._describe_gap(view) if view.findings.uses_parent else self.corruption(view)
 
 
 def _is_inside(location: str, directory: str) -> bool:

@@ -30,10 +30,10 @@ LAG_S_MAX = 5.0
 """How far uploads may lag, in addition to `upload_interval`, for the verdict SAFE."""
 _ARCHIVER_FAILURES_MAX = 3
 _STARTING_S_MAX = 20.0
-_AUTOMATIC = f"the leader is repairing this; to follow it: {admin_command('status', '--wait', 300)}"
+_REPAIRING_REMEDY = f"the leader is repairing this; to follow it: {admin_command('status', '--wait', 300)}"
 _CHECK_STORAGE = "check that the leader can reach and write the repository: neumann-admin archive-check"
 USES_PARENT = "a restore depends on the files of the earlier timeline"
-_WAIT = f"wait a few seconds: {admin_command('status', '--wait', 30)}"
+_WAIT_REMEDY = f"wait a few seconds: {admin_command('status', '--wait', 30)}"
 
 
 class Report:
@@ -74,8 +74,8 @@ class Report:
 
         if lack := self._monitor.lack_of_files():
             if lack == self._monitor.pending_check():
-                return Problem("starting", lack, _WAIT)
-            return Problem("restore", f"the latest state cannot be restored: {lack}", _AUTOMATIC)
+                return Problem("starting", lack, _WAIT_REMEDY)
+            return Problem("restore", f"the latest state cannot be restored: {lack}", _REPAIRING_REMEDY)
         return None
 
     def reaches(self, index: int) -> bool:
@@ -111,8 +111,8 @@ class Report:
             last_upload_ns=stream.uploaded_ns,
             last_probe_ns=view.wall_ns if view is not None else 0,
             last_backup=self._schedule.failed_backup or newest_backup,
-            last_verification=_result(next((check for check in checks if check.kind != DRILL), None)),
-            last_drill=_result(next((check for check in checks if check.kind == DRILL), None)),
+            last_verification=_check_result(next((check for check in checks if check.kind != DRILL), None)),
+            last_drill=_check_result(next((check for check in checks if check.kind == DRILL), None)),
             damage=_damage(view.findings.losses) if view is not None else None,
         )
 
@@ -148,12 +148,12 @@ class Report:
 
     def _step_problems(self, view: View | None, failing: list[str]) -> Iterator[Problem]:
         """Yield the failing steps, upload and probe first, except those that an earlier problem explains."""
-        is_foreign = view is not None and view.fault is not None and view.fault.step == "second-writer"
+        has_second_writer = view is not None and view.fault is not None and view.fault.step == "second-writer"
         causes: list[Failure] = []
         for step in sorted(failing, key=lambda step: (step != "upload", step != "probe")):
             failure = self._failures.steps[step]
             error = failure.error
-            if (is_foreign and isinstance(error, WrongHistory)) or any(map(failure.is_like, causes)):
+            if (has_second_writer and isinstance(error, WrongHistory)) or any(map(failure.is_like, causes)):
                 continue
             if step in ACCESS_STEPS:
                 causes.append(failure)
@@ -182,11 +182,11 @@ class Report:
         """Yield what the last probe means for a restore: missing files, a conflict, or an old backup."""
         if view.findings.uses_parent:
             cause = f"there is no backup since the restore yet, so {USES_PARENT}"
-            yield Problem("restore", cause, _AUTOMATIC)
+            yield Problem("restore", cause, _REPAIRING_REMEDY)
         elif check := self._monitor.pending_check():
-            yield Problem("starting", check, _WAIT)
+            yield Problem("starting", check, _WAIT_REMEDY)
         elif corruption := self._monitor.corruption(view):
-            remedy = COLD_REMEDY if view.findings.is_base_cold else _AUTOMATIC
+            remedy = COLD_REMEDY if view.findings.is_base_cold else _REPAIRING_REMEDY
             yield Problem("restore", f"the latest state cannot be restored: {corruption}", remedy)
 
         if (conflict := self._monitor.conflict) is not None:
@@ -203,7 +203,9 @@ class Report:
         waited_s = (self._replica.env.clock.monotonic_ns() - self._started_ns) / 1e9
         if view is None and waited_s > _STARTING_S_MAX:
             return Problem("probe", f"{self._location} is slow, or does not respond", _CHECK_STORAGE)
-        return Problem("starting", f"the leader has not yet confirmed the log in {self._location}", _WAIT)
+        return Problem(
+            "starting", f"the leader has not yet confirmed the log in {self._location}", _WAIT_REMEDY
+        )
 
     def _remedy(self, error: NeumannError) -> str:
         if IN_REPOSITORY in error.detail:
@@ -226,5 +228,5 @@ def _damage(losses: Losses) -> DamageStatus | None:
     )
 
 
-def _result(check: Check | None) -> StepResult | None:
+def _check_result(check: Check | None) -> StepResult | None:
     return StepResult(check.backup, check.ended_ns, check.error) if check is not None else None

@@ -115,9 +115,9 @@ class Rivals:
         self._wanted_index = 0
 
         # Looks are numbered from 1, in the order in which they begin. These fields hold such numbers.
-        self._started = 0
-        self._finished = 0
-        self._succeeded = 0
+        self._last_started = 0
+        self._last_finished = 0
+        self._last_succeeded = 0
         self._wanted_look = 0
         self._wanted_full_look = 1
 
@@ -139,9 +139,9 @@ class Rivals:
 
     def request_look(self) -> Callable[[], bool]:
         """Have `run` begin a new look. Return a test of whether that or a later one has succeeded."""
-        number = self._wanted_look = self._started + 1
+        number = self._wanted_look = self._last_started + 1
         self._wanted.set()
-        return lambda: self._succeeded >= number
+        return lambda: self._last_succeeded >= number
 
     async def run(self) -> None:
         """Serve requests and repeat failed looks, until cancelled."""
@@ -151,7 +151,7 @@ class Rivals:
             if "timelines" in self._failures.steps:
                 await self._back_off()
                 await self.look()
-            elif self.index < self._wanted_index or self._finished < self._wanted_look:
+            elif self.index < self._wanted_index or self._last_finished < self._wanted_look:
                 await self.look(is_full=False)
 
     async def _back_off(self) -> None:
@@ -166,14 +166,14 @@ class Rivals:
 
         If the look fails, its error is not raised, but recorded as a failure of the step "timelines".
         """
-        earlier = self._started
+        earlier = self._last_started
         if is_full:
             self._wanted_full_look = earlier + 1
 
         async with self._lock:
-            if self._finished > earlier:
+            if self._last_finished > earlier:
                 return
-            self._started += 1
+            self._last_started += 1
             try:
                 await self._look()
             except NeumannError as error:
@@ -181,9 +181,9 @@ class Rivals:
                 self._wanted.set()
             else:
                 self._failures.clear("timelines")
-                self._succeeded = self._started
+                self._last_succeeded = self._last_started
                 self._replica.waiters.notify()
-            self._finished = self._started
+            self._last_finished = self._last_started
 
     async def _look(self) -> None:
         """List the repository, and update `standing` and `index`."""
@@ -191,7 +191,7 @@ class Rivals:
         pushed = self._replica.archiving.archiver.pushed_through
         starts = self._starts_of_ranges(pushed)
         earlier = await self._list_ranges(list(pairwise(starts)), pushed)
-        read = partial(self._read, earlier, starts[-1], pushed)
+        read = partial(self._list_and_classify, earlier, starts[-1], pushed)
         backend, others, seals = await self._calls.run(read, _PATIENCE_S)
         self._parallel_reads = backend.capabilities.parallel_reads
 
@@ -199,7 +199,7 @@ class Rivals:
 
         if others == _NO_OTHERS:
             self.standing = Standing()
-        elif not self._is_decided(others, index):
+        elif not self._can_keep_standing(others, index):
             self.standing = await self._calls.run(self._decide, _DECISION_PATIENCE_S)
             self._decided_ns = self._replica.env.clock.elapsed_ns()
         self._others = others
@@ -208,7 +208,7 @@ class Rivals:
     async def _refuse_second_writer(self, backend: Backend, seals: list[LogPoint]) -> None:
         """Raise WrongHistory if a segment of this timeline ends at a point that is not in this node's log.
 
-        A copy of the data directory has then sealed that segment, which hides the parts that this node uploads.
+        A copy of the data directory has sealed that segment, which hides the parts that this node uploads.
         """
         wal = self._replica.wal
         for seal in seals:
@@ -244,7 +244,7 @@ class Rivals:
 
     def _start_of_look(self, pushed: int) -> str:
         """Return the name after which the look begins, or "" to list from the start."""
-        if self._succeeded < self._wanted_full_look:
+        if self._last_succeeded < self._wanted_full_look:
             return ""
         after = self._end_of_old_log(self._history.records[0].timeline, pushed)
         return after if all(name > after for name in self._others.file_names()) else ""
@@ -260,7 +260,7 @@ class Rivals:
             return after_index(timeline, first_index_of(min(others.log_ends[timeline])) - 1)
         return ""
 
-    def _is_decided(self, others: _Others, index: int) -> bool:
+    def _can_keep_standing(self, others: _Others, index: int) -> bool:
         """Return whether `standing` can be kept, given these files and uploads through `index`."""
         standing = self.standing
         if standing is None:
@@ -287,7 +287,7 @@ class Rivals:
             seen_rivals.record(self._replica.env.disk, self._replica.paths, standing.rivals)
         return standing
 
-    def _read(
+    def _list_and_classify(
         self, earlier: dict[str, Entry], after: str, pushed: int
     ) -> tuple[Backend, _Others, list[LogPoint]]:
         """List the last range, and classify its files together with the `earlier` ones. This blocks.
@@ -330,7 +330,7 @@ class Rivals:
         """
         own_end = self._end_of_old_log(self._history.timeline, pushed)
         known = [name for name in self._others.file_names() if name <= through]
-        short_page = self._short_page(after, through)
+        short_page = self._short_page_size(after, through)
         listed: dict[str, Entry] = {}
         is_in_unknown_files = False
         while after < through:
@@ -354,7 +354,7 @@ class Rivals:
                 is_in_unknown_files = True
         return listed
 
-    def _short_page(self, after: str, through: str) -> int:
+    def _short_page_size(self, after: str, through: str) -> int:
         """Return how many names of old log a page in this range may take.
 
         A larger page saves requests only if it can get past short logs.

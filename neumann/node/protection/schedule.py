@@ -47,7 +47,7 @@ from neumann.node.status.report import cluster_info
 from neumann.storage.wal import SegmentInfo
 
 _log = logging.getLogger("neumann.protection")
-_SCHEDULE_S = 1.0
+_POLL_S = 1.0
 _QUICK_ATTEMPTS = 12
 _QUICK_PAUSE_S_MAX = 20.0
 _SLOW_PAUSE_S = 600.0
@@ -99,7 +99,7 @@ class Schedule:
         self._failures = failures
         self._limits = limits
 
-        self._is_requested = False
+        self._is_backup_requested = False
         self._last_step = ""
         self._has_expired = False
         self._backup_started_s = 0.0
@@ -115,19 +115,19 @@ class Schedule:
 
     def request_backup(self) -> None:
         """Take a backup now."""
-        self._is_requested = True
+        self._is_backup_requested = True
         self._monitor.changed.set()
 
     async def run(self) -> None:
         """Do what is due, one step at a time, until cancelled."""
         attempts = 0
         while True:
-            await wait_for(self._monitor.changed, _SCHEDULE_S)
+            await wait_for(self._monitor.changed, _POLL_S)
             await self.record_limits()
             view = self._monitor.view
             if view is None or self._is_blocked(view):
                 continue
-            self._publish(view)
+            self._update_metrics(view)
 
             if (work := self._next_work(view)) is None:
                 attempts = 0
@@ -135,7 +135,7 @@ class Schedule:
             step, run = work
             self._last_step = step
             if step == "backup":
-                self._is_requested = False
+                self._is_backup_requested = False
                 if view.findings.is_base_cold:
                     _log.warning("%s: %s", self._monitor.corruption(view), COLD_REMEDY)
 
@@ -175,14 +175,23 @@ class Schedule:
         failures = self._failures
         recoveries = failures.recoveries  # the end of an outage is the best time for another attempt
 
-        while self._monitor.now_s < until_s and not self._is_requested and failures.recoveries == recoveries:
-            await asyncio.sleep(_SCHEDULE_S)
+        while (
+            self._monitor.now_s < until_s
+            and not self._is_backup_requested
+            and failures.recoveries == recoveries
+        ):
+            await asyncio.sleep(_POLL_S)
 
     def _is_blocked(self, view: View) -> bool:
         """Return whether nothing may be written to the repository now."""
-        is_foreign = view.fault is not None and view.fault.step == "second-writer"
+        has_second_writer = view.fault is not None and view.fault.step == "second-writer"
         is_unreadable = not self._stream.is_attached or "probe" in self._failures.steps
-        return is_foreign or is_unreadable or not self._replica.leads or self._replica.state.ended is not None
+        return (
+            has_second_writer
+            or is_unreadable
+            or not self._replica.leads
+            or self._replica.state.ended is not None
+        )
 
     def _next_work(self, view: View) -> tuple[str, Callable[[], Coroutine[Any, Any, None]]] | None:
         """Return the most urgent step and the function that runs it, or None if nothing is due.
@@ -200,7 +209,7 @@ class Schedule:
         # Prefer filling a hole in the log to taking a backup.
         if segments := self._segments_to_repair(view):
             return "repair", lambda: self._upload_again(segments)
-        is_needed = self._monitor.corruption(view) or self._is_requested
+        is_needed = self._monitor.corruption(view) or self._is_backup_requested
 
         # If the last backup was never verified, doing that may save a new one.
         if not is_needed and base is not None and self.is_backup_due(view) and self._lacks_only_a_check(view):
@@ -375,11 +384,11 @@ class Schedule:
         request: VerifyBackupRequest = {**self._repository_request(), "backup": backup}
         problems = (await helper_jobs.submit(self._node.env, helper_jobs.VERIFY_BACKUP, request))["problems"]
 
-        if is_own := ("verify", backup) in self.steps:
+        if is_own_backup := ("verify", backup) in self.steps:
             self.steps.remove(("verify", backup))
         if problems:
             raise Corrupt(problems, remedy="check the storage of the repository")
-        if is_own:
+        if is_own_backup:
             self.verified = Verified(backup, self._backup_started_s)
         _log.info("backup-verify: %s is intact", backup)
 
@@ -417,7 +426,7 @@ class Schedule:
         backup = replace(config.backup, encryption_key_file=self._settings.encryption_key_file)
         return helper_jobs.repository_request(replace(config, backup=backup), self._location)
 
-    def _publish(self, view: View) -> None:
+    def _update_metrics(self, view: View) -> None:
         """Update the metrics that a node keeps after it has stopped leading."""
         metrics, base = self._replica.metrics.protected, view.findings.base
         metrics.backup_ns = base.time_ns if base is not None else 0

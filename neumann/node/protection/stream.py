@@ -109,13 +109,13 @@ class Stream:
         self._is_use_recorded = False
         self._is_writing = False
         """It stays set if a write is cancelled, because that write may still take effect."""
-        self._has_written = False
-        self._wrote_last = False
-        self._writes = 0
-        self._interval_s = 0.0
+        self._wrote_since_attach = False
+        self._wrote_in_last_step = False
+        self._ended_writes = 0
+        self._default_interval_s = 0.0
 
         # The parts in the repository.
-        self._parts: dict[str, int] = {}
+        self._part_sizes: dict[str, int] = {}
         self._open_part = ""
         """The part that can be appended to, if any."""
         self._garbage: set[str] = set()
@@ -126,9 +126,9 @@ class Stream:
         # The sealed segments.
         self._uploaded: dict[str, log_files.Sealed] = {}
         """The uploaded segments that no probe has seen yet."""
-        self._segments: list[tuple[int, FrameHeader]] = []
+        self._segments_to_skip: list[tuple[int, FrameHeader]] = []
         """The first index and the seal of each uploaded segment that `_skip_archived` has yet to handle."""
-        self._seal_index = 0
+        self._proposed_seal_index = 0
 
         # The lag. The goal is the commit index at some time. Once it is uploaded, that time is covered: the
         # repository has all that was committed by then.
@@ -179,7 +179,7 @@ class Stream:
 
     def mark(self) -> Mark:
         """Capture the state before a probe, for `forget_uploads` and `reconcile` after it."""
-        return Mark(dict(self._parts), dict(self._uploaded), self._writes)
+        return Mark(dict(self._part_sizes), dict(self._uploaded), self._ended_writes)
 
     def forget_uploads(self, before: Mark) -> None:
         """Forget the uploaded segments that the probe now has in its cache."""
@@ -197,7 +197,7 @@ class Stream:
         expected = {name: size for name, size in before.parts.items() if first_index_of(name) > sealed}
         listed = {name: one.size for name, one in findings.parts.items() if first_index_of(name) > sealed}
         lost = (name not in listed or listed[name] < size for name, size in expected.items())
-        was_idle = before.writes == self._writes and not self._is_writing
+        was_idle = before.writes == self._ended_writes and not self._is_writing
         if findings.has_changed_part or any(lost):
             self.lost_through = self.index
             self._distrust_parts()
@@ -246,7 +246,7 @@ class Stream:
             self._failures.clear("upload")
             self._seal_if_needed()
             if not has_more:
-                await self._pause(started_ns if self._wrote_last else None)
+                await self._pause(started_ns if self._wrote_in_last_step else None)
 
     @property
     def refusal(self) -> WrongHistory | None:
@@ -269,7 +269,7 @@ class Stream:
         """
         await asyncio.sleep(_STEP_S)
         while written_ns is not None and not self.is_hurried:
-            interval_s = self._replica.config.backup.upload_interval or self._interval_s
+            interval_s = self._replica.config.backup.upload_interval or self._default_interval_s
             if self._clock.monotonic_ns() - written_ns >= interval_s * 1e9:
                 return
             await asyncio.sleep(_STEP_S)
@@ -309,17 +309,17 @@ class Stream:
             await self._attach(commit_index if may_have_successor else None)
         self._skip_archived()
 
-        # Upload only what is both committed and durable on this node (rules R6 and R16).
+        # Upload only what is both committed and durable on this node (R6 and R16 in architecture.md).
         reached = min(commit_index, replica.wal.synced.point.index)
-        self._wrote_last = replica.wal.base.index <= self.index < reached
-        if self._wrote_last:
+        self._wrote_in_last_step = replica.wal.base.index <= self.index < reached
+        if self._wrote_in_last_step:
             await self._write(reached)
 
         if self.index >= self._goal_index:
             self._covered_ns = self._goal_ns
-        if self._wrote_last or not was_attached:
+        if self._wrote_in_last_step or not was_attached:
             replica.waiters.notify()
-        return self._wrote_last and self.index < reached
+        return self._wrote_in_last_step and self.index < reached
 
     async def _notice_remount(self) -> None:
         """Withdraw the report of a missing volume once it is back.
@@ -355,18 +355,20 @@ class Stream:
             raise await second_writer.record(replica, self._calls, backend, index)
 
         # The open part has just been read, and a failed append may have taken effect there.
-        is_unchanged = all(end.parts.get(n) == size or n == end.open_part for n, size in self._parts.items())
+        is_unchanged = all(
+            end.parts.get(n) == size or n == end.open_part for n, size in self._part_sizes.items()
+        )
         is_intact = self._covered_ns is not None and index >= self.index and is_unchanged
         if index < self.index:
             self._covered_ns = None
 
         self.index = index
         self.time_ns = end.last.time_ns if end.last else 0
-        self._parts = end.parts
+        self._part_sizes = end.parts
         self._open_part = end.open_part
-        self._interval_s = backend.append_interval_s
+        self._default_interval_s = backend.append_interval_s
         self._is_attached = True
-        self._has_written = False
+        self._wrote_since_attach = False
 
         if end.parts and not is_intact:
             self._distrust_parts()
@@ -386,19 +388,21 @@ class Stream:
 
     def _skip_archived(self) -> None:
         """Skip what the archiver has uploaded, or has declared lost."""
-        for first_index, seal in self._segments:
-            self._garbage |= {n for n in self._parts if first_index <= first_index_of(n) <= seal.last_index}
+        for first_index, seal in self._segments_to_skip:
+            self._garbage |= {
+                n for n in self._part_sizes if first_index <= first_index_of(n) <= seal.last_index
+            }
             if first_index - 1 <= self.index < seal.last_index:
                 self.index, self.time_ns = seal.last_index, seal.time_ns
-        self._segments.clear()
+        self._segments_to_skip.clear()
 
         archived = self._replica.state.archiving.through
         if archived > self.index:
             self.index, self.time_ns = archived, self._replica.applier.lag.archived_time_ns
-        if self._parts and (self._garbage or first_index_of(min(self._parts)) <= archived):
-            self._parts = {
+        if self._part_sizes and (self._garbage or first_index_of(min(self._part_sizes)) <= archived):
+            self._part_sizes = {
                 name: size
-                for name, size in self._parts.items()
+                for name, size in self._part_sizes.items()
                 if name not in self._garbage and first_index_of(name) > archived
             }
 
@@ -413,7 +417,7 @@ class Stream:
         size = replica.raft.log.bytes_between(after.index, last)
 
         # Append to the open part, unless there is none or it belongs to an earlier segment.
-        name, offset = self._open_part, self._parts.get(self._open_part, 0)
+        name, offset = self._open_part, self._part_sizes.get(self._open_part, 0)
         if not offset or first_index_of(name) < segment.first_index:
             name, offset = names.segment_name(history.timeline, after.index + 1) + names.PART, 0
 
@@ -429,7 +433,7 @@ class Stream:
 
         self._is_writing = True
         try:
-            backend, self._parts[name], self.time_ns = await self._calls.upload(write, _PATIENCE_S, size)
+            backend, self._part_sizes[name], self.time_ns = await self._calls.upload(write, _PATIENCE_S, size)
         except Corrupt as error:
             self._end_write()
             if not replica.has_ended:
@@ -442,12 +446,12 @@ class Stream:
         self._end_write()
         self.index = last
         self.uploaded_ns = self._clock.wall_ns()
-        self._has_written = True
+        self._wrote_since_attach = True
         self._open_part = name if backend.capabilities.append else ""
 
     def _end_write(self) -> None:
         self._is_writing = False
-        self._writes += 1
+        self._ended_writes += 1
 
     # --- sealing and uploading segments ------------------------------------------------------------
 
@@ -468,19 +472,19 @@ class Stream:
     def _seal_if_needed(self) -> None:
         """Seal the open segment if its parts are unconfirmed, or too many."""
         sealed = self._sealed_index
-        is_crowded = len(self._parts) >= _PARTS_MAX and sealed <= self._replica.state.archiving.through
+        is_crowded = len(self._part_sizes) >= _PARTS_MAX and sealed <= self._replica.state.archiving.through
         if self._unconfirmed_index > sealed or is_crowded:
             self._seal()
 
     @property
     def _sealed_index(self) -> int:
         """The index through which the log is sealed, counting a seal that this stream has proposed."""
-        return max(self._replica.wal.sealed_through, self._replica.wal.base.index, self._seal_index)
+        return max(self._replica.wal.sealed_through, self._replica.wal.base.index, self._proposed_seal_index)
 
     def _seal(self) -> None:
         replica = self._replica
         if replica.leads and replica.state.pause is None:
-            self._seal_index = replica.duties.propose_marker(seal=True)
+            self._proposed_seal_index = replica.duties.propose_marker(seal=True)
             replica.pump()
 
     async def upload_segment(self, path: str, name: str) -> None:
@@ -490,16 +494,20 @@ class Stream:
         writer.
         """
         replica, first_index = self._replica, first_index_of(name)
-        own = replica.wal.sealed_end(first_index)
+        segment_end = replica.wal.sealed_end(first_index)
 
         def is_only_writer() -> bool:
-            if self._is_attached and (self._has_written or own is None or self.index >= own.index):
+            if self._is_attached and (
+                self._wrote_since_attach or segment_end is None or self.index >= segment_end.index
+            ):
                 return True
             if (error := self._failures.error("upload")) is not None:
                 raise Unavailable(error.message, remedy=error.remedy)
             return False
 
-        await replica.waiters.until(lambda: is_only_writer() and not (own and self._goes_first(own.index)))
+        await replica.waiters.until(
+            lambda: is_only_writer() and not (segment_end and self._should_delay_segment(segment_end.index))
+        )
 
         def upload() -> log_files.Sealed:
             data = read_file(replica.env.disk, path)
@@ -512,11 +520,11 @@ class Stream:
             raise
 
         self.segment_error = None
-        self._segments.append((first_index, done.last))
+        self._segments_to_skip.append((first_index, done.last))
         self._uploaded[name] = done
         self.uploaded_ns = self._clock.wall_ns()
 
-    def _goes_first(self, seal_index: int) -> bool:
+    def _should_delay_segment(self, seal_index: int) -> bool:
         """Return whether a segment's upload should wait for the stream, which lags within that segment.
 
         Side by side, both would send the same frames at half the rate. Only the newest segment waits, so that
@@ -528,7 +536,7 @@ class Stream:
         else:
             is_lagging = lag_s > replica.config.backup.upload_interval + _LAGGING_S
         is_within = self.index < seal_index == replica.wal.sealed_through
-        return self._is_running and self._wrote_last and is_lagging and is_within
+        return self._is_running and self._wrote_in_last_step and is_lagging and is_within
 
     async def clean(self) -> None:
         """Delete the parts that segments have replaced. Runs until cancelled."""
@@ -537,14 +545,14 @@ class Stream:
             if not self._garbage or not self._is_attached:
                 continue
 
-            going = sorted(self._garbage)[:_CLEAN_MAX]
+            batch = sorted(self._garbage)[:_CLEAN_MAX]
             try:
-                await self._calls.run(partial(self._remove, going), _CLEAN_PATIENCE_S)
+                await self._calls.run(partial(self._remove, batch), _CLEAN_PATIENCE_S)
             except NeumannError as error:
                 self._failures.add("cleanup", error)
                 await asyncio.sleep(_CLEAN_RETRY_S)
             else:
-                self._garbage.difference_update(going)
+                self._garbage.difference_update(batch)
                 self._failures.clear("cleanup")
 
     def _remove(self, parts: list[str]) -> None:
