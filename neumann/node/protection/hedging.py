@@ -33,7 +33,7 @@ _TIMER_RESOLUTION_S = 0.001
 
 
 class _Call(Generic[T]):
-    """One piece of work, and what all attempts at it share."""
+    """One piece of work, and what its attempts share. Their threads change only `_received_ns`."""
 
     def __init__(self, work: Callable[[], T], clock: Clock) -> None:
         self.result: asyncio.Future[T] = asyncio.get_running_loop().create_future()

@@ -48,8 +48,10 @@ _RESTART_PAUSE_S = 20.0
 
 
 class Leadership:
-    """The background tasks of one term. They run on the node's event loop from construction until
-    `cancel`."""
+    """The background tasks of one term, which run from construction until `cancel`.
+
+    Use it on the node's event loop. `_backend` and `_repository` block, and are called in I/O threads.
+    """
 
     def __init__(self, node: Node, replica: Replica, calls: Calls) -> None:
         self.replica = replica

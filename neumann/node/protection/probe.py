@@ -231,7 +231,10 @@ def _ancestors_reach(repository: RepositoryFiles, history: History, backups: lis
 
 
 class _Probe:
-    """One pass over a timeline's files, which fills `findings`. Call `find_base` before reading the log."""
+    """One pass over a timeline's files, which fills `findings`.
+
+    Call `find_base` before reading the log. Only the thread that runs the probe changes its state.
+    """
 
     def __init__(self, repository: RepositoryFiles, history: History, before: Findings) -> None:
         self.backend = repository.backend
