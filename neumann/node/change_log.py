@@ -1,6 +1,7 @@
-"""Logs each change of the leader, the quorum, the peers and the verdict, once.
+"""Logs each change of the leader, the quorum, the peers and the verdict (SAFE, DEGRADED or DOWN), once.
 
-It samples the node beside the write path, as a scrape of /metrics does. The node does not depend on it.
+`ChangeLog` samples the node periodically from outside the write path, as a scrape of /metrics does. The node
+does not depend on it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ log = logging.getLogger(__name__)
 
 _SAMPLE_S, _PROBE_S, _ADDRESSES_S = 1.0, 1.0, 5.0
 _STABLE_SAMPLES, _FAILED_PROBES = 2, 2
-"""A state is logged when it has lasted this long, so that an ordinary election is not called an outage."""
+"""How many times in a row a state must be seen before it is logged. An ordinary election is thus not
+reported as an outage."""
 _ROUNDS_IF_HEARD, _ROUNDS_IF_RESPONDING = 15, 3
 """A peer that responds is probed only every so many rounds, because wake-ups are all that an idle node costs.
 Raft's own messages show that a peer is up, but not that a new connection would reach it."""
@@ -29,12 +31,19 @@ _NUMBER = re.compile(r"\b\d+")
 
 
 class ChangeLog:
-    """What was last logged about each subject, and what may be logged next."""
+    """Watches one node from its event loop, and logs what has changed.
+
+    Changes are tracked by subject: "quorum", "verdict", "error", or "peer ID". A subject's state is any value
+    that can be compared. For a peer it is the `Problem.step` of its failed probe, or "" if it responds.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host
+        # The leader's id and the term at the previous sample.
         self._leader = "", 0
+        # For each subject, the state that was last logged.
         self._logged: dict[str, object] = {}
+        # For each subject, the latest state, and how many samples in a row had it.
         self._pending: dict[str, tuple[object, int]] = {}
         self._round = 0
 
@@ -61,18 +70,23 @@ class ChangeLog:
         self._log_verdict(replica)
 
     async def _check_addresses(self) -> None:
-        """It runs here, so that a slow name server delays neither a start nor a reload."""
+        """Check the configured addresses here, where a slow name server delays no start or reload."""
         host = self._host
         await host.formation.addresses.update(host.config.node, host.env.net.locate)
 
     async def _probe(self) -> None:
-        """Raft does not tell a follower about the other followers, nor anybody why a peer is silent."""
+        """Probe the peers that are due, and log those that have stopped or resumed responding.
+
+        Raft is not enough: it tells a follower nothing about other followers, and no node why a peer is
+        silent.
+        """
         host, peers = self._host, dict(self._host.formation.peers)
         self._round += 1
         if (replica := host.replica) is not None:
             peers |= {member.node_id: member.address for member in replica.raft.configuration.members}
             peers.pop(host.config.node.id, None)
             peers = {peer: address for peer, address in peers.items() if self._is_due(replica, peer)}
+
         for peer, result in (await host.formation.probe_each(peers)).items():
             subject = f"peer {peer}"
             if isinstance(result, Problem):
@@ -84,16 +98,24 @@ class ChangeLog:
                     log.warning("peer %s at %s responds again", peer, peers[peer])
 
     def _is_due(self, replica: Replica, peer: str) -> bool:
+        """Return whether to probe this peer in the current round."""
         failed_step, _ = self._pending.get(f"peer {peer}", ("never probed", 0))
         if failed_step or not replica.raft.leader:
             return True
+
         is_heard = peer in heard_lately(replica) if replica.leads else peer == replica.raft.leader
         return self._round % (_ROUNDS_IF_HEARD if is_heard else _ROUNDS_IF_RESPONDING) == 0
 
     def _has_changed(self, subject: str, state: object, samples: int = _STABLE_SAMPLES) -> bool:
+        """Record a sample of the subject's state, and return whether the caller should log it.
+
+        It should if the state differs from the last logged one, and was seen `samples` times in a row. The
+        state then counts as logged.
+        """
         pending, count = self._pending.get(subject, (state, 0))
         count = count + 1 if pending == state else 1
         self._pending[subject] = state, count
+
         if count < samples or self._logged.get(subject) == state:
             return False
         self._logged[subject] = state
@@ -106,6 +128,7 @@ class ChangeLog:
         elif old and not raft.leader:
             log.info("lost the leader: %s of term %d", old, old_term)
         self._leader = raft.leader, raft.term
+
         had_quorum = self._logged.get("quorum")
         if not self._has_changed("quorum", bool(raft.leader), 1 if raft.leader else _STABLE_SAMPLES):
             return
@@ -116,8 +139,10 @@ class ChangeLog:
             log.warning("quorum reached: %s is the leader", raft.leader)
 
     def _log_verdict(self, replica: Replica | None) -> None:
-        """Only the leader knows more than whether it serves. Counts and ages in a reason are no change."""
+        """Log a change of the verdict. A node that does not lead only knows whether it serves."""
         serves, reason, remedy = self._host.serving()
+
+        # `state` omits the counts and ages in a reason, so that they do not count as a change.
         state: object
         if not serves or replica is None:
             level, headline = WARNING if remedy else INFO, "DOWN on this node"
@@ -131,12 +156,14 @@ class ChangeLog:
         else:
             level, headline, reason = INFO, "serving", "the leader logs the verdict of the cluster"
             state = headline
+
         if self._has_changed("verdict", state):
             log.log(level, "%s: %s%s", headline, reason, remedy and f"; remedy: {remedy}")
 
 
 def _is_expected(problem: Problem, protection: ProtectionStatus | None) -> bool:
-    """Whether a healthy start has this problem for a while. Until the first backup after a restore, `latest`
-    is restorable through the earlier timeline. A backup that fails or is late is another problem."""
+    """Return whether even a healthy start has this problem for a while."""
+    # Until the first backup after a restore, `latest` is restorable through the earlier timeline. A backup
+    # that fails or is late is reported as another problem.
     awaits_first_backup = problem.step == "restore" and protection is not None and not protection.broken
     return problem.step == "starting" or awaits_first_backup

@@ -1,8 +1,10 @@
-"""How any node takes any request: what only the leader can do is done there.
+"""Forwards requests that only the leader can serve, so that any node can accept any request.
 
 `LeaderCalls` runs an operation on the leader, on this node or over the network. `ForwardedWrites` uses it for
-the single writes of clients. A node that gets a forwarded request (`leader.*`, `admin.*`) carries it out or
-refuses it, and never sends it on: two nodes that each take the other for the leader would pass it to and fro.
+the single writes of clients. Both belong to the node's event loop.
+
+A request is forwarded over one hop at most. The receiver of a `leader.*` or `admin.*` request serves or
+refuses it. Otherwise, two nodes that each consider the other the leader would pass it back and forth.
 """
 
 from __future__ import annotations
@@ -30,29 +32,30 @@ _DEPOSED_WAIT_S = 1.0
 """A deposed leader that still runs gets this long to respond, because it may know the outcome."""
 _DEPOSED_CHECK_S = 0.1
 _TASK_BYTES = 4096
-"""What a request costs besides its own bytes."""
+"""The memory that a forwarded write is charged for, in addition to the size of its command."""
 _REMEDY = "read the row to see whether it was written"
 
 
 class LeaderCalls:
-    """Runs operations on the leader, and waits a little for one to be elected.
+    """Runs operations on the leader, and waits briefly for one to be elected.
 
-    It repeats an operation that was certainly not done, and never one that may have been done. All waiting
-    operations share one check for the leader.
+    An operation is retried if it was certainly not done, and never if it may have been done. All waiting
+    operations share one check for the leader. Two further hazards are handled here:
 
-    A forwarded request does not name its cluster, and a stale name may lead to the leader of another one. So
-    each connection is verified with a probe before its first request.
-
-    A leader that freezes or loses power leaves its connections open. A call to it ends with an unknown
-    outcome soon after this node learns of another leader.
+    - A forwarded request does not name its cluster, and a stale host name may lead to the leader of another
+      cluster. So each connection is verified with a probe before its first request.
+    - A leader that freezes or loses power leaves its connections open. So a call to it ends with
+      OutcomeUnknown soon after this node learns of another leader.
     """
 
     def __init__(self, host: Host) -> None:
         self._host = host
+        # The connection that last passed a probe, with this node's identity at that time.
         self._verified: tuple[Identity, object] | None = None
+        # The running probes by address. Each resolves to the problem that it found, if any.
         self._verifying: dict[str, asyncio.Future[Problem | None]] = {}
         self._in_flight: dict[asyncio.Timeout, str] = {}
-        """The id of the leader that each call waits for."""
+        """For the timeout of each call in flight, the id of the leader that the call waits for."""
         self._is_check_scheduled = False
 
     async def run(
@@ -63,17 +66,22 @@ class LeaderCalls:
         timeout_s: float,
         leader_wait_s: float = LEADER_WAIT_S,
     ) -> Any:
-        """Await `here` if this node leads; otherwise call `method` on the leader. `timeout_s` limits the call
-        and the wait for a leader together."""
+        """Await `here` if this node leads; otherwise call the RPC `method` on the leader.
+
+        `leader_wait_s` limits the wait for a leader that accepts the operation. `timeout_s` limits that wait
+        and the remote call together. `here` must enforce its own timeout.
+        """
         loop = asyncio.get_running_loop()
         now_s = loop.time()
         deadline_s = now_s + leader_wait_s
         ends_s = now_s + timeout_s
         refused: NeumannError | None = None
+
         while True:
             replica = self._host.running_replica()
             if (ended := replica.timeline_error()) is not None:
                 raise ended
+
             if replica.leads:
                 try:
                     return await here(replica)
@@ -87,12 +95,15 @@ class LeaderCalls:
                         now_s = loop.time()
                     return await self._call(leader, address, method, params, ends_s - now_s)
                 except Unavailable as error:
+                    # Retry after NotLeader and a plain Unavailable, but not after a more specific error.
                     if not isinstance(error, NotLeader):
                         if error.code != "unavailable":
                             raise
                         refused = error
             elif (full := replica.space.refusal) and not replica.raft.memberships.others:
                 raise DiskFull(full.message, remedy=full.remedy)  # no other node can lead
+
+            # No leader has accepted the operation: give up, or wait for the next attempt.
             if loop.time() >= deadline_s:
                 if refused is not None:
                     raise refused
@@ -106,7 +117,9 @@ class LeaderCalls:
     async def _call(
         self, leader: str, address: str, method: str, params: list[object], timeout_s: float
     ) -> Any:
+        """Call the leader, and raise OutcomeUnknown if it is deposed and does not respond."""
         try:
+            # `_limit_calls_to_deposed_leaders` sets this deadline if the leader changes.
             async with asyncio.timeout(None) as limit:
                 self._in_flight[limit] = leader
                 self._schedule_check()
@@ -121,7 +134,10 @@ class LeaderCalls:
             del self._in_flight[limit]
 
     def _schedule_check(self) -> None:
-        """All calls share one timer, because a timer or a waiter for each would slow down every write."""
+        """Schedule a check for deposed leaders while calls are in flight.
+
+        All calls share one timer, because a timer or a waiter for each would slow down every write.
+        """
         if self._in_flight and not self._is_check_scheduled:
             self._is_check_scheduled = True
             asyncio.get_running_loop().call_later(_DEPOSED_CHECK_S, self._limit_calls_to_deposed_leaders)
@@ -139,10 +155,14 @@ class LeaderCalls:
         return self._verified == (replica.identity, self._host.env.net.connection(address))
 
     async def _verify(self, replica: Replica, address: str, timeout_s: float) -> None:
-        """Unavailable unless the open connection leads to the leader. Concurrent requests share one probe."""
+        """Raise Unavailable unless the open connection leads to the leader.
+
+        Concurrent requests share one probe.
+        """
         if (probed := self._verifying.get(address)) is None:
             probed = self._verifying[address] = asyncio.get_running_loop().create_future()
             self._host.spawn(self._probe(replica, replica.raft.leader, address))
+
         await asyncio.wait([probed], timeout=timeout_s)
         if probed.done() and (problem := probed.result()) is not None:
             raise Unavailable(f"the leader {problem.cause}", remedy=problem.remedy)
@@ -150,6 +170,7 @@ class LeaderCalls:
             raise Unavailable(f"the leader at {address} has not responded", remedy="try again")
 
     async def _probe(self, replica: Replica, leader: str, address: str) -> None:
+        """Probe the leader, mark the connection as verified on success, and wake the waiting requests."""
         net, problem = self._host.env.net, None
         before = net.connection(address)
         try:
@@ -157,12 +178,13 @@ class LeaderCalls:
             if isinstance(result, Problem):
                 problem = result
             elif (connection := net.connection(address)) is not None and before in (None, connection):
+                # The connection was not replaced during the probe, so the result applies to it.
                 self._verified = replica.identity, connection
         finally:
             self._verifying.pop(address).set_result(problem)
 
     def _is_worth_a_try(self) -> bool:
-        """Whether a leader is known, or this node has stopped running and the operation has to fail."""
+        """Return whether a leader is known, or this node has stopped and the operation has to fail."""
         replica = self._host.replica
         if replica is None or replica.failure is not None or replica.leads:
             return True
@@ -170,10 +192,10 @@ class LeaderCalls:
 
 
 class ForwardedWrites:
-    """Single writes that a node without the leadership passes on, one task each.
+    """Commits single writes on whichever node leads, with one task for each write.
 
-    This is not the fast path, because clients find the leader themselves. The bytes under way are limited, as
-    they are in the leader's own queue. A write above the limit fails at once.
+    This is not the fast path, because clients find the leader themselves. The bytes in flight are limited, as
+    they are in the leader's own queue. A write above the limit fails immediately.
     """
 
     def __init__(self, host: Host, leader_calls: LeaderCalls) -> None:
@@ -183,7 +205,7 @@ class ForwardedWrites:
         self._bytes = 0
 
     def submit(self, sink: Sink, ids: Sequence[int], commands: Sequence[bytes]) -> None:
-        """Respond to each id exactly once, through the sink."""
+        """Forward the commands in the background, and respond to each id exactly once through the sink."""
         for call_id, raw in zip(ids, commands, strict=True):
             try:
                 cost = self._take(len(raw))
@@ -196,10 +218,14 @@ class ForwardedWrites:
     async def write(
         self, raw: bytes, timeout_s: float, leader_wait_s: float = LEADER_WAIT_S
     ) -> tuple[int, int]:
-        """A write on the leader itself does not count here."""
+        """Commit one command, and return (index, outcome).
+
+        On the leader itself, the write does not count against the limit on forwarded bytes.
+        """
         replica = self._host.replica
         if replica is not None and replica.raft.role == "leader":
             return await self._commit(raw, timeout_s, leader_wait_s)
+
         cost = self._take(len(raw))
         try:
             return await self._commit(raw, timeout_s, leader_wait_s)
@@ -207,7 +233,7 @@ class ForwardedWrites:
             self._bytes -= cost
 
     async def accept(self, raw: RangedCommand) -> tuple[int, int]:
-        """Commit a transaction that another node has forwarded. NotLeader unless this node leads."""
+        """Commit a transaction that another node has forwarded. Raises NotLeader unless this node leads."""
         ends_s = asyncio.get_running_loop().time() + REQUEST_TIMEOUT_S
         try:
             return await _commit_here(raw, ends_s, self._host.running_replica())
@@ -215,8 +241,10 @@ class ForwardedWrites:
             raise OutcomeUnknown(f"no response within {REQUEST_TIMEOUT_S:g} s", remedy=_REMEDY) from None
 
     def _take(self, size: int) -> int:
-        """Reserve memory for a write of this size, and return what to give back; BackPressure if there is
-        none."""
+        """Reserve memory for a write, and return the amount that the caller must release.
+
+        Raises BackPressure above the limit, unless no other write is in flight.
+        """
         cost = size + _TASK_BYTES
         if self._bytes and self._bytes + cost > self._bytes_max:
             text = f"{self._bytes} bytes of writes go to the leader already; the limit is {self._bytes_max}"
@@ -237,13 +265,17 @@ class ForwardedWrites:
     async def _commit(
         self, raw: bytes, timeout_s: float, leader_wait_s: float = LEADER_WAIT_S
     ) -> tuple[int, int]:
+        """Commit the command on the leader, here or over the network, and return (index, outcome)."""
         here = partial(_commit_here, raw, asyncio.get_running_loop().time() + timeout_s)
         wait_s = min(leader_wait_s, timeout_s)
+
         method = FORWARDED_WRITE
         params = list[object]((raw,))
         if type(raw) is RangedCommand:
+            # A transaction also carries the key ranges that it has read.
             method = FORWARDED_WRITE_IF
             params = [bytes(raw), raw.ranges.since, raw.ranges.spans]
+
         try:
             response = await self._leader_calls.run(here, method, params, timeout_s, wait_s)
         except TimeoutError:
@@ -251,6 +283,7 @@ class ForwardedWrites:
         except OutcomeUnknown as error:
             error.remedy = error.remedy or _REMEDY
             raise
+
         match response:
             case (int() as index, int() as outcome):
                 return index, outcome

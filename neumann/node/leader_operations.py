@@ -72,7 +72,10 @@ _SECOND_NS = 1_000_000_000
 
 
 async def snapshot(replica: Replica, timeout_s: float) -> SnapshotTakenReply:
-    """Publish a snapshot on a majority. On timeout OutcomeUnknown has its id."""
+    """Take a snapshot, and wait until a majority has published it.
+
+    On timeout, raises OutcomeUnknown with the snapshot's id in its `detail`.
+    """
     check_leads(replica)
     index = replica.duties.propose_marker(snapshot=True, publish=Publish.REQUESTED)
     result = await wait_for_snapshot(replica, index, replica.raft.term, timeout_s)
@@ -101,6 +104,7 @@ async def wait_for_snapshot(replica: Replica, index: int, term: int, timeout_s: 
             remedy=f"look for {snapshot_id} in neumann-admin snapshot-list",
             detail={"id": snapshot_id},
         ) from None
+
     return {
         "id": snapshot_id,
         "index": index,
@@ -133,14 +137,20 @@ async def _wait_for_holders(replica: Replica, index: int, term: int, digest: byt
 async def find_holders(
     replica: Replica, index: int, snapshot_id: str, digest: bytes, held: dict[str, bool]
 ) -> None:
-    """Note in `held` which members have exactly this snapshot. A member reports only its newest one. If that
-    is newer, it is asked for this one: if it has installed the newer one, it never had this one."""
+    """Record in `held`, by node id, whether each member has exactly this snapshot.
+
+    A member for which that is not known yet gets no entry.
+    """
     exact, newer = replica.peers.snapshot_holders(index, digest)
     held.update(dict.fromkeys(exact, True))
+
+    # A member reports only its newest snapshot. A newer one proves nothing: a member that has installed it
+    # from a peer never had this one. So query such a member.
     for node_id in newer:
         known = replica.raft.configuration.member(node_id)
         if node_id in held or known is None:
             continue
+
         request = replica.env.net.call(known.address, "snapshot.describe", [snapshot_id], _DESCRIBE_TIMEOUT_S)
         try:
             match await request:
@@ -150,16 +160,20 @@ async def find_holders(
         except NotFound:
             held[node_id] = False
         except NeumannError:
-            continue  # the caller asks again until its time ends
+            continue  # The caller tries again until its timeout.
 
 
 async def pause_writes(
     replica: Replica, owner: str, max_s: float, reason: str, timeout_s: float
 ) -> PauseReply:
-    """Pause client writes, replacing any pause. Returns when every member within reach has applied it."""
+    """Pause client writes for at most `max_s`, replacing any current pause.
+
+    Waits for every reachable member to apply the pause. The reply lists the late members as `laggards`.
+    """
     check_leads(replica)
     if not 0 < max_s <= limits.PAUSE_MAX_S:
         raise BadInput(f"a pause of {max_s:g} s", remedy=f"more than 0 and at most {limits.PAUSE_MAX_S:g}")
+
     until_ns = replica.log_time.next_ns() + int(max_s * _SECOND_NS)
     replaced = replica.state.pause
     index = await replica.proposer.submit_special(Pause(owner, until_ns, reason))
@@ -171,6 +185,7 @@ async def pause_writes(
             replaced.reason,
             max_s,
         )
+
     laggards = await _wait_applied_everywhere(replica, index, timeout_s)
     names = [m.node_id for m in replica.raft.configuration.members]
     return {
@@ -182,7 +197,7 @@ async def pause_writes(
 
 
 async def resume_writes(replica: Replica) -> ResumeReply:
-    """End the pause; RefusedByState if it had ended before."""
+    """End the pause. Raises RefusedByState if it has already ended."""
     check_leads(replica)
     pause = replica.state.pause
     if pause is None:
@@ -190,6 +205,7 @@ async def resume_writes(replica: Replica) -> ResumeReply:
             "writes are not paused: the pause has expired or was already ended",
             remedy="a copy taken during it may contain later writes: verify it, or pause and copy again",
         )
+
     index = await replica.proposer.submit_special(Resume("asked"))
     return {"index": index, "unchanged_since": replica.applier.pause_index}
 
@@ -201,6 +217,7 @@ async def restore_point(replica: Replica, name: str) -> RestorePointJson:
         raise BadInput(f"invalid restore point name {name!r:.160}", remedy="1 to 128 bytes")
     if any(known == name for known, _, _ in replica.snapshots.restore_points):
         raise RefusedByState(f"a restore point {name!r} is in the log already", remedy="choose another name")
+
     term = replica.raft.term
     index = replica.duties.propose_marker(seal=True, name=name)
     await _wait_applied(replica, index, term)
@@ -218,8 +235,10 @@ async def _wait_applied(replica: Replica, index: int, term: int) -> None:
 async def _wait_in_term(
     replica: Replica, term: int, what: str, condition: Condition, timeout_s: float | None = None
 ) -> bool:
-    """Wait for the condition, and return False if the time ends first. Raises OutcomeUnknown about `what` if
-    this node stops leading in `term` first."""
+    """Wait for the condition, and return False on timeout.
+
+    Raises OutcomeUnknown about `what` if this node stops leading in `term` first.
+    """
 
     def holds() -> bool:
         if condition():
@@ -231,8 +250,10 @@ async def _wait_in_term(
 
 
 async def _wait_applied_everywhere(replica: Replica, index: int, timeout_s: float) -> list[str]:
-    """Wait for all members, and return those that have not reported in time that they have applied `index`
-    and finished their background work."""
+    """Wait until the reachable members have applied `index` and finished their background work.
+
+    Returns the members that have not reported this in time, including unreachable ones.
+    """
     others = [m.node_id for m in replica.raft.configuration.members if m.node_id != replica.identity.node_id]
     silent_ns = 3 * replica.config.raft.election_timeout_ms * 1_000_000
 
@@ -253,7 +274,7 @@ async def _wait_applied_everywhere(replica: Replica, index: int, timeout_s: floa
 
 
 def check_leads(replica: Replica) -> None:
-    """Unavailable unless this node leads a timeline that has not ended."""
+    """Raise Unavailable unless this node leads a timeline that has not been fenced."""
     if (ended := replica.timeline_error()) is not None:
         raise ended
     if not replica.leads:
@@ -261,8 +282,10 @@ def check_leads(replica: Replica) -> None:
 
 
 def check_term(replica: Replica, term: int, what: str) -> None:
-    """OutcomeUnknown if this node has stopped leading in `term`. Even if it leads again, another entry may be
-    in that place."""
+    """Raise OutcomeUnknown about `what` if this node has stopped leading in `term`.
+
+    Even if it leads again in a later term, another entry may have replaced the one that it proposed.
+    """
     if not replica.leads or replica.raft.term != term:
         why = str(replica.failure or replica.raft.step_down_reason)
         raise OutcomeUnknown(
@@ -285,13 +308,19 @@ async def archive_flush(replica: Replica, timeout_s: float) -> ArchiveFlushReply
 
 
 async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> ArchiveCheckReply:
-    """Create a restore point, seal its segment, and wait until that `file` is archived. The leader only knows
-    the exit code of archive_command, so a caller that can read the archive looks into the file. `begin` lets
-    a cluster archive that was made from another one's backup; it archives nothing before."""
+    """Create a restore point, seal its segment, and wait until the segment is archived.
+
+    The leader only knows the exit code of archive_command. So the reply names the `file`, for a caller that
+    can read the archive to inspect.
+
+    `begin` releases held archiving: a cluster that was restored from another cluster's backup archives
+    nothing until then.
+    """
     check_leads(replica)
     if begin and replica.config.archives:
         replica.archiving.archiver.begin()
     await _wait_archiving(replica, timeout_s)
+
     term = replica.raft.term
     point = await restore_point(replica, f"archive-check-{time_text(replica.env.clock.wall_ns())}")
     index = point["index"]
@@ -306,8 +335,10 @@ async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> A
 
 
 async def name_restore_point(replica: Replica, name: str, wait_s: float) -> RestorePointReply:
-    """Create a restore point. If the cluster archives, wait up to `wait_s` for the archive. `archived` says
-    whether it has the restore point."""
+    """Create a restore point and, if the cluster archives, wait up to `wait_s` for the archive.
+
+    The reply's `archived` tells whether the archive has the restore point.
+    """
     point = await restore_point(replica, name)
     index = point["index"]
     term = replica.raft.term
@@ -315,6 +346,7 @@ async def name_restore_point(replica: Replica, name: str, wait_s: float) -> Rest
     if wait_s > 0 and replica.config.archives and not replica.archiving.archiver.is_held:
         what = f"the archiving of restore point {name}"
         await _wait_in_term(replica, term, what, lambda: state.archiving.through >= index, wait_s)
+
     is_there = state.archiving.through >= index > replica.archiving.archiver.given_up_through
     return {**point, "archived": state.archiving.on and is_there}
 
@@ -322,8 +354,10 @@ async def name_restore_point(replica: Replica, name: str, wait_s: float) -> Rest
 async def wait_protected(replica: Replica, index: int) -> WaitProtectedReply:
     """Wait briefly until the repository has the log through `index`; 0 means all acknowledged writes.
 
-    While `problem` is not empty, the caller repeats this with the returned `index`, on any leader. A
-    `remedy` says that waiting will not help; clients before release 0.6.0 ignore it."""
+    This is one step of a client's polling loop. While the reply's `problem` is not empty, the client repeats
+    the call with the returned `index`, on any leader. A `remedy` in the reply means that waiting will not
+    help; clients before release 0.6.0 ignore it.
+    """
     check_leads(replica)
     if not replica.config.archives:
         raise RefusedByState(
@@ -332,9 +366,11 @@ async def wait_protected(replica: Replica, index: int) -> WaitProtectedReply:
         )
     if replica.archiving.archiver.is_held:
         raise RefusedByState(f"archiving is held: {HELD}", remedy=HELD_REMEDY)
+
     is_first = not index
     index = index or await replica.reader.read_index()
     check_leads(replica)
+
     # Every step requests the upload, because the previous one may have reached another leader.
     replica.request_upload(index)
     protector = None if replica.config.wal.archive_command else replica.protector
@@ -349,6 +385,7 @@ async def wait_protected(replica: Replica, index: int) -> WaitProtectedReply:
 
     await replica.wait_until(is_over, _PROTECTED_WAIT_S)
     check_leads(replica)
+
     problem = _unprotected(replica, index)
     conflict = None
     if problem and protector is not None and (is_first or protector.is_in_conflict()):
@@ -359,7 +396,10 @@ async def wait_protected(replica: Replica, index: int) -> WaitProtectedReply:
 
 
 def _unprotected(replica: Replica, index: int) -> str:
-    """Why a restore would not reach this index, or ""."""
+    """Return why a restore would not reach this index, or "" if it would.
+
+    Raises ArchiveGap if a leader with an archive_command has skipped the entry.
+    """
     pending = f"the upload of index {index} has not finished"
     archiver = replica.archiving.archiver
     if replica.config.wal.archive_command:
@@ -370,8 +410,10 @@ def _unprotected(replica: Replica, index: int) -> str:
 
 
 async def archive_stop(replica: Replica, reason: str) -> ArchiveStopReply:
-    """End archiving with a `break` entry that has the reason. From then on the log is no longer kept for the
-    archive."""
+    """End archiving with a `Break` entry that records the reason.
+
+    From then on, the log is no longer kept for the archive.
+    """
     check_leads(replica)
     if not reason or len(reason.encode()) > limits.RESTORE_POINT_BYTES_MAX:
         raise BadInput(f"invalid reason {reason!r:.160}", remedy="give 1 to 128 bytes; the log records them")
@@ -383,12 +425,16 @@ async def archive_stop(replica: Replica, reason: str) -> ArchiveStopReply:
         )
     if not replica.state.archiving.on:
         raise RefusedByState("archiving is not on", remedy="nothing is to be stopped")
+
     index = await replica.proposer.submit_special(Break(0, 0, reason))
     return {"index": index, "archived_through": replica.state.archiving.through, "reason": reason}
 
 
 async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: float) -> None:
-    """Wait until the log says that everything up to `index` is archived. ArchiveGap if it is given up."""
+    """Wait until the log records that everything through `index` is archived.
+
+    Raises OutcomeUnknown on timeout, and ArchiveGap if the leader has skipped the entry.
+    """
     what = f"the archiving of entry {index}"
     if not await _wait_in_term(
         replica, term, what, lambda: replica.state.archiving.through >= index, timeout_s
@@ -400,6 +446,7 @@ async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: flo
             f"archived through {through} of {index} after {timeout_s:g} s; {why}",
             remedy=attempts.remedy or "it continues; neumann-admin status shows the progress",
         )
+
     if replica.archiving.archiver.given_up_through >= index:
         raise ArchiveGap(
             f"entry {index} is not in the archive: the leader has skipped it",
@@ -408,8 +455,11 @@ async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: flo
 
 
 async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
-    """Wait until archiving is on; a leader with an archive_command enables it automatically. RefusedByState
-    if no node archives. A failed archive command is retried immediately."""
+    """Retry a failed archive command immediately, and wait until archiving is on.
+
+    A leader with an archive_command turns it on automatically. Raises RefusedByState if this leader is not
+    configured to archive, or if archiving is held.
+    """
     check_leads(replica)
     is_on = replica.state.archiving.on
     if not replica.config.archives:
@@ -420,6 +470,7 @@ async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
         )
     if replica.archiving.archiver.is_held:
         raise RefusedByState(f"archiving is held: {HELD}", remedy=HELD_REMEDY)
+
     replica.archiving.archiver.retry()
     term = replica.raft.term
     if not await _wait_in_term(replica, term, "archiving", lambda: replica.state.archiving.on, timeout_s):
@@ -430,7 +481,7 @@ async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
 
 
 def member_list(replica: Replica) -> MembersReply:
-    """The members as the leader knows them, and the removed ones."""
+    """Return the members as the leader knows them, and the ids of the removed ones."""
     check_leads(replica)
     configuration = replica.raft.configuration
     return {
@@ -442,15 +493,21 @@ def member_list(replica: Replica) -> MembersReply:
 
 
 async def member_add(replica: Replica, node_id: str, address: str, stays_learner: bool) -> MembersReply:
-    """Let a node join. It becomes a learner, with the storage that announces itself from the address."""
+    """Add a node as a learner. With `stays_learner`, it is not promoted automatically.
+
+    The new member has no storage id yet. It gets that of the node which announces itself from `address`.
+    """
     check_leads(replica)
     if not NODE_ID.fullmatch(node_id):
         raise BadInput(f"invalid node id {node_id!r:.80}", remedy='1 to 64 letters, digits, ".", "_", "-"')
     split_address(address)
+
     locality = None
     if advertises_loopback(replica.config.node):
         locality = await replica.env.net.locate(address)
+        # The leadership may have ended during the name lookup.
         check_leads(replica)
+
     configuration = replica.raft.configuration
     known = configuration.member(node_id)
     if known is not None:
@@ -467,6 +524,7 @@ async def member_add(replica: Replica, node_id: str, address: str, stays_learner
                 "address_in_use", f"{address} is the address of {other.node_id}", "each node has its own"
             )
     notes = _check_loopback_leader(replica, node_id, locality) if locality is not None else []
+
     wanted = configuration.with_member(Member(node_id, b"", address, LEARNER))
     await _change_members(replica, wanted.holding(node_id) if stays_learner else wanted)
     for note in notes:
@@ -475,10 +533,14 @@ async def member_add(replica: Replica, node_id: str, address: str, stays_learner
 
 
 def _check_loopback_leader(replica: Replica, node_id: str, locality: Locality) -> list[Problem]:
-    """The warnings of a leader that advertises a loopback address about a new member. A sole member refuses
-    one on another machine, because with a second member it could no longer change its address."""
+    """Return the warnings about adding a node while this leader advertises a loopback address.
+
+    `locality` tells where the new node is. A sole member raises RefusedByState for a node on another machine,
+    because with a second member it could no longer change its own address.
+    """
     if locality in (Locality.LOOPBACK, Locality.THIS_MACHINE):
         return []
+
     own = replica.config.node
     cause = f"{own.id} advertises the loopback address {own.advertise}, which other machines cannot reach"
     move = (
@@ -487,6 +549,7 @@ def _check_loopback_leader(replica: Replica, node_id: str, locality: Locality) -
     )
     if locality is Locality.OTHER_MACHINE and len(replica.raft.configuration.members) == 1:
         raise _refusal("no_address", f"{node_id} is on another machine, and {cause}", f"first {move}")
+
     remedy = (
         f"if {node_id} is on another machine, first run member-remove for every member but {own.id}, "
         f"because only a sole member can change its address; {move}"
@@ -495,16 +558,18 @@ def _check_loopback_leader(replica: Replica, node_id: str, locality: Locality) -
 
 
 async def member_promote(replica: Replica, node_id: str) -> MembersReply:
-    """A learner that has caught up becomes a voter."""
+    """Promote a learner that has joined and caught up to voter."""
     check_leads(replica)
     known = _known_member(replica, node_id)
     if known.role == VOTER:
         raise _refusal("is_voter", f"{node_id} is a voter already", "neumann-admin member-list")
+
     if not known.storage_id:
         remedy = f"start it at {known.address}: it joins automatically"
         if missing_nodes.has_answered(replica, node_id):
             remedy = "; ".join(missing_nodes.remedies_from_probe(replica, [node_id]))
         raise _refusal("not_joined", f"{node_id} has not joined yet", remedy)
+
     if not replica.membership.has_caught_up(node_id):
         member = next(member for member in member_statuses(replica) if member["node_id"] == node_id)
         match = member["match"]
@@ -513,13 +578,16 @@ async def member_promote(replica: Replica, node_id: str) -> MembersReply:
         )
         state = "has not been heard" if member["contact_age_s"] is None else lag
         raise Unavailable(f"{node_id} has not caught up: it {state}", remedy="try again; is it running?")
+
     await _change_members(replica, replica.raft.configuration.with_member(known._replace(role=VOTER)))
     return member_list(replica)
 
 
 async def member_remove(replica: Replica, node_id: str) -> MembersReply:
-    """Remove a member, and remember that. A leader that removes itself leads until the removal is
-    committed."""
+    """Remove a member and record its removal, unless that would leave no responding majority.
+
+    A leader that removes itself leads until the removal is committed.
+    """
     check_leads(replica)
     known = _known_member(replica, node_id)
     configuration = replica.raft.configuration
@@ -538,6 +606,7 @@ async def member_remove(replica: Replica, node_id: str) -> MembersReply:
                 f"without {node_id} only {len(heard)} of {len(rest)} voters would be there: no majority",
                 "start the voters that are down first, or remove those that are lost",
             )
+
     await _change_members(replica, configuration.without(node_id))
     return _members_after_removal(replica)
 
@@ -549,6 +618,7 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> Leader
     own = replica.identity.node_id
     if _known_member(replica, to).role != VOTER:
         raise _refusal("is_learner", f"{to} is a learner", f"{admin_command('member-promote', to)} first")
+
     if to != own:
         if to not in heard_lately(replica) or not raft.progress[to].counts:
             raise Unavailable(f"{to} has not been heard lately", remedy="is it running and connected?")
@@ -569,6 +639,7 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> Leader
 
 
 def _refusal(reason: str, message: str, remedy: str) -> RefusedByState:
+    """Build a refusal. `reason` is a code for programs, which they find in the error's `detail`."""
     return RefusedByState(message, remedy=remedy, detail={"reason": reason})
 
 
@@ -583,9 +654,10 @@ def _known_member(replica: Replica, node_id: str) -> Member:
 
 
 def _members_after_removal(replica: Replica) -> MembersReply:
-    """The members. A leader that has removed itself does not lead any more, and knows less of them."""
+    """Return the members, with fewer details if this node has removed itself and no longer leads."""
     if replica.leads:
         return member_list(replica)
+
     configuration = replica.raft.configuration
     members: list[MemberJson] = [
         {"node_id": m.node_id, "role": m.role, "address": m.address} for m in configuration.members
@@ -602,6 +674,7 @@ async def _change_members(replica: Replica, configuration: Configuration) -> Non
     index = replica.proposer.propose_now(configuration)
     replica.pump()
     await replica.wait_until(lambda: raft.commit_index >= index or raft.term != term or raft.role != "leader")
+
     if raft.commit_index < index:
         raise OutcomeUnknown(
             "the leader changed while the membership was changed", remedy="neumann-admin member-list"

@@ -1,7 +1,11 @@
-"""Names the writes of clients that have no session, so that history and revert can tell them apart.
+"""Names the writes of clients that have no session, so that row history and revert can tell them apart.
 
-The node keeps one named session for each writer (format/naming.py). That session is only a label: a request
-that arrives twice gets two serials, and is applied twice. A write for which no session can be had is sent
+The log attributes a write to a session, and a *naming entry* gives a session the name of a writer
+(format/naming.py). So the node keeps one named session for each writer, and sends that writer's commands in
+it. A *run* is the writes of one name until it becomes idle, and may span several sessions.
+
+A client's own session detects duplicates by their serial numbers. These sessions are only labels: a request
+that arrives twice gets two serials, and is applied twice. If no session can be opened, the write is sent
 without one.
 """
 
@@ -22,7 +26,8 @@ from neumann.storage.machine.outcome import Outcome, index_of
 
 NAMES_MAX = 64
 OPENINGS_MAX, OPENINGS_WINDOW_S = 64, 600.0
-"""Each new session may evict that of another client, because the cluster keeps only SESSIONS_MAX."""
+"""The rate limit for opening sessions. Each new session may evict that of another client, because the cluster
+keeps only SESSIONS_MAX."""
 IDLE_S = 600.0
 """A run ends after this time without a write."""
 RENEWAL_S = 12 * 3600.0
@@ -39,7 +44,16 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Run:
-    """The writes of one name. `session` is 0 while it has none. Times are those of the event loop."""
+    """The current run of one writer. Times are those of the event loop.
+
+    Attributes:
+        used_s: When the writer last sent a write.
+        first_session: The run's first session, which identifies the run in the log.
+        session: The current session, or 0 while there is none.
+        serial: The serial number of the latest command.
+        next_opening_s: From when on a write opens a new session.
+        opening: While a session is being opened, a future that resolves when that attempt ends.
+    """
 
     name: str
     used_s: float
@@ -51,13 +65,14 @@ class _Run:
 
 
 class NamedWrites:
-    """The writers of one node, and their sessions."""
+    """Commits writes under their writers' names, and keeps their sessions. Use it on the event loop."""
 
     def __init__(self, host: Host, writes: ForwardedWrites) -> None:
         self._host = host
         self._writes = writes
         self._timeline: Timeline | None = None
         self._runs: dict[str, _Run] = {}
+        # When the recent attempts to open a session began, for the rate limit.
         self._openings_s: list[float] = []
         self._next_warning_s = 0.0
 
@@ -72,6 +87,7 @@ class NamedWrites:
                 await self._provide_session(name, plain, begun_s + min(timeout_s / 2, LEADER_WAIT_S))
                 now_s = loop.time()
                 run = self._run_of(name, now_s)
+
             spent_s = now_s - begun_s
             if spent_s >= timeout_s:
                 raise Unavailable(f"nothing was written within {timeout_s:g} s", remedy="try again")
@@ -79,6 +95,7 @@ class NamedWrites:
             index, outcome = await self._writes.write(raw, timeout_s - spent_s, LEADER_WAIT_S - spent_s)
             if run is None or outcome not in _REFUSED_BY_SESSION:
                 return index, outcome
+
             # Resending is safe: this copy had no effect, and it was the only one, because forwarding never
             # repeats a command that may have reached the log. An unknown outcome was raised above.
             if outcome == Outcome.SESSION_EXPIRED and run.session == session:
@@ -86,10 +103,11 @@ class NamedWrites:
             now_s = loop.time()
 
     def _run_of(self, name: str, now_s: float) -> _Run | None:
-        """Return the live run of this name, and keep it alive."""
+        """Return the current run of this name, if there is one, and restart its idle time."""
         timeline = self._host.running_replica().identity.timeline
         if timeline != self._timeline:  # After a restore, the same number may be another client's session.
             self._timeline, self._runs = timeline, {}
+
         run = self._runs.get(name)
         if run is None or now_s - run.used_s >= IDLE_S:
             return None
@@ -97,14 +115,17 @@ class NamedWrites:
         return run
 
     async def _provide_session(self, name: str, plain: Command, ends_s: float) -> None:
-        """Open or renew the session of a name if the limits allow it. Concurrent writes share one opening,
-        and none waits for a renewal."""
+        """Open or renew the session of a name if the limits allow it, and wait until `ends_s` at most.
+
+        Concurrent writes share one attempt.
+        """
         loop = asyncio.get_running_loop()
         for _ in range(_OPENING_ATTEMPTS):
             now_s = loop.time()
             run = self._run_of(name, now_s) or _Run(name, now_s)
             if now_s < run.next_opening_s or now_s >= ends_s:
                 return
+
             if run.opening is None:
                 if not self._has_capacity(name, now_s) or not self._is_valid(plain):
                     return
@@ -112,13 +133,17 @@ class NamedWrites:
                 self._openings_s.append(now_s)
                 run.opening = loop.create_future()
                 self._host.spawn(self._open(run, now_s))
+
+            # No write waits for a renewal, because it can use the old session.
             if run.session:
                 return
             await asyncio.wait([run.opening], timeout=ends_s - now_s)
 
     def _has_capacity(self, name: str, now_s: float) -> bool:
+        """Forget idle runs and old openings, and return whether the limits allow another session."""
         self._runs = {run.name: run for run in self._runs.values() if now_s - run.used_s < IDLE_S}
         self._openings_s = [at_s for at_s in self._openings_s if now_s - at_s < OPENINGS_WINDOW_S]
+
         if name not in self._runs and len(self._runs) >= NAMES_MAX:
             self._warn(name, f"this node already keeps {NAMES_MAX} names")
             return False
@@ -128,7 +153,10 @@ class NamedWrites:
         return True
 
     def _is_valid(self, plain: Command) -> bool:
-        """An invalid command opens no session. Refusing it is left to the leader, whose limits count."""
+        """Return whether the command is valid by this node's limits.
+
+        An invalid command opens no session. Refusing it is left to the leader, whose limits count.
+        """
         own = self._host.config.limits
         limits = command.Limits(own.key_bytes_max, own.value_bytes_max, own.batch_rows_max)
         try:
@@ -161,7 +189,7 @@ class NamedWrites:
             run.opening = None
 
     def _warn(self, name: str, reason: str) -> None:
-        """Log at most one line a minute, because each write of each further writer comes here."""
+        """Warn of an unnamed writer, at most once a minute, because each of its writes comes here."""
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._next_warning_s:
             self._next_warning_s = now_s + 60.0
@@ -169,7 +197,7 @@ class NamedWrites:
 
 
 def _encode(plain: Command, run: _Run | None) -> tuple[int, bytes]:
-    """Return the session that the command is sent in, or 0, and its bytes."""
+    """Encode the command with the run's next serial. Return its session (0 for none) and its bytes."""
     if run is not None and run.session:
         run.serial += 1
         try:

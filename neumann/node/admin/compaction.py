@@ -1,8 +1,15 @@
-"""The leader's part of `compact`: a full merge on request, and the rise to the feature level that has it.
+"""The leader's part of `compact`, which merges all table files to drop replaced and deleted rows.
 
-A request takes the steps of replica/reclaiming/full_merge.py without delay. Once the merge is ordered, any
-leader completes it, even if the request has ended. Concurrent requests take turns, and share a merge that was
-ordered after they arrived.
+A request takes the steps of an automatic full merge (replica/reclaiming/full_merge.py), without delay. The
+leader drives each step with snapshot markers, which all members follow:
+
+1. Upgrade: raise the store to the feature level that has full merges, if necessary.
+2. Order: start the merge.
+3. Install: switch to the merged file when the leader's merge has finished.
+4. Release: take two more snapshots, after which the store no longer keeps the old files.
+
+Once the merge is ordered, any leader completes it, even if the request has ended. Concurrent requests take
+turns, and share a merge that was ordered after they arrived.
 """
 
 from __future__ import annotations
@@ -25,12 +32,15 @@ if TYPE_CHECKING:
     from neumann.format.admin_replies import CompactReply
 
 _PRECISE_ROUNDS = 32
-"""One round of samples has a margin of 2 to 13% of the table files, which a nearly full disk cannot spare.
-So a request takes this many before it is refused."""
+"""How many rounds of samples estimate a merge's size before it is refused for lack of disk space. One round
+has a margin of 2 to 13% of the table files, which a nearly full disk cannot spare."""
 
 
 async def compact(replica: Replica, *, upgrade: bool) -> CompactReply:
-    """Return when no reachable member has a value in its table files that was replaced before the call."""
+    """Run a full merge. `upgrade` allows it to raise the feature level first.
+
+    Returns when no reachable member has a value in its table files that was replaced before the call.
+    """
     check_leads(replica)
     level = replica.state.feature_level
     if level < FULL_MERGE_LEVEL and not upgrade:
@@ -40,6 +50,7 @@ async def compact(replica: Replica, *, upgrade: bool) -> CompactReply:
             remedy=UPGRADE_REMEDY,
             detail={"reason": "feature_level", "feature_level": level},
         )
+
     result = await _Request(replica).run()
     return {
         "bytes_before": result.bytes_before,
@@ -60,6 +71,7 @@ class _Request:
         self._arrival_bytes = replica.store.disk_bytes
 
     async def run(self) -> CompactResult:
+        """Wait for earlier requests, and then merge, unless the last one's merge covers this request."""
         async with self._merges.request_turn:
             if self._merges.last_request is not None:
                 merged_index, result = self._merges.last_request
@@ -72,8 +84,10 @@ class _Request:
         await self._wait(replica.peers.has_all_reports)
         self._check_members_support_level()
         _raise_if(self._merges.space_error(0))
+
         await self._snapshot()  # The sample must see the deletes that are still in the memtable.
         bytes_before = max(self._arrival_bytes, replica.store.disk_bytes)
+
         while replica.state.feature_level < FULL_MERGE_LEVEL:
             await self._upgrade()
         while not self._is_merged():
@@ -83,6 +97,7 @@ class _Request:
                 await self._install()
         merged_index = self._merges.merged_index
         await self._release()
+
         current = replica.store.manifest.tables
         bytes_after = replica.store.disk_bytes
         measure = partial(published.pinned_bytes, replica.env.disk, replica.paths.snapshots, current)
@@ -92,11 +107,13 @@ class _Request:
         return result
 
     def _is_merged(self) -> bool:
+        """Return whether a full merge that was ordered after this request arrived is installed."""
         return self._merges.merged_index > self._arrival_index
 
     def _check_members_support_level(self) -> None:
         if self._replica.state.feature_level >= FULL_MERGE_LEVEL:
             return
+
         levels = self._replica.peers.supported_levels()
         lacking = sorted(node_id for node_id, level in levels.items() if level < FULL_MERGE_LEVEL)
         if lacking:
@@ -112,6 +129,7 @@ class _Request:
             )
 
     async def _check_may_merge(self) -> None:
+        """Raise the error that prevents a merge, such as DiskFull, unless none is needed any more."""
         estimate = await self._merges.sample()
         if isinstance(self._merges.obstacle(estimate), DiskFull):
             estimate = await self._merges.sample(_PRECISE_ROUNDS)
@@ -120,7 +138,7 @@ class _Request:
             _raise_if(self._merges.obstacle(estimate))
 
     async def _upgrade(self) -> None:
-        """The level cannot be lowered again, so every refusal comes first."""
+        """Raise the feature level. It cannot be lowered again, so all checks come first."""
         await self._check_may_merge()
         self._check_members_support_level()
         duties = self._replica.duties
@@ -133,6 +151,7 @@ class _Request:
             await self._wait_for_snapshot(self._merges.order())
 
     async def _install(self) -> None:
+        """Wait for the pending compaction to finish, and take the snapshot that installs it."""
         store, checkpointer = self._replica.store, self._replica.snapshots.checkpointer
         pending = store.manifest.compaction
 
@@ -144,14 +163,17 @@ class _Request:
         await self._snapshot()
 
     async def _release(self) -> None:
-        """Wait for the other members first: snapshots that queue behind a slow merge would stall them."""
+        """Release the merge's input files, which takes a published snapshot and one more after it."""
+        # Wait for the other members first: snapshots that queue behind a slow merge would stall them.
         await self._wait_for_members(self._replica.snapshots.newest.last_index)
+
         await self._snapshot(Publish.PERIODIC)
         index = await self._snapshot()
         self._merges.released()
         await self._wait_for_members(index)
 
     async def _snapshot(self, publish: Publish = Publish.NO) -> int:
+        """Take a snapshot, wait until this node has it, and return its index."""
         index = self._replica.duties.propose_marker(snapshot=True, publish=publish)
         await self._wait_for_snapshot(index)
         return index

@@ -1,7 +1,7 @@
-"""Counts the rows of a published snapshot, for the record of a backup.
+"""Counts the rows of a published snapshot and computes their digest, for the record of a backup.
 
-A backup is copied from one member. So another one counts, where there is one that has the snapshot: a
-difference between the two would be found. It reads every row, in a process of low priority.
+A backup is copied from one member. If another member has the snapshot, that one counts, so that a difference
+between the two can be detected. Counting reads every row, in a helper process of low priority.
 """
 
 from __future__ import annotations
@@ -28,30 +28,37 @@ _KEPT = 8
 
 
 class SnapshotCounts:
-    """The newest counts that were requested from this node."""
+    """Runs counts as tasks on the node's event loop, and keeps the newest for callers to poll."""
 
     def __init__(self, host: Host, gauge: RowGauge) -> None:
         self._host = host
         self._gauge = gauge
+        # Running and finished counts by snapshot id, oldest first.
         self._asked: dict[str, asyncio.Task[SnapshotContentReply]] = {}
 
     async def poll(self, snapshot_id: str, *, wait: bool = True) -> SnapshotContentReply:
-        """Rows and content digest, and the member that counted them. `rows` is None while it counts: call
-        again. With `wait`, it first waits some seconds for the result."""
+        """Start a count if necessary, and return the rows, the digest and the member that counted.
+
+        `rows` is None while the count is running: call again. With `wait`, this first waits a few seconds for
+        the result.
+        """
         task = self._asked.get(snapshot_id)
         if task is None:
             while len(self._asked) >= _KEPT:
                 self._asked.pop(next(iter(self._asked))).cancel()
             task = asyncio.get_running_loop().create_task(self._count(snapshot_id))
             self._asked[snapshot_id] = task
+
         await asyncio.wait({task}, timeout=_WAIT_S if wait else 0)
         if not task.done():
             return {"id": snapshot_id, "rows": None, "content_digest": None, "node_id": None}
         if task.cancelled() or task.exception() is not None:
+            # Forget a failure, so that the next poll starts again.
             self._asked.pop(snapshot_id, None)
         return task.result()
 
     async def _count(self, snapshot_id: str) -> SnapshotContentReply:
+        """Count on the first other member that can, trying the leader last, or else on this node."""
         replica = self._host.running_replica()
         others = [m for m in replica.raft.configuration.members if m.node_id != replica.identity.node_id]
         for member in sorted(others, key=lambda m: m.node_id == replica.raft.leader):
@@ -59,13 +66,14 @@ class SnapshotCounts:
                 reply = await self._host.env.net.call(member.address, METHOD, [snapshot_id], _TIMEOUT_S)
                 return cast("SnapshotContentReply", reply)
             except NeumannError:
-                continue  # it is away, lacks the snapshot, or is of an older release
+                continue  # The member is unreachable, lacks the snapshot, or runs an older release.
         return await self.here(snapshot_id)
 
     async def here(self, snapshot_id: str) -> SnapshotContentReply:
-        """The same, counted by this node."""
+        """Count the snapshot on this node, and update the metric of rows with the result."""
         if (point := names.parse_snapshot(snapshot_id)) is None:
             raise BadInput(f"invalid snapshot id {snapshot_id!r:.80}", remedy="GET /admin/snapshots")
+
         replica = self._host.running_replica()
         directory = f"{self._host.paths.snapshots}/{snapshot_id}"
         with replica.snapshots.pruner.pinned(snapshot_id):
@@ -74,6 +82,7 @@ class SnapshotCounts:
             count = await self._host.env.jobs.run(
                 COUNT, CountContentRequest(directory=directory), is_idle=True
             )
+
         if time_ns := count.pop("time_ns", None):  # A helper process of an earlier release returns none.
             index, _term = point
             self._gauge.record(RowSample(replica.manifest.history.timeline, index, time_ns, count["rows"]))
@@ -85,6 +94,6 @@ class SnapshotCounts:
         }
 
     def close(self) -> None:
-        """End all counts."""
+        """Cancel the counts that `poll` has started."""
         for task in self._asked.values():
             task.cancel()

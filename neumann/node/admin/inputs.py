@@ -1,4 +1,9 @@
-"""Typed inputs of admin operations and HTTP routes. Each validates a value and has a JSON Schema."""
+"""Declares and validates the inputs of admin operations and HTTP routes.
+
+An operation or route lists its inputs, such as `Text("name", needed=True)` or `Flag("wait", default=True)`.
+Each input validates a value, and has a JSON Schema for the OpenAPI document. `check_map` validates the values
+of a request against such a list.
+"""
 
 from __future__ import annotations
 
@@ -19,31 +24,35 @@ Schema = dict[str, object]
 
 @dataclass(frozen=True, kw_only=True)
 class Input:
-    """A parameter of the query, a key of the body, or a whole body. This class accepts any JSON value."""
+    """A query parameter, a key of the body, or a whole body. This base class accepts any JSON value.
+
+    Attributes:
+        default: The value of a missing input. None leaves the choice to the handler.
+        needed: Whether the input is required.
+        takes_null: Whether null in a body is treated as if the key were missing.
+        rule: The words that follow the name in an error, such as "must be text".
+    """
 
     name: str = field(kw_only=False)
     default: Any = None
-    """None: the handler chooses."""
     needed: bool = False
     takes_null: bool = False
-    """Treat null in a body as if the key were missing."""
     rule: str = "is needed"
-    """Follows the name in an error."""
 
     def schema(self) -> Schema:
-        """The JSON Schema of its values."""
+        """Return the JSON Schema of the valid values."""
         return {}
 
     def parse(self, text: str) -> object:
-        """The value that a text in the query stands for; the text itself if it has another type."""
+        """Convert the text of a query parameter. Text that does not convert is left for `check`."""
         return text
 
     def check(self, value: object) -> Any:
-        """The value for the handler; BadInput if it has another type."""
+        """Return the value for the handler, or raise BadInput if it is invalid."""
         return value
 
     def refusal(self, value: object, rule: str = "") -> BadInput:
-        """The error that `check` raises."""
+        """Build the error for an invalid value. `rule` overrides the input's own."""
         return BadInput(f"{self.name} {rule or self.rule}, not {value!r:.40}")
 
 
@@ -68,7 +77,7 @@ class Flag(Input):
 
 @dataclass(frozen=True, kw_only=True)
 class Integer(Input):
-    """An integer in 1..most. If `most` is None, the handler checks the number."""
+    """An integer from 1 to `most`. If `most` is None, the handler checks the range."""
 
     default: int | None = None
     most: int | None = None
@@ -93,7 +102,7 @@ class Integer(Input):
 
 @dataclass(frozen=True, kw_only=True)
 class Seconds(Input):
-    """A duration in (0, most]."""
+    """A duration above 0 and up to `most` seconds, given as a number or as text."""
 
     default: float | None = None
     takes_null: bool = True
@@ -109,7 +118,7 @@ class Seconds(Input):
                 raise ValueError
             seconds = float(value)
         except (ValueError, OverflowError):
-            seconds = -1.0
+            seconds = -1.0  # Refused below, with the same message as a number out of range.
         if not 0 < seconds <= self.most:
             raise self.refusal(value, f"must be a number of seconds above 0 and up to {self.most:g}")
         return seconds
@@ -117,7 +126,7 @@ class Seconds(Input):
 
 @dataclass(frozen=True, kw_only=True)
 class Text(Input):
-    """Text. It must not be empty if it is `needed` or `filled`."""
+    """A string. It must not be empty if it is `needed`, or if it is optional but `filled`."""
 
     default: str = ""
     filled: bool = False
@@ -159,21 +168,26 @@ def _known(**keywords: object) -> Schema:
 
 
 def timeout(default: float | None = OPERATION_TIMEOUT_S) -> Seconds:
-    """The parameter for how long a request may take."""
+    """Declare the input `timeout_s`, which limits how long a request may take."""
     return Seconds("timeout_s", default=default)
 
 
 def check_map(given: Mapping[str, object], known: Sequence[Input]) -> Inputs:
-    """Validate the given values. BadInput for an unknown key, a missing one or a wrong type."""
+    """Validate the given values and return them, without adding defaults.
+
+    Raises BadInput for an unknown key, a missing required one, or an invalid value.
+    """
     fields = {each.name: each for each in known}
     for key in given:
         if key not in fields:
             raise BadInput(f"unknown key {key!r:.80}", remedy=hint(str(key), fields))
+
     checked = {
         key: fields[key].check(value)
         for key, value in given.items()
         if value is not None or not fields[key].takes_null
     }
+
     for each in known:
         if each.needed and each.name not in checked:
             raise BadInput(f"{each.name} {each.rule}, and is missing")

@@ -8,6 +8,9 @@ Everything else derives from the declaration:
   operation with it, so its inputs must stay readable by earlier releases;
 - the role check and the audit log on both ports (server/access.py).
 
+The first part of this file is the mechanism: `@operation` and `@leader_operation` register an `Operation` in
+OPERATIONS, and `Admin` runs it by name. The declarations follow, grouped by topic.
+
 A handler's docstring is the summary in the reference, and its name is the OpenAPI operationId.
 """
 
@@ -103,12 +106,17 @@ LeaderHandler = Callable[[Replica, Inputs], Awaitable[Result]]
 
 @dataclass(frozen=True)
 class Operation:
-    """One admin operation.
+    """The declaration of one admin operation.
 
-    `route` is "METHOD /path", or "" for RPC only. Over HTTP, `inputs` are keys of the body or placeholders
-    of the path, `query` are query parameters, and `timeout_s` is both. `handler` runs on the node that got
-    the request; without one, the request goes straight to `on_leader`. A `background` operation can return
-    before its work is done (202).
+    Attributes:
+        role: The role that a caller needs.
+        route: "METHOD /path", or "" for RPC only.
+        inputs: Over HTTP, keys of the body or placeholders of the path. `timeout_s` is also a query
+            parameter.
+        query: Over HTTP, the query parameters.
+        background: Whether the operation can return before its work is done (202).
+        handler: Runs on the node that got the request. If None, the request goes straight to `on_leader`.
+        on_leader: The part that runs on the leader. A `handler` calls it through `Admin.on_leader`.
     """
 
     name: str
@@ -127,14 +135,14 @@ class Operation:
 
     @cached_property
     def rpc_inputs(self) -> list[Input]:
-        """All inputs. A client's timeout is not bound by the limit for HTTP."""
+        """All inputs as RPC accepts them: a client's timeout is not bound by the limit for HTTP."""
         return [
             replace(each, most=_WEEK_S) if isinstance(each, Seconds) else each
             for each in (*self.inputs, *self.query)
         ]
 
     def with_defaults(self, given: Inputs) -> Inputs:
-        """`given`, completed with the default of each missing input."""
+        """Return `given`, completed with the default of each missing input."""
         return {each.name: each.default for each in self.rpc_inputs} | given
 
 
@@ -177,7 +185,7 @@ class Admin:
     jobs: JobCounter
     restore_points: RestorePoints
     status_parts: list[Callable[[], StatusReply]] = field(default_factory=list)
-    """Keys that the layers above the node add to the status."""
+    """Callbacks through which the layers above the node add keys to the status."""
 
     async def run(self, name: str, /, **given: Any) -> Result:
         """Run an operation for a caller in this process."""
@@ -212,12 +220,15 @@ class Admin:
 
 
 async def _lead(declared: Operation, given: Mapping[str, object], replica: Replica) -> Result:
-    """Run the leader's part. The sender may be of another release: unknown inputs are not refused, and a
-    missing flag is false. A leader can lose its quorum without knowing it, so the wait is bounded."""
+    """Run the leader's part of an operation on this node, with a time limit."""
     assert declared.on_leader is not None
+
+    # The sender may run another release, so unknown inputs are not refused, and a missing flag is false.
     known = {each.name: given[each.name] for each in declared.rpc_inputs if each.name in given}
     flags = {each.name: False for each in declared.rpc_inputs if isinstance(each, Flag)}
     inputs = declared.with_defaults({**flags, **check_map(known, declared.rpc_inputs)})
+
+    # A leader can lose its quorum without knowing it, so the wait is bounded.
     timeout_s = inputs.get("timeout_s", OPERATION_TIMEOUT_S)
     try:
         async with asyncio.timeout(timeout_s + _MARGIN_S):
@@ -230,7 +241,10 @@ async def _lead(declared: Operation, given: Mapping[str, object], replica: Repli
 
 
 async def within(timeout_s: float | None, work: Awaitable[T]) -> T:
-    """The result of `work`, or OutcomeUnknown after the timeout. `work` must survive its cancellation."""
+    """Await `work`, or raise OutcomeUnknown after the timeout.
+
+    The error tells the user that the work continues, so `work` must survive its cancellation.
+    """
     try:
         async with asyncio.timeout(timeout_s):
             return await work
@@ -252,8 +266,10 @@ async def _leader_status(replica: Replica, inputs: Inputs) -> StatusReply:
 
 @operation("status", "metrics", "GET /admin/status", query=[Flag("cached")], on_leader=_leader_status)
 async def get_status(admin: Admin, inputs: Inputs) -> StatusReply:
-    """The output of neumann-admin status. With ?cached=true, the leader sends no request to the repository,
-    and reports its last periodic probe."""
+    """Return the output of neumann-admin status.
+
+    With ?cached=true, the leader sends no request to the repository, and reports its last periodic probe.
+    """
     host = admin.host
     try:
         if (problem := host.follower_problem) and problem.step == diagnosis.LEADER_PORT:
@@ -269,6 +285,7 @@ async def get_status(admin: Admin, inputs: Inputs) -> StatusReply:
             if serves:
                 reason, remedy = f"the leader has not reported: {error.message}", "try again in a few seconds"
             report = cluster_status(host.replica) | as_reply(down(reason, remedy, steps))
+
     for part in admin.status_parts:
         report |= part()
     report |= {"encryption_key_file": host.config.backup.encryption_key_file}
@@ -277,7 +294,10 @@ async def get_status(admin: Admin, inputs: Inputs) -> StatusReply:
 
 @operation("cluster_info", "metrics", "GET /admin/cluster", query=[Flag("count", default=True)])
 async def get_cluster(admin: Admin, inputs: Inputs) -> ClusterInfoReply:
-    """The output of neumann-admin cluster-info. It reads every row; with ?count=false, `rows` is null."""
+    """Return the output of neumann-admin cluster-info.
+
+    It reads every row; with ?count=false, `rows` is null.
+    """
     replica = admin.host.running_replica()
     if not inputs["count"]:
         return cluster_info(replica, 0) | {"rows": None}
@@ -287,19 +307,22 @@ async def get_cluster(admin: Admin, inputs: Inputs) -> ClusterInfoReply:
 
 @operation("stats", "read", "GET /admin/stats")
 async def get_stats(admin: Admin, inputs: Inputs) -> StatsReply:
-    """The output of neumann-admin stats. The numbers are exact, which costs a scan of the keys."""
+    """Return the output of neumann-admin stats. The numbers are exact, which costs a scan of the keys."""
     return await admin.scans.stats()
 
 
 @operation("jobs", "read", "GET /admin/jobs", query=[Text("queue")])
 async def get_jobs(admin: Admin, inputs: Inputs) -> JobsReply:
-    """The output of neumann-admin jobs: exact counts for each queue, or for one. It reads all their jobs."""
+    """Return the output of neumann-admin jobs: exact counts for each queue, or for one.
+
+    It reads all their jobs.
+    """
     return counts_to_json(await admin.jobs.exact(inputs["queue"]))
 
 
 @operation("scrub_status", "metrics", "GET /admin/verify")
 async def get_verify(admin: Admin, inputs: Inputs) -> ScrubReply:
-    """Progress and findings of this node's scrub."""
+    """Return the progress and findings of this node's scrub."""
     return admin.host.running_replica().scrub.describe()
 
 
@@ -332,6 +355,8 @@ async def post_snapshot(admin: Admin, inputs: Inputs) -> SnapshotTakenReply | Sn
     timeout_s = inputs["timeout_s"]
     if inputs["wait"]:
         return await _take_snapshot(admin, timeout_s, wait_s=timeout_s)
+
+    # Wait just long enough to start the snapshot. The error of that timeout carries its id.
     try:
         return await _take_snapshot(admin, timeout_s, wait_s=_PROPOSE_S)
     except OutcomeUnknown as started:
@@ -341,12 +366,16 @@ async def post_snapshot(admin: Admin, inputs: Inputs) -> SnapshotTakenReply | Sn
 
 
 async def _take_snapshot(admin: Admin, timeout_s: float, wait_s: float) -> SnapshotTakenReply:
-    """`wait_s` limits the wait for the snapshot itself, and `timeout_s` the retries after an election."""
+    """Request a snapshot from the leader, and wait until this node has reached it too.
+
+    `wait_s` limits the wait for the snapshot itself, and `timeout_s` the retries after an election.
+    """
     host, began_s = admin.host, asyncio.get_running_loop().time()
     try:
         taken = cast("SnapshotTakenReply", await admin.on_leader("snapshot", {"timeout_s": wait_s}))
     except OutcomeUnknown as interruption:
         taken = await _retry_snapshot(admin, interruption, wait_s, began_s + timeout_s)
+
     try:
         async with asyncio.timeout_at(began_s + wait_s):
             await host.waiters.until(
@@ -359,6 +388,8 @@ async def _take_snapshot(admin: Admin, timeout_s: float, wait_s: float) -> Snaps
             remedy=f"look for {taken['id']} in neumann-admin snapshot-list",
             detail={"id": taken["id"]},
         ) from None
+
+    # The leader replied once a majority had the snapshot, which may not have included this node.
     own = host.config.node.id
     assert host.replica is not None
     if host.replica.snapshots.find(taken["index"]) is not None and own not in taken["durable_on"]:
@@ -371,13 +402,15 @@ async def _retry_snapshot(
 ) -> SnapshotTakenReply:
     """Request the snapshot from the next leader, because an extra snapshot does no harm.
 
-    The interrupted request may have taken one. So the outcome stays unknown even if a retry is refused."""
+    The interrupted request may have taken one. So the outcome stays unknown even if a retry is refused.
+    """
     for _ in range(_SNAPSHOT_RETRIES_MAX):
         left_s = deadline_s - asyncio.get_running_loop().time()
         if left_s <= 0 or "id" in interruption.detail:  # With an id, the leader is still taking it.
             break
         if admin.host.replica is None or admin.host.replica.is_stopping:  # It would never get the snapshot.
             break
+
         try:
             async with asyncio.timeout_at(deadline_s):  # The leader's own timeout begins after its election.
                 reply = await admin.on_leader("snapshot", {"timeout_s": min(wait_s, left_s)}, left_s)
@@ -400,20 +433,23 @@ async def _retry_snapshot(
 
 @operation("snapshot_list", "metrics", "GET /admin/snapshots")
 async def get_snapshots(admin: Admin, inputs: Inputs) -> SnapshotListReply:
-    """The snapshots that this node has published, newest first."""
+    """List the snapshots that this node has published, newest first."""
     return {"snapshots": [listing.summary(each) for each in await admin.read_snapshots(published.snapshots)]}
 
 
 @operation("snapshot_info", "backup", "GET /admin/snapshots/{id}", _ID)
 async def get_snapshot(admin: Admin, inputs: Inputs) -> SnapshotDetailReply:
-    """One published snapshot, with its table files."""
+    """Describe one published snapshot, with its table files."""
     return listing.detail(await admin.read_snapshots(published.find, inputs["id"]))
 
 
 @operation("snapshot_content", "backup", "GET /admin/snapshots/{id}/content", _ID, query=[_WAIT])
 async def get_content(admin: Admin, inputs: Inputs) -> SnapshotContentReply:
-    """Its row count and content digest, computed by another member if there is one. `rows` is null while the
-    count is running: repeat the request. It waits up to 5 s for the count, unless ?wait=false."""
+    """Return a snapshot's row count and content digest, computed by another member if there is one.
+
+    `rows` is null while the count is running: repeat the request. It waits up to 5 s for the count, unless
+    ?wait=false.
+    """
     return await admin.counts.poll(inputs["id"], wait=inputs["wait"])
 
 
@@ -427,9 +463,10 @@ async def get_content(admin: Admin, inputs: Inputs) -> SnapshotContentReply:
     Integer("length", default=CHUNK_BYTES_MAX, most=CHUNK_BYTES_MAX),
 )
 async def read_snapshot_file(admin: Admin, inputs: Inputs) -> SnapshotReadReply:
-    """A range of the manifest or of a table file as `data`, and the `size` of the file."""
+    """Return a range of the manifest or of a table file as `data`, and the `size` of the file."""
     if inputs["offset"] < 0:
         raise BadInput(f"offset must not be negative: {inputs['offset']}")
+
     admin.host.note_snapshot_use(inputs["id"])
     arguments = (inputs[key] for key in ("id", "name", "offset", "length"))
     data, size = await admin.read_snapshots(published.read, *arguments)
@@ -438,8 +475,10 @@ async def read_snapshot_file(admin: Admin, inputs: Inputs) -> SnapshotReadReply:
 
 @leader_operation("compact", "operate", "POST /admin/compact", Flag("upgrade"), timeout(TIMEOUT_S_MAX))
 async def post_compact(replica: Replica, inputs: Inputs) -> CompactReply:
-    """Rewrite the table files without replaced and deleted rows. `upgrade` first raises the store to feature
-    level 4, which release 0.7.0 can neither open nor restore."""
+    """Rewrite the table files without replaced and deleted rows.
+
+    `upgrade` first raises the store to feature level 4, which release 0.7.0 can neither open nor restore.
+    """
     return await compaction.compact(replica, upgrade=inputs["upgrade"])
 
 
@@ -447,6 +486,7 @@ async def post_compact(replica: Replica, inputs: Inputs) -> CompactReply:
 
 
 async def _leader_pause(replica: Replica, inputs: Inputs) -> PauseReply:
+    # `owner` is not a declared input, because `post_pause` sets it instead of the client.
     owner = Text("owner").check(inputs.get("owner"))
     max_s, reason, timeout_s = inputs["max_s"], inputs["reason"], inputs["timeout_s"]
     return await leader_operations.pause_writes(replica, owner, max_s, reason, timeout_s)
@@ -475,7 +515,7 @@ async def post_resume(replica: Replica, inputs: Inputs) -> ResumeReply:
 
 @operation("restore_points", "metrics", "GET /admin/restore-points")
 async def get_restore_points(admin: Admin, inputs: Inputs) -> RestorePointListReply:
-    """The restore points that are still in this node's log; wal-list shows those in the archive."""
+    """List the restore points that are still in this node's log; wal-list shows those in the archive."""
     return await admin.restore_points.find(admin.host.running_replica())
 
 
@@ -498,10 +538,13 @@ async def post_restore_point(replica: Replica, inputs: Inputs) -> RestorePointRe
 
 @operation("log_point", "backup", "GET /admin/log/points/{id}", _ID)
 async def get_log_point(admin: Admin, inputs: Inputs) -> LogPointReply:
-    """`found`: whether this node's log has a frame that ends at `INDEX-TERM-CHAIN`, or null if the index is
-    outside its committed log. A backup uses it to detect a second writer."""
+    """Report in `found` whether this node's log has a frame that ends at `INDEX-TERM-CHAIN`.
+
+    `found` is null if the index is outside its committed log. A backup uses it to detect a second writer.
+    """
     if not re.fullmatch(r"[0-9]{1,20}(-[0-9]{1,20}){2}", inputs["id"]):
         raise BadInput(f"invalid log point {inputs['id']!r:.80}", remedy="use INDEX-TERM-CHAIN")
+
     replica, point = admin.host.running_replica(), LogPoint(*map(int, inputs["id"].split("-")))
     last = min(replica.raft.commit_index, replica.raft.durable_index)
     is_known = replica.wal.base.index <= point.index <= last
@@ -510,7 +553,7 @@ async def get_log_point(admin: Admin, inputs: Inputs) -> LogPointReply:
 
 @operation("archive_status", "metrics", "GET /admin/archive")
 async def get_archive(admin: Admin, inputs: Inputs) -> ArchiveReply:
-    """Lag, last error and last file of the archive."""
+    """Return the lag, the last error and the last file of the archive."""
     report = cast("StatusReply", await admin.run("status"))
     if "archive" not in report:  # this node is not a member yet
         raise Unavailable(f"this node does not serve: {report['reason']}", remedy=report.get("remedy", ""))
@@ -538,14 +581,16 @@ async def post_flush(replica: Replica, inputs: Inputs) -> ArchiveFlushReply:
     "archive_check", "backup", "POST /admin/archive/check", _LONG_TIMEOUT, query=[Flag("begin")]
 )
 async def post_archive_check(replica: Replica, inputs: Inputs) -> ArchiveCheckReply:
-    """Create a restore point and wait until it is archived; ?begin=true first lets a restored cluster
-    archive."""
+    """Create a restore point and wait until it is archived.
+
+    With ?begin=true, first let a restored cluster archive.
+    """
     return await leader_operations.archive_check(replica, inputs["timeout_s"], begin=inputs["begin"])
 
 
 @leader_operation("wait_protected", "read", "", Integer("index", default=0))
 async def wait_protected(replica: Replica, inputs: Inputs) -> WaitProtectedReply:
-    """One step of Store.wait_protected."""
+    """Wait briefly for the repository to reach `index`. Store.wait_protected calls this repeatedly."""
     return await leader_operations.wait_protected(replica, inputs["index"])
 
 
@@ -560,7 +605,7 @@ async def post_archive_stop(replica: Replica, inputs: Inputs) -> ArchiveStopRepl
 
 @leader_operation("members", "metrics", "GET /admin/members")
 async def get_members(replica: Replica, inputs: Inputs) -> MembersReply:
-    """The members as the leader knows them."""
+    """List the members as the leader knows them."""
     return leader_operations.member_list(replica)
 
 

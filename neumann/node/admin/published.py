@@ -1,4 +1,8 @@
-"""Read access to the snapshots that this node has published. These functions block on the disk."""
+"""Reads the snapshots that this node has published, for the admin operations and for downloads.
+
+`directory` is always the node's raft/snapshots/. Each snapshot there has a manifest, which lists its table
+files by digest. These functions block on the disk, so run them in an I/O thread.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,14 @@ _REMEDY = "check this node's disk; neumann-admin verify-checksums lists the unre
 
 
 def snapshots(disk: Disk, directory: str) -> list[Published]:
-    """All published snapshots, newest first. Their manifests lack the sessions."""
+    """Return all published snapshots, newest first. Their manifests omit the client sessions."""
     with _read_errors(directory):
         return list_published(disk, directory, with_sessions=False)
 
 
 def pinned_bytes(disk: Disk, directory: str, current: Iterable[TableRef]) -> int:
-    """The size of the table files that published snapshots hold besides the `current` ones."""
+    """Return the total size of the table files that published snapshots hold besides the `current` ones."""
+    # Snapshots share files, so count each digest once. The current files count as 0.
     sizes = {ref.digest: 0 for ref in current}
     for snapshot in snapshots(disk, directory):
         for ref in snapshot.manifest.tables if snapshot.manifest is not None else ():
@@ -33,12 +38,14 @@ def pinned_bytes(disk: Disk, directory: str, current: Iterable[TableRef]) -> int
 
 
 def find(disk: Disk, directory: str, snapshot_id: str) -> Published:
-    """The snapshot with this id, or NotFound."""
-    if names.parse_snapshot(snapshot_id):  # a backup asks for each range, so avoid reading all manifests
+    """Return the snapshot with this id, or raise NotFound."""
+    # A backup comes here for each range that it reads, so first try without reading all manifests.
+    if names.parse_snapshot(snapshot_id):
         with _read_errors(directory):
             for snapshot in list_published(disk, directory, [snapshot_id]):
                 if snapshot.id == snapshot_id and snapshot.complete:
                     return snapshot
+
     with _read_errors(directory):
         listed = list_published(disk, directory)
     for snapshot in listed:
@@ -52,10 +59,12 @@ def open_file(disk: Disk, directory: str, snapshot_id: str, name: str) -> tuple[
     snapshot, digest = find(disk, directory, snapshot_id), names.parse_table(name)
     if name != names.MANIFEST and digest is None:
         raise BadInput(f"invalid snapshot file name {name!r:.80}", remedy="manifest, or a table file in it")
+
     missing = NotFound(f"snapshot {snapshot.id} has no file {name}")
     tables = snapshot.manifest.tables if snapshot.manifest is not None else ()
     if digest is not None and all(ref.digest != digest for ref in tables):
         raise missing
+
     path = f"{snapshot.path}/{name}" if digest is None else table_path(disk, snapshot.path, digest)
     try:
         with _read_errors(path):
@@ -72,7 +81,7 @@ def open_file(disk: Disk, directory: str, snapshot_id: str, name: str) -> tuple[
 def read(
     disk: Disk, directory: str, snapshot_id: str, name: str, offset: int, length: int
 ) -> tuple[bytes, int]:
-    """Up to `length` bytes of a snapshot's file, and the size of the whole file."""
+    """Return up to `length` bytes of a snapshot's file from `offset`, and the size of the whole file."""
     file, size = open_file(disk, directory, snapshot_id, name)
     try:
         with _read_errors(f"{directory}/{snapshot_id}/{name}"):

@@ -1,4 +1,9 @@
-"""The note in the status about voters that would not continue the backups after a failover."""
+"""Builds the status note about voters that would not continue the backups after a failover.
+
+The leader takes the backups, and any voter may become the leader. So the leader compares the voters' *backup
+setups* (format/backup_setup.py): their settings, and their checks of the archive directory. A note does not
+change the verdict.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +19,20 @@ _RECHECK_S = 15.0
 
 
 def backup_setup_notes(replica: Replica, heard: Collection[str]) -> list[Problem]:
-    """The leader's note, if one is due. `heard` are the members that respond to it."""
+    """Return one note if the setups differ, or none. `heard` are the members that respond to this leader."""
     if replica.protector is None:
         return []
+
     setups = {n: setup for n, setup in replica.reports.setups.of_voters().items() if setup and n in heard}
     if not setups:
         return []
     setups[replica.identity.node_id] = replica.protector.backup_setup()
+
     remedies = []
     if settings := setting_differences(setups):
         reload = admin_command("reload")
         remedies.append(f"give every node the same backup settings and keys, and run {reload} there")
+
     # After an outage of the whole share, some checks date from during it, and would blame those voters.
     are_checks_outdated = replica.archiving.archiver.has_resumed_within(_RECHECK_S)
     directories = [] if are_checks_outdated else list(directory_differences(setups))
@@ -32,6 +40,7 @@ def backup_setup_notes(replica: Replica, heard: Collection[str]) -> list[Problem
         remedies.append("mount one archive directory on every node, and let the service's user write to it")
         if replica.config.wal.archive_command:
             remedies.append("if nodes have archived to their own disks, first copy those files into it")
+
     if not remedies:
         return []
     cause = f"backups depend on which node leads: {'; '.join(settings + directories)}"

@@ -1,7 +1,7 @@
 """Collects the numbers that server/metrics.py exports at /metrics.
 
-Each has its name from that file, without the prefix. A metric with a label is a mapping from the label's
-value.
+Each key is the name of a metric in that file, without the common prefix. A metric with a label is a mapping
+from the label's value to the number. `Node.gauges` merges the groups below.
 """
 
 from __future__ import annotations
@@ -24,9 +24,14 @@ _CONFLICT_NS = 60_000_000_000
 
 
 def node_gauges(metrics: Metrics, serves: bool, reason: str, now_ns: int) -> Gauges:
-    """The numbers of every node, member or not. `now_ns` is monotonic."""
+    """Return the metrics that every node has, even without a replica.
+
+    `reason` tells why the node does not serve, and `now_ns` is the monotonic time.
+    """
+    # When a peer of another timeline was last rejected. The default is too long ago to count.
     conflict_ns = metrics.rejected_last_ns.get("timeline", now_ns - _CONFLICT_NS)
     return {
+        # Requests.
         "serving": {reason or "ok": int(serves)},
         "leader_changes_total": metrics.leader_changes,
         "proposals_total": dict(metrics.proposals),
@@ -34,6 +39,7 @@ def node_gauges(metrics: Metrics, serves: bool, reason: str, now_ns: int) -> Gau
         "get_seconds": {"linearizable": metrics.get_seconds, "stale": metrics.stale_get_seconds},
         "wal_fsync_seconds": metrics.fsync_seconds,
         "apply_seconds": metrics.apply_seconds,
+        # Background work and disk usage.
         "snapshot_duration_seconds": metrics.snapshot_seconds,
         "snapshot_failures_total": metrics.snapshot_failures,
         "snapshot_files_missing": metrics.snapshot_files_missing,
@@ -46,28 +52,32 @@ def node_gauges(metrics: Metrics, serves: bool, reason: str, now_ns: int) -> Gau
         "snapshot_last_success_timestamp_seconds": metrics.snapshot_last_success_ns / 1e9,
         "index_builds_total": metrics.index_builds,
         "index_failures_total": metrics.index_failures,
+        # Integrity and backups.
         "divergence_total": metrics.divergence,
         "scrub_last_success_timestamp_seconds": metrics.scrub_last_success_ns / 1e9,
         "corruption_total": dict(metrics.corruption),
         "backup_last_success_timestamp_seconds": metrics.protected.backup_ns / 1e9,
         "backup_last_verified_timestamp_seconds": metrics.protected.proven_ns / 1e9,
         "backup_failures_total": dict(metrics.protected.failures),
+        # Peers.
         "rejected_peers_total": dict(metrics.rejected_peers),
         "timeline_conflict": int(now_ns - conflict_ns < _CONFLICT_NS),
     }
 
 
 def replica_gauges(replica: Replica) -> Gauges:
-    """The numbers of a running replica: Raft, log, store and snapshots."""
+    """Return the metrics of a running replica."""
     own, raft, now = replica.identity, replica.raft, replica.env.clock.monotonic_ns()
     state, wall = replica.state, replica.env.clock.wall_ns()
     peers = replica.peers.states
     node = (own.node_id, own.cluster_id.hex(), str(own.timeline), own.storage_id.hex())
     lag = {n: raft.last.index - p.match_index for n, p in raft.progress.items() if n != own.node_id}
     _, floor_index = raft.floor
+
     return {
         "node_info": {node: 1},
         "feature_level": state.feature_level,
+        # Raft and the peers.
         "is_leader": int(raft.role == "leader"),
         "has_leader": int(bool(raft.leader)),
         "term": raft.term,
@@ -83,6 +93,7 @@ def replica_gauges(replica: Replica) -> Gauges:
         },
         "log_time_ahead_seconds": max(0, state.time_ns - wall) / 1e9,
         "voting_floor": floor_index,
+        # The log, the store and its snapshots.
         "wal_bytes": replica.wal.disk_bytes,
         "wal_segments": replica.wal.segment_count,
         "wal_first_index": replica.wal.oldest().first_index,
@@ -96,16 +107,19 @@ def replica_gauges(replica: Replica) -> Gauges:
         **replica.applier.indexes.gauges(),
         "snapshot_last_index": replica.snapshots.newest.last_index,
         "snapshot_in_progress": int(replica.snapshots.in_progress),
+        # Obstacles to writes.
         "writes_paused": int(state.pause is not None),
         "writes_paused_until_timestamp_seconds": replica.duties.pause_until_ns() / 1e9 if state.pause else 0,
         "disk_free_bytes": replica.space.free_bytes,
         "disk_full": int(isinstance(replica.write_gate(), DiskFull)),
+        # The archive.
         "archive_enabled": int(state.archiving.on),
         "archive_last_index": state.archiving.through,
     }
 
 
 def _copy_gauges(copy: CopyStatus) -> Gauges:
+    """Return the metrics of the repository's off-site copy (`backup-copy`)."""
     return {
         "copy_ok": int(copy.problem is None),
         "copy_interval_seconds": copy.every_s,
@@ -115,13 +129,14 @@ def _copy_gauges(copy: CopyStatus) -> Gauges:
 
 
 def archive_gauges(replica: Replica) -> Gauges:
-    """This node's archiving and, on the leader, the verdict and the state of protection."""
+    """Return the metrics of this node's archiving and, on the leader, of the verdict and of `protect`."""
     archiver, protection = replica.archiving.archiver, protection_status(replica)
     status, lag = archiver.status, archiver.lag()
     numbers: Gauges = {}
     if replica.leads:
         numbers["cluster_safe"] = int(verdict(replica, archiver, protection).verdict == "SAFE")
         numbers["backup_setup_ok"] = int(not backup_setup_notes(replica, heard_lately(replica)))
+
     if protection is not None:
         numbers["protection_ok"] = int(protection.ok)
         numbers["protection_problem"] = {problem.step: 1 for problem in protection.problems}
@@ -129,11 +144,13 @@ def archive_gauges(replica: Replica) -> Gauges:
         numbers["backup_interval_seconds"] = replica.config.backup.backup_every
         if protection.copy is not None:
             numbers |= _copy_gauges(protection.copy)
+
     # Without a leader, a node does not know which writes are committed, so it must not report a lag of 0.
     # A lag that it does see is a lower bound, which keeps the alert firing.
     archives = replica.config.archives or replica.state.archiving.on
     if replica.raft.leader or lag.entries or not archives:
         numbers |= {"archive_lag_entries": lag.entries, "archive_lag_seconds": lag.seconds}
+
     return numbers | {
         "archive_expected": int(archives),
         "recoverable_until_timestamp_seconds": recoverable_until_ns(replica, protection) / 1e9,

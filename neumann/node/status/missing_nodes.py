@@ -1,7 +1,10 @@
-"""What to do about the nodes that a serving cluster lacks: silent members, and peers that do not vote.
+"""Words the problems and remedies for the nodes that a serving cluster lacks.
 
-Such a node may well be running, for example on a fenced timeline or as a learner. No remedy says to start a
-node that has answered the latest probe, which tests/campaigns/advice checks.
+These are members that the leader has not heard lately, and nodes that should vote but do not. Such a node may
+well be running, for example on a fenced timeline or as a learner. So the remedy depends on the leader's
+latest probe of the node, whose result is in `replica.reports`.
+
+No remedy says to start a node that has answered that probe. tests/campaigns/advice checks this.
 """
 
 from __future__ import annotations
@@ -17,38 +20,45 @@ _START = "start {}, or check the network; if a disk is lost, start that node wit
 
 
 def other_timeline_problems(replica: Replica, missing: Collection[str]) -> list[Problem]:
-    """Name those of the missing nodes that run on another timeline, as after a restore without `rejoin`."""
+    """Report the missing nodes that run on another timeline, as after a restore without `rejoin`."""
     is_fenced = {n: fenced for n, fenced in replica.reports.other_timeline.items() if n in missing}
     return [diagnosis.of_other_timeline(is_fenced)] if is_fenced else []
 
 
 def contact_problem(replica: Replica, lost: list[str]) -> Problem:
-    """The problem of the members that this leader has not heard lately."""
+    """Build one problem for all `lost` members, which this leader has not heard lately."""
     stopped = [n for n in lost if not has_answered(replica, n)]
     listed = [n for n in stopped if n in replica.config.node.peers]
     remedies = [_START.format(", ".join(listed))] if listed else []
     remedies += remedies_from_probe(replica, lost)
+
+    # A member that is not in `peers` may have been shut down on purpose.
     for node_id in lost:
         if node_id not in replica.config.node.peers:
             subject = f"start {node_id}, which" if node_id in stopped else node_id
             remove = _command(replica, "member-remove", node_id)
             remedies.append(f"{subject} is not in `peers`; if it was retired: {remove}")
+
     causes = [f"no recent contact with {', '.join(lost)}", *(one.cause for one in _failures(replica, lost))]
     return Problem("contact", "; ".join(causes), "; ".join(remedies))
 
 
 def without_vote(replica: Replica) -> list[str]:
-    """The configured nodes and the members that could become voters."""
+    """Return the ids of the configured nodes and the learners that could become voters."""
     configuration = replica.raft.configuration
     nodes = {*replica.config.node.peers, *configuration.learners}
     return sorted(nodes - {*configuration.voters, *configuration.removed, *configuration.held})
 
 
 def remedy_for_few_voters(replica: Replica, heard: Collection[str]) -> str:
-    """How the cluster gets its missing voters. `heard` are the members that this node knows to be running."""
+    """Return the steps that give the cluster its missing voters.
+
+    `heard` are the members that this node knows to be running.
+    """
     missing = without_vote(replica)
     learners = [n for n in missing if n in heard]
     absent = [n for n in missing if n not in heard]
+
     remedies = []
     if replica.leads:
         stopped = [n for n in absent if n in replica.reports.unreachable and not has_answered(replica, n)]
@@ -57,6 +67,7 @@ def remedy_for_few_voters(replica: Replica, heard: Collection[str]) -> str:
         remedies += remedies_from_probe(replica, absent)
     if absent and not remedies:  # Only the leader probes them, and it may not have done so yet.
         remedies.append(f"check that {_are(absent)} running, and see {_command(replica, 'status')}")
+
     if learners:
         remedies.append(_promotion(replica, learners))
     if learners and len(replica.raft.configuration.voters) + len(missing) == 2:
@@ -71,13 +82,13 @@ def _promotion(replica: Replica, learners: list[str]) -> str:
 
 
 def has_answered(replica: Replica, node_id: str) -> bool:
-    """Whether anything answered this leader's latest probe of that node, even with a refusal."""
+    """Return whether anything answered this leader's latest probe of the node, even with a refusal."""
     failure = replica.reports.unreachable.get(node_id)
     return node_id in replica.reports.responding or (failure is not None and diagnosis.is_running(failure))
 
 
 def remedies_from_probe(replica: Replica, node_ids: list[str]) -> list[str]:
-    """The steps for those of the nodes about which the latest probe found more than silence."""
+    """Return the remedies for those of the nodes whose latest probe found more than silence."""
     remedies = [problem.remedy for problem in other_timeline_problems(replica, node_ids)]
     remedies += [problem.remedy for problem in _failures(replica, node_ids)]
     reports = replica.reports
@@ -87,14 +98,16 @@ def remedies_from_probe(replica: Replica, node_ids: list[str]) -> list[str]:
 
 
 def _failures(replica: Replica, node_ids: list[str]) -> list[Problem]:
-    """The failed probes of these nodes that have a known cause."""
+    """Return the failed probes of these nodes that have a known cause."""
     failures = replica.reports.unreachable
     return [failures[n] for n in node_ids if n in failures and failures[n].step != diagnosis.SILENT]
 
 
 def _command(replica: Replica, *words: str) -> str:
+    """Return a neumann-admin command line that is addressed to this node."""
     return replica.config.node_flags.add_address_to(admin_command(*words))
 
 
 def _are(node_ids: list[str]) -> str:
+    """Return the start of a sentence: "n1 is", or "n1, n2 are"."""
     return f"{', '.join(node_ids)} {'is' if len(node_ids) == 1 else 'are'}"

@@ -1,4 +1,8 @@
-"""The note in the status about members whose configuration key `peers` is out of date."""
+"""Builds the status note about members whose setting `peers` is out of date.
+
+Adding or removing a member changes the membership in the log, but not the nodes' own settings. So the leader
+compares the `peers` that each member reports with the membership. A note does not change the verdict.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +15,12 @@ from neumann.remedy import admin_command
 
 
 def peers_notes(replica: Replica, heard: Collection[str]) -> list[Problem]:
-    """The leader's note, if one is due. `heard` are the members that respond to it."""
+    """Return one note if any `peers` may be outdated. `heard` are the members that respond to this leader."""
     own, configuration = replica.config.node, replica.raft.configuration
     expected = expected_peers(configuration, own.peers)
     configured = {node_id: polled.peers for node_id, polled in replica.reports.polled.items()}
     configured[own.id] = own.peers
+
     causes = []
     for member in configuration.members:
         node_id = member.node_id
@@ -26,5 +31,6 @@ def peers_notes(replica: Replica, heard: Collection[str]) -> list[Problem]:
             causes.append(f"`peers` on {node_id} cannot be checked, and may still name removed nodes")
     if not any(causes):
         return []
+
     remedy = f"{update_step(configuration, expected)}, and run {admin_command('reload')} there"
     return [Problem("peers", "; ".join(filter(None, causes)), remedy)]

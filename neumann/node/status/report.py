@@ -1,6 +1,11 @@
-"""Builds the replies of cluster-info and cluster-status.
+"""Builds the replies of the admin operations `cluster_info` and `status` from a replica's state.
 
-They fit in JSON, with digests in hex and times in ISO 8601, UTC.
+The replies fit in JSON, with digests in hex and times in ISO 8601, UTC. Their types are declared in
+format/admin_replies.py and format/status_replies.py. verdict.py supplies the verdict and its problems. The
+*notes* that are added here do not change that verdict.
+
+Throughout, `protection` is the state of the automatic backups. It is None unless this node leads and has
+`[backup] protect`.
 """
 
 from __future__ import annotations
@@ -31,7 +36,7 @@ if TYPE_CHECKING:
 
 
 def cluster_info(replica: Replica, rows: int) -> ClusterInfoReply:
-    """Ids, history of timelines, members, the newest snapshot, and counts of entries and rows."""
+    """Describe the cluster: its ids, timelines, members, newest snapshot, and counts of entries and rows."""
     manifest = replica.manifest
     history = manifest.history
     return {
@@ -74,7 +79,7 @@ def cluster_info(replica: Replica, rows: int) -> ClusterInfoReply:
 
 
 def snapshot_info(manifest: Manifest, digest: bytes) -> SnapshotJson:
-    """One snapshot, with the keys of `POST /admin/snapshot`."""
+    """Describe one snapshot, with the keys of `POST /admin/snapshot`."""
     return {
         "id": manifest.snapshot_id,
         "index": manifest.point.index,
@@ -85,7 +90,7 @@ def snapshot_info(manifest: Manifest, digest: bytes) -> SnapshotJson:
 
 
 def member_statuses(replica: Replica) -> list[MemberJson]:
-    """One dictionary for each member, as this node knows it. The leader knows most."""
+    """Describe each member as this node knows it. Unknown values are None; the leader knows most."""
     raft, now = replica.raft, replica.env.clock.monotonic_ns()
     own, successors = replica.identity.node_id, replica.peers.successors
     members: list[MemberJson] = []
@@ -115,11 +120,12 @@ def member_statuses(replica: Replica) -> list[MemberJson]:
 
 
 def cluster_status(replica: Replica, archiver: Archiver | None = None) -> StatusReply:
-    """The status as the leader knows it. Without `archiver` it has fewer fields about the archive."""
+    """Build the status as the leader knows it. Without `archiver`, it has fewer fields about the archive."""
     protection = protection_status(replica)
     raft, state = replica.raft, replica.state
     notes = _leader_notes(replica) if replica.leads else []
     notes += gap_notes(replica)
+
     return {
         **as_reply(verdict(replica, archiver, protection)),
         "notes": [problem_to_json(note) for note in notes],
@@ -155,10 +161,11 @@ def _leader_notes(replica: Replica) -> list[Problem]:
 
 
 def _published_snapshot(replica: Replica) -> PublishedJson | None:
-    """The newest snapshot in raft/snapshots/. It has its age, because a client's clock may differ."""
+    """Describe the newest snapshot in raft/snapshots/, with its age, since a client's clock may differ."""
     manifest = replica.snapshots.published
     if manifest is None:
         return None
+
     # The first snapshot of a timeline has the time of the restored state, or none.
     time_ns = max(manifest.time_ns, manifest.history.records[-1].time_ns)
     return {
@@ -170,7 +177,7 @@ def _published_snapshot(replica: Replica) -> PublishedJson | None:
 
 
 def archive_status(replica: Replica, archiver: Archiver, protection: ProtectionStatus | None) -> ArchiveReply:
-    """The state of the archive."""
+    """Build the `archive` section of the status."""
     archiving, status, lag = replica.state.archiving, archiver.status, archiver.lag()
     problem = next(iter(protection.problems), None) if protection else archive_problem(replica, archiver)
     trouble, reached_ns = problem.cause if problem else "", recoverable_until_ns(replica, protection)
@@ -221,7 +228,7 @@ def archive_status(replica: Replica, archiver: Archiver, protection: ProtectionS
 
 
 def recoverable_until_ns(replica: Replica, protection: ProtectionStatus | None) -> int:
-    """Everything that was written before this time is in the archive; 0 if that is unknown."""
+    """Return the time before which all writes are in the archive, or 0 if that is unknown."""
     if protection is None:
         return replica.applier.lag.archived_time_ns
     return replica.env.clock.wall_ns() - round(protection.lag_s * 1e9) if protection.window else 0

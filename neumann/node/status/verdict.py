@@ -1,4 +1,12 @@
-"""Decides whether the cluster is SAFE, and collects the problems that say why it is not."""
+"""Decides whether the cluster is SAFE, and collects the problems that say why it is not.
+
+On the leader, the verdict is SAFE if there is no problem, and otherwise DEGRADED. On any other node it is
+DOWN. Each `Problem` has a stable name (`step`), a cause and a remedy. Their order matters, because the first
+problem's remedy becomes that of the whole status.
+
+Everything here reads state that is already in memory. `replica.reports` has what the leader has learned by
+polling the other nodes.
+"""
 
 from __future__ import annotations
 
@@ -40,15 +48,14 @@ _LAG_TIMEOUTS_MAX, _ARCHIVE_TIMEOUT_S_MIN = 3, 20.0
 
 
 def protection_status(replica: Replica) -> ProtectionStatus | None:
-    """None unless this node leads and has `protect`."""
+    """Return the state of the automatic backups, or None unless this node leads and has `protect`."""
     return replica.protector.status() if replica.protector is not None else None
 
 
 def verdict(
     replica: Replica, archiver: Archiver | None, protection: ProtectionStatus | None = None
 ) -> Status:
-    """Collect every problem that the leader knows of, and count how many lost nodes a write survives now.
-    Only a voter that responds, has caught up and has disk space can replace a lost one."""
+    """Collect every problem that the leader knows of, and count how many lost nodes a write survives now."""
     if not replica.leads:
         return down("no leader has committed an entry yet", "try again in a few seconds")
     voters = replica.raft.configuration.voters
@@ -107,23 +114,28 @@ def _with_address(replica: Replica, problem: Problem) -> Problem:
 
 
 def _address_problems(replica: Replica, silent: list[str], *, lacks_voters: bool) -> list[Problem]:
-    """A suspicious address changes no verdict, because a proxy may forward it. It is named only if it
-    explains too few voters, or a member that cannot reach this leader."""
+    """Report suspicious addresses if they explain too few voters, or a member that cannot reach us.
+
+    On its own, such an address changes no verdict, because a proxy may forward it.
+    """
     heard = [m.node_id for m in replica.raft.configuration.members if m.node_id not in silent]
     steps = {problem.step for node_id in heard for problem in replica.reports.problems_of(node_id)}
     return replica.reports.address_problems() if lacks_voters or diagnosis.LEADER_PORT in steps else []
 
 
 def _rolled_back(replica: Replica, silent: list[str]) -> list[str]:
-    """The members that still run on the storage that was found to be an old image."""
+    """Return the members that still run on storage that was found to be an old disk image."""
     rolled_back = replica.reports.rolled_back
     heard = {state.storage_id for node_id, state in replica.peers.states.items() if node_id not in silent}
     return sorted(n for n, incarnation in rolled_back.items() if incarnation.storage_id in heard)
 
 
 def _other_cluster_problems(replica: Replica, lost: list[str], *, lacks_voters: bool) -> list[Problem]:
-    """Peers of another cluster are named only if they explain a lost member or too few voters. They change
-    no verdict, because a machine that this cluster does not need may serve another one."""
+    """Report peers of another cluster if they explain a lost member or too few voters.
+
+    On their own they change no verdict, because a machine that this cluster does not need may serve another
+    cluster.
+    """
     foreign = {
         node_id: cluster_id
         for node_id, cluster_id in replica.reports.foreign.items()
@@ -131,23 +143,27 @@ def _other_cluster_problems(replica: Replica, lost: list[str], *, lacks_voters: 
     }
     if not any(lacks_voters or node_id in lost for node_id in foreign):
         return []
+
     own = dict.fromkeys(heard_lately(replica), replica.identity.cluster_id)
     return [diagnosis.of_other_cluster(own, foreign)]
 
 
 def own_problems(replica: Replica) -> list[Problem]:
-    """The problems with this member's files and connections. Followers report them to the leader."""
+    """Return the problems with this member's files and connections. Followers report them to the leader."""
     own, problems = replica.identity.node_id, []
     if (problem := replica.reports.follower_problem) and problem.step == diagnosis.LEADER_PORT:
         problems.append(problem)
+
     if corrupt := replica.repair.corrupt_in_use():
         more = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
         problems.append(Problem("corruption", f"unrepaired corruption on {own}: {corrupt[0]}{more}", _REPAIR))
+
     if replica.space.is_short and own in replica.raft.configuration.voters:
         cause = f"too little disk space on {own}, which has {replica.metrics.usage.describe()}"
         problems.append(
             Problem("disk-space", cause, replica.config.node_flags.add_to(_FREE_SPACE.format(own)))
         )
+
     holds_writes = flush_limits.holds_writes(replica.store)
     if (stalled_s := replica.snapshots.stalled_s) > (_HELD_WRITES_S if holds_writes else _STALLED_FLUSH_S):
         remedy = f"check the disk, the CPU load and the helper processes of {own}, or {restart_safely(own)}"
@@ -156,8 +172,11 @@ def own_problems(replica: Replica) -> list[Problem]:
 
 
 def archive_problem(replica: Replica, archiver: Archiver) -> Problem | None:
-    """What is wrong with the archive, decided by what it lacks and not by whether a task runs. A single
-    failure that the next attempt repairs does not count."""
+    """Return what is wrong with the archive, for a caller that has no protection status.
+
+    This is decided by what the archive lacks, and not by whether a task runs. A single failure that the next
+    attempt repairs does not count.
+    """
     config = replica.config
     if archiver.is_held:
         return Problem("archive", HELD, HELD_REMEDY) if config.archives else None
@@ -171,6 +190,8 @@ def archive_problem(replica: Replica, archiver: Archiver) -> Problem | None:
             "archived, so that no restore reaches those writes, run neumann-admin archive-stop"
         )
         return Problem("archive", "archiving is on, and the leader has no archive_command", remedy)
+
+    # archive_command is in use. It may keep failing, lag behind, or have left a gap.
     status, lag, timeout_s = archiver.status, archiver.lag(), config.wal.archive_timeout
     if status.failures_in_a_row >= _FAILURES_MAX:
         cause = f"the archive has failed {status.failures_in_a_row} times in a row: {status.last_error}"
