@@ -44,8 +44,8 @@ class ChangeLog:
         # For each subject, the state that was last logged.
         self._logged: dict[str, object] = {}
         # For each subject, the latest state, and how many samples in a row had it.
-        self._pending: dict[str, tuple[object, int]] = {}
-        self._round = 0
+        self._latest: dict[str, tuple[object, int]] = {}
+        self._probe_round = 0
 
     async def run(self) -> None:
         """Sample the node and probe its peers until cancelled."""
@@ -60,7 +60,7 @@ class ChangeLog:
             try:
                 await step()
             except Exception as error:  # a diagnosis must not stop the node
-                if self._has_changed("error", type(error), 1):
+                if self._observe("error", type(error), 1):
                     log.exception("the state of this node cannot be logged")
             await asyncio.sleep(interval_s)
 
@@ -81,40 +81,40 @@ class ChangeLog:
         silent.
         """
         host, peers = self._host, dict(self._host.formation.peers)
-        self._round += 1
+        self._probe_round += 1
         if (replica := host.replica) is not None:
             peers |= {member.node_id: member.address for member in replica.raft.configuration.members}
             peers.pop(host.config.node.id, None)
-            peers = {peer: address for peer, address in peers.items() if self._is_due(replica, peer)}
+            peers = {peer: address for peer, address in peers.items() if self._is_probe_due(replica, peer)}
 
         for peer, result in (await host.formation.probe_each(peers)).items():
             subject = f"peer {peer}"
             if isinstance(result, Problem):
-                if self._has_changed(subject, result.step, _FAILED_PROBES):
+                if self._observe(subject, result.step, _FAILED_PROBES):
                     log.warning("peer %s", result.cause)
             else:
                 was_unreachable = self._logged.get(subject)
-                if self._has_changed(subject, "", 1) and was_unreachable:
+                if self._observe(subject, "", 1) and was_unreachable:
                     log.warning("peer %s at %s responds again", peer, peers[peer])
 
-    def _is_due(self, replica: Replica, peer: str) -> bool:
+    def _is_probe_due(self, replica: Replica, peer: str) -> bool:
         """Return whether to probe this peer in the current round."""
-        failed_step, _ = self._pending.get(f"peer {peer}", ("never probed", 0))
+        failed_step, _ = self._latest.get(f"peer {peer}", ("never probed", 0))
         if failed_step or not replica.raft.leader:
             return True
 
         is_heard = peer in heard_lately(replica) if replica.leads else peer == replica.raft.leader
-        return self._round % (_ROUNDS_IF_HEARD if is_heard else _ROUNDS_IF_RESPONDING) == 0
+        return self._probe_round % (_ROUNDS_IF_HEARD if is_heard else _ROUNDS_IF_RESPONDING) == 0
 
-    def _has_changed(self, subject: str, state: object, samples: int = _STABLE_SAMPLES) -> bool:
+    def _observe(self, subject: str, state: object, samples: int = _STABLE_SAMPLES) -> bool:
         """Record a sample of the subject's state, and return whether the caller should log it.
 
         It should if the state differs from the last logged one, and was seen `samples` times in a row. The
         state then counts as logged.
         """
-        pending, count = self._pending.get(subject, (state, 0))
-        count = count + 1 if pending == state else 1
-        self._pending[subject] = state, count
+        previous, count = self._latest.get(subject, (state, 0))
+        count = count + 1 if previous == state else 1
+        self._latest[subject] = state, count
 
         if count < samples or self._logged.get(subject) == state:
             return False
@@ -130,7 +130,7 @@ class ChangeLog:
         self._leader = raft.leader, raft.term
 
         had_quorum = self._logged.get("quorum")
-        if not self._has_changed("quorum", bool(raft.leader), 1 if raft.leader else _STABLE_SAMPLES):
+        if not self._observe("quorum", bool(raft.leader), 1 if raft.leader else _STABLE_SAMPLES):
             return
         if not raft.leader:
             what = "quorum lost" if had_quorum else "no quorum yet"
@@ -149,15 +149,15 @@ class ChangeLog:
             state = _NUMBER.sub("", reason), remedy
         elif replica.leads:
             protection = protection_status(replica)
-            now = verdict(replica, replica.archiving.archiver, protection)
-            headline, reason, remedy = now.verdict, now.reason, now.remedy
-            level = INFO if all(_is_expected(problem, protection) for problem in now.problems) else WARNING
-            state = level, [(problem.step, problem.remedy) for problem in now.problems]
+            status = verdict(replica, replica.archiving.archiver, protection)
+            headline, reason, remedy = status.verdict, status.reason, status.remedy
+            level = INFO if all(_is_expected(problem, protection) for problem in status.problems) else WARNING
+            state = level, [(problem.step, problem.remedy) for problem in status.problems]
         else:
             level, headline, reason = INFO, "serving", "the leader logs the verdict of the cluster"
             state = headline
 
-        if self._has_changed("verdict", state):
+        if self._observe("verdict", state):
             log.log(level, "%s: %s%s", headline, reason, remedy and f"; remedy: {remedy}")
 
 

@@ -33,7 +33,7 @@ _DEPOSED_WAIT_S = 1.0
 _DEPOSED_CHECK_S = 0.1
 _TASK_BYTES = 4096
 """The memory that a forwarded write is charged for, in addition to the size of its command."""
-_REMEDY = "read the row to see whether it was written"
+_UNKNOWN_WRITE_REMEDY = "read the row to see whether it was written"
 
 
 class LeaderCalls:
@@ -73,9 +73,9 @@ class LeaderCalls:
         """
         loop = asyncio.get_running_loop()
         now_s = loop.time()
-        deadline_s = now_s + leader_wait_s
-        ends_s = now_s + timeout_s
-        refused: NeumannError | None = None
+        leader_deadline_s = now_s + leader_wait_s
+        call_deadline_s = now_s + timeout_s
+        last_refusal: NeumannError | None = None
 
         while True:
             replica = self._host.running_replica()
@@ -91,27 +91,27 @@ class LeaderCalls:
                 leader = replica.raft.leader
                 try:
                     if not self._is_verified(replica, address):
-                        await self._verify(replica, address, ends_s - now_s)
+                        await self._verify(replica, address, call_deadline_s - now_s)
                         now_s = loop.time()
-                    return await self._call(leader, address, method, params, ends_s - now_s)
+                    return await self._call(leader, address, method, params, call_deadline_s - now_s)
                 except Unavailable as error:
                     # Retry after NotLeader and a plain Unavailable, but not after a more specific error.
                     if not isinstance(error, NotLeader):
                         if error.code != "unavailable":
                             raise
-                        refused = error
+                        last_refusal = error
             elif (full := replica.space.refusal) and not replica.raft.memberships.others:
                 raise DiskFull(full.message, remedy=full.remedy)  # no other node can lead
 
             # No leader has accepted the operation: give up, or wait for the next attempt.
-            if loop.time() >= deadline_s:
-                if refused is not None:
-                    raise refused
+            if loop.time() >= leader_deadline_s:
+                if last_refusal is not None:
+                    raise last_refusal
                 raise Unavailable("no leader", remedy="is a majority of the voters up and connected?")
             if self._is_worth_a_try():  # the known leader has just refused
                 await asyncio.sleep(LEADER_CHECK_S)
             else:
-                await self._host.waiters.until(self._is_worth_a_try, deadline_s - loop.time())
+                await self._host.waiters.until(self._is_worth_a_try, leader_deadline_s - loop.time())
             now_s = loop.time()
 
     async def _call(
@@ -128,7 +128,7 @@ class LeaderCalls:
             is_write = method in (FORWARDED_WRITE, FORWARDED_WRITE_IF)
             raise OutcomeUnknown(
                 f"{leader} at {address} lost the leadership, and has not responded to this request",
-                remedy=_REMEDY if is_write else "check neumann-admin status, then try again",
+                remedy=_UNKNOWN_WRITE_REMEDY if is_write else "check neumann-admin status, then try again",
             ) from None
         finally:
             del self._in_flight[limit]
@@ -208,11 +208,11 @@ class ForwardedWrites:
         """Forward the commands in the background, and respond to each id exactly once through the sink."""
         for call_id, raw in zip(ids, commands, strict=True):
             try:
-                cost = self._take(len(raw))
+                cost = self._reserve(len(raw))
             except BackPressure as refused:
                 sink.failed((call_id,), refused)
             else:
-                self._host.spawn(self._respond(sink, call_id, raw, cost))
+                self._host.spawn(self._commit_and_respond(sink, call_id, raw, cost))
         sink.flush()
 
     async def write(
@@ -226,7 +226,7 @@ class ForwardedWrites:
         if replica is not None and replica.raft.role == "leader":
             return await self._commit(raw, timeout_s, leader_wait_s)
 
-        cost = self._take(len(raw))
+        cost = self._reserve(len(raw))
         try:
             return await self._commit(raw, timeout_s, leader_wait_s)
         finally:
@@ -238,9 +238,11 @@ class ForwardedWrites:
         try:
             return await _commit_here(raw, ends_s, self._host.running_replica())
         except TimeoutError:
-            raise OutcomeUnknown(f"no response within {REQUEST_TIMEOUT_S:g} s", remedy=_REMEDY) from None
+            raise OutcomeUnknown(
+                f"no response within {REQUEST_TIMEOUT_S:g} s", remedy=_UNKNOWN_WRITE_REMEDY
+            ) from None
 
-    def _take(self, size: int) -> int:
+    def _reserve(self, size: int) -> int:
         """Reserve memory for a write, and return the amount that the caller must release.
 
         Raises BackPressure above the limit, unless no other write is in flight.
@@ -252,7 +254,7 @@ class ForwardedWrites:
         self._bytes += cost
         return cost
 
-    async def _respond(self, sink: Sink, call_id: int, raw: bytes, cost: int) -> None:
+    async def _commit_and_respond(self, sink: Sink, call_id: int, raw: bytes, cost: int) -> None:
         try:
             index, outcome = await self._commit(raw, REQUEST_TIMEOUT_S)
             sink.wrote((call_id,), index, (outcome,))
@@ -279,15 +281,19 @@ class ForwardedWrites:
         try:
             response = await self._leader_calls.run(here, method, params, timeout_s, wait_s)
         except TimeoutError:
-            raise OutcomeUnknown(f"no response within {timeout_s:g} s", remedy=_REMEDY) from None
+            raise OutcomeUnknown(
+                f"no response within {timeout_s:g} s", remedy=_UNKNOWN_WRITE_REMEDY
+            ) from None
         except OutcomeUnknown as error:
-            error.remedy = error.remedy or _REMEDY
+            error.remedy = error.remedy or _UNKNOWN_WRITE_REMEDY
             raise
 
         match response:
             case (int() as index, int() as outcome):
                 return index, outcome
-        raise OutcomeUnknown(f"invalid response from the leader to a write: {response!r:.80}", remedy=_REMEDY)
+        raise OutcomeUnknown(
+            f"invalid response from the leader to a write: {response!r:.80}", remedy=_UNKNOWN_WRITE_REMEDY
+        )
 
 
 async def _commit_here(raw: bytes, ends_s: float, replica: Replica) -> tuple[int, int]:

@@ -89,15 +89,15 @@ async def wait_for_snapshot(replica: Replica, index: int, term: int, timeout_s: 
     replica.pump()
     try:
         async with asyncio.timeout(timeout_s):
-            await _wait_in_term(
+            await wait_in_term(
                 replica,
                 term,
                 f"snapshot {snapshot_id}",
                 lambda: replica.snapshots.newest.last_index >= index and replica.snapshots.find(index),
             )
-            made = replica.snapshots.find(index)
-            assert made is not None
-            holders = await _wait_for_holders(replica, index, term, made.digest)
+            taken = replica.snapshots.find(index)
+            assert taken is not None
+            holders = await _wait_for_holders(replica, index, term, taken.digest)
     except TimeoutError:
         raise OutcomeUnknown(
             f"snapshot {snapshot_id} is not on a majority after {timeout_s:g} s; it continues",
@@ -109,8 +109,8 @@ async def wait_for_snapshot(replica: Replica, index: int, term: int, timeout_s: 
         "id": snapshot_id,
         "index": index,
         "term": term,
-        "time": time_text(made.time_ns),
-        "digest": made.digest.hex(),
+        "time": time_text(taken.time_ns),
+        "digest": taken.digest.hex(),
         "durable_on": sorted([replica.identity.node_id, *holders]),
     }
 
@@ -147,11 +147,13 @@ async def find_holders(
     # A member reports only its newest snapshot. A newer one proves nothing: a member that has installed it
     # from a peer never had this one. So query such a member.
     for node_id in newer:
-        known = replica.raft.configuration.member(node_id)
-        if node_id in held or known is None:
+        member = replica.raft.configuration.member(node_id)
+        if node_id in held or member is None:
             continue
 
-        request = replica.env.net.call(known.address, "snapshot.describe", [snapshot_id], _DESCRIBE_TIMEOUT_S)
+        request = replica.env.net.call(
+            member.address, "snapshot.describe", [snapshot_id], _DESCRIBE_TIMEOUT_S
+        )
         try:
             match await request:
                 case {"manifest": bytes() as data}:
@@ -187,11 +189,11 @@ async def pause_writes(
         )
 
     laggards = await _wait_applied_everywhere(replica, index, timeout_s)
-    names = [m.node_id for m in replica.raft.configuration.members]
+    member_ids = [m.node_id for m in replica.raft.configuration.members]
     return {
         "index": index,
         "until": time_text(replica.env.clock.wall_ns() + int(max_s * _SECOND_NS), 3),
-        "applied_by": [n for n in names if n not in laggards],
+        "applied_by": [node_id for node_id in member_ids if node_id not in laggards],
         "laggards": laggards,
     }
 
@@ -220,19 +222,19 @@ async def restore_point(replica: Replica, name: str) -> RestorePointJson:
 
     term = replica.raft.term
     index = replica.duties.propose_marker(seal=True, name=name)
-    await _wait_applied(replica, index, term)
+    await wait_applied(replica, index, term)
     time_ns = next(time for _, at, time in replica.snapshots.restore_points if at == index)
     return {"name": name, "index": index, "time": time_text(time_ns)}
 
 
-async def _wait_applied(replica: Replica, index: int, term: int) -> None:
+async def wait_applied(replica: Replica, index: int, term: int) -> None:
     """Wait until this node has applied the entry that it created at `index` in `term`."""
     replica.pump()
-    await _wait_in_term(replica, term, f"entry {index}", lambda: replica.applier.applied_index >= index)
+    await wait_in_term(replica, term, f"entry {index}", lambda: replica.applier.applied_index >= index)
     check_term(replica, term, f"entry {index}")
 
 
-async def _wait_in_term(
+async def wait_in_term(
     replica: Replica, term: int, what: str, condition: Condition, timeout_s: float | None = None
 ) -> bool:
     """Wait for the condition, and return False on timeout.
@@ -266,7 +268,7 @@ async def _wait_applied_everywhere(replica: Replica, index: int, timeout_s: floa
         return state is not None and replica.env.clock.monotonic_ns() - state.heard_ns < silent_ns
 
     def is_settled() -> bool:
-        return not replica.snapshots.is_busy and not any(is_late(one) and is_heard(one) for one in others)
+        return not replica.snapshots.is_busy and not any(is_late(peer) and is_heard(peer) for peer in others)
 
     await replica.wait_until(is_settled, min(timeout_s, 10.0))
     late = list(filter(is_late, others))
@@ -299,10 +301,10 @@ def check_term(replica: Replica, term: int, what: str) -> None:
 
 async def archive_flush(replica: Replica, timeout_s: float) -> ArchiveFlushReply:
     """Seal the open segment and wait until it is archived."""
-    await _wait_archiving(replica, timeout_s)
+    await _ensure_archiving(replica, timeout_s)
     term = replica.raft.term
     index = replica.duties.propose_marker(seal=True)
-    await _wait_applied(replica, index, term)
+    await wait_applied(replica, index, term)
     await _wait_archived(replica, index, term, timeout_s)
     return {"sealed": index, "archived_through": replica.state.archiving.through}
 
@@ -319,7 +321,7 @@ async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> A
     check_leads(replica)
     if begin and replica.config.archives:
         replica.archiving.archiver.begin()
-    await _wait_archiving(replica, timeout_s)
+    await _ensure_archiving(replica, timeout_s)
 
     term = replica.raft.term
     point = await restore_point(replica, f"archive-check-{time_text(replica.env.clock.wall_ns())}")
@@ -345,10 +347,10 @@ async def name_restore_point(replica: Replica, name: str, wait_s: float) -> Rest
     state = replica.state
     if wait_s > 0 and replica.config.archives and not replica.archiving.archiver.is_held:
         what = f"the archiving of restore point {name}"
-        await _wait_in_term(replica, term, what, lambda: state.archiving.through >= index, wait_s)
+        await wait_in_term(replica, term, what, lambda: state.archiving.through >= index, wait_s)
 
-    is_there = state.archiving.through >= index > replica.archiving.archiver.given_up_through
-    return {**point, "archived": state.archiving.on and is_there}
+    is_archived = state.archiving.through >= index > replica.archiving.archiver.given_up_through
+    return {**point, "archived": state.archiving.on and is_archived}
 
 
 async def wait_protected(replica: Replica, index: int) -> WaitProtectedReply:
@@ -367,35 +369,35 @@ async def wait_protected(replica: Replica, index: int) -> WaitProtectedReply:
     if replica.archiving.archiver.is_held:
         raise RefusedByState(f"archiving is held: {HELD}", remedy=HELD_REMEDY)
 
-    is_first = not index
+    is_first_step = not index
     index = index or await replica.reader.read_index()
     check_leads(replica)
 
     # Every step requests the upload, because the previous one may have reached another leader.
     replica.request_upload(index)
     protector = None if replica.config.wal.archive_command else replica.protector
-    if is_first and protector is not None:
+    if is_first_step and protector is not None:
         await protector.refresh(index)
 
     def is_over() -> bool:
-        if not replica.leads or not _unprotected(replica, index):
+        if not replica.leads or not _why_unprotected(replica, index):
             return True
         # A later step takes its full time, or a client that ignores `remedy` would repeat it without a pause.
-        return is_first and protector is not None and protector.is_in_conflict()
+        return is_first_step and protector is not None and protector.is_in_conflict()
 
     await replica.wait_until(is_over, _PROTECTED_WAIT_S)
     check_leads(replica)
 
-    problem = _unprotected(replica, index)
+    problem = _why_unprotected(replica, index)
     conflict = None
-    if problem and protector is not None and (is_first or protector.is_in_conflict()):
+    if problem and protector is not None and (is_first_step or protector.is_in_conflict()):
         conflict = await protector.look_for_conflict()
     if conflict is not None:
         return {"index": index, "problem": conflict.cause, "remedy": conflict.remedy}
     return {"index": index, "problem": problem}
 
 
-def _unprotected(replica: Replica, index: int) -> str:
+def _why_unprotected(replica: Replica, index: int) -> str:
     """Return why a restore would not reach this index, or "" if it would.
 
     Raises ArchiveGap if a leader with an archive_command has skipped the entry.
@@ -436,7 +438,7 @@ async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: flo
     Raises OutcomeUnknown on timeout, and ArchiveGap if the leader has skipped the entry.
     """
     what = f"the archiving of entry {index}"
-    if not await _wait_in_term(
+    if not await wait_in_term(
         replica, term, what, lambda: replica.state.archiving.through >= index, timeout_s
     ):
         through = replica.state.archiving.through
@@ -454,7 +456,7 @@ async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: flo
         )
 
 
-async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
+async def _ensure_archiving(replica: Replica, timeout_s: float) -> None:
     """Retry a failed archive command immediately, and wait until archiving is on.
 
     A leader with an archive_command turns it on automatically. Raises RefusedByState if this leader is not
@@ -473,7 +475,7 @@ async def _wait_archiving(replica: Replica, timeout_s: float) -> None:
 
     replica.archiving.archiver.retry()
     term = replica.raft.term
-    if not await _wait_in_term(replica, term, "archiving", lambda: replica.state.archiving.on, timeout_s):
+    if not await wait_in_term(replica, term, "archiving", lambda: replica.state.archiving.on, timeout_s):
         raise Unavailable("archiving has not started yet", remedy="try again")
 
 
@@ -509,11 +511,11 @@ async def member_add(replica: Replica, node_id: str, address: str, stays_learner
         check_leads(replica)
 
     configuration = replica.raft.configuration
-    known = configuration.member(node_id)
-    if known is not None:
+    existing = configuration.member(node_id)
+    if existing is not None:
         raise _refusal(
             "is_member",
-            f"{node_id} is a {known.role} already, at {known.address}",
+            f"{node_id} is a {existing.role} already, at {existing.address}",
             f"{admin_command('member-remove', node_id)} first, if that node is another one",
         )
     if not replica.config.node.advertise:
@@ -541,18 +543,22 @@ def _check_loopback_leader(replica: Replica, node_id: str, locality: Locality) -
     if locality in (Locality.LOOPBACK, Locality.THIS_MACHINE):
         return []
 
-    own = replica.config.node
-    cause = f"{own.id} advertises the loopback address {own.advertise}, which other machines cannot reach"
-    move = (
-        f"restart {own.id} with an address that {node_id} can reach in [node] listen, and in `advertise` "
+    leader = replica.config.node
+    cause = (
+        f"{leader.id} advertises the loopback address {leader.advertise}, which other machines cannot reach"
+    )
+    change_address = (
+        f"restart {leader.id} with an address that {node_id} can reach in [node] listen, and in `advertise` "
         f'and `peers` if they are set; then add {node_id} again (docs/guides/deploy.md, "Grow a single node")'
     )
     if locality is Locality.OTHER_MACHINE and len(replica.raft.configuration.members) == 1:
-        raise _refusal("no_address", f"{node_id} is on another machine, and {cause}", f"first {move}")
+        raise _refusal(
+            "no_address", f"{node_id} is on another machine, and {cause}", f"first {change_address}"
+        )
 
     remedy = (
-        f"if {node_id} is on another machine, first run member-remove for every member but {own.id}, "
-        f"because only a sole member can change its address; {move}"
+        f"if {node_id} is on another machine, first run member-remove for every member but {leader.id}, "
+        f"because only a sole member can change its address; {change_address}"
     )
     return [Problem(LISTEN, cause, remedy)]
 
@@ -560,26 +566,26 @@ def _check_loopback_leader(replica: Replica, node_id: str, locality: Locality) -
 async def member_promote(replica: Replica, node_id: str) -> MembersReply:
     """Promote a learner that has joined and caught up to voter."""
     check_leads(replica)
-    known = _known_member(replica, node_id)
-    if known.role == VOTER:
+    learner = _require_member(replica, node_id)
+    if learner.role == VOTER:
         raise _refusal("is_voter", f"{node_id} is a voter already", "neumann-admin member-list")
 
-    if not known.storage_id:
-        remedy = f"start it at {known.address}: it joins automatically"
+    if not learner.storage_id:
+        remedy = f"start it at {learner.address}: it joins automatically"
         if missing_nodes.has_answered(replica, node_id):
             remedy = "; ".join(missing_nodes.remedies_from_probe(replica, [node_id]))
         raise _refusal("not_joined", f"{node_id} has not joined yet", remedy)
 
     if not replica.membership.has_caught_up(node_id):
-        member = next(member for member in member_statuses(replica) if member["node_id"] == node_id)
-        match = member["match"]
+        status = next(status for status in member_statuses(replica) if status["node_id"] == node_id)
+        match = status["match"]
         lag = (
             f"lacks {entry_count(replica.raft.last.index - match)}" if match else "has confirmed no entry yet"
         )
-        state = "has not been heard" if member["contact_age_s"] is None else lag
+        state = "has not been heard" if status["contact_age_s"] is None else lag
         raise Unavailable(f"{node_id} has not caught up: it {state}", remedy="try again; is it running?")
 
-    await _change_members(replica, replica.raft.configuration.with_member(known._replace(role=VOTER)))
+    await _change_members(replica, replica.raft.configuration.with_member(learner._replace(role=VOTER)))
     return member_list(replica)
 
 
@@ -589,21 +595,21 @@ async def member_remove(replica: Replica, node_id: str) -> MembersReply:
     A leader that removes itself leads until the removal is committed.
     """
     check_leads(replica)
-    known = _known_member(replica, node_id)
+    member = _require_member(replica, node_id)
     configuration = replica.raft.configuration
-    if known.role == VOTER:
-        rest = [voter for voter in configuration.voters if voter != node_id]
-        if not rest:
+    if member.role == VOTER:
+        remaining = [voter for voter in configuration.voters if voter != node_id]
+        if not remaining:
             raise _refusal(
                 "only_voter",
                 f"{node_id} is the only voter: without it there is no cluster",
                 "add another node first, or shut this one down permanently",
             )
-        heard = [voter for voter in rest if voter in heard_lately(replica)]
-        if len(heard) < majority(len(rest)):
+        heard = [voter for voter in remaining if voter in heard_lately(replica)]
+        if len(heard) < majority(len(remaining)):
             raise _refusal(
                 "no_majority",
-                f"without {node_id} only {len(heard)} of {len(rest)} voters would be there: no majority",
+                f"without {node_id} only {len(heard)} of {len(remaining)} voters would be there: no majority",
                 "start the voters that are down first, or remove those that are lost",
             )
 
@@ -615,18 +621,18 @@ async def leader_transfer(replica: Replica, to: str, timeout_s: float) -> Leader
     """Make the voter `to` the leader, and wait until it leads."""
     check_leads(replica)
     raft = replica.raft
-    own = replica.identity.node_id
-    if _known_member(replica, to).role != VOTER:
+    own_id = replica.identity.node_id
+    if _require_member(replica, to).role != VOTER:
         raise _refusal("is_learner", f"{to} is a learner", f"{admin_command('member-promote', to)} first")
 
-    if to != own:
+    if to != own_id:
         if to not in heard_lately(replica) or not raft.progress[to].counts:
             raise Unavailable(f"{to} has not been heard lately", remedy="is it running and connected?")
         replica.transfer_to(to)
 
         def is_decided() -> bool:
             gave_up = raft.role == "leader" and not raft.transferring
-            return gave_up or raft.leader not in ("", own)
+            return gave_up or raft.leader not in ("", own_id)
 
         if not await replica.waiters.until(is_decided, timeout_s):
             raise OutcomeUnknown(
@@ -643,14 +649,14 @@ def _refusal(reason: str, message: str, remedy: str) -> RefusedByState:
     return RefusedByState(message, remedy=remedy, detail={"reason": reason})
 
 
-def _known_member(replica: Replica, node_id: str) -> Member:
-    known = replica.raft.configuration.member(node_id)
-    if known is None:
-        names = ", ".join(m.node_id for m in replica.raft.configuration.members)
+def _require_member(replica: Replica, node_id: str) -> Member:
+    member = replica.raft.configuration.member(node_id)
+    if member is None:
+        member_ids = ", ".join(m.node_id for m in replica.raft.configuration.members)
         raise NotFound(
-            f"{node_id} is not a member; the members are {names}", remedy="neumann-admin member-list"
+            f"{node_id} is not a member; the members are {member_ids}", remedy="neumann-admin member-list"
         )
-    return known
+    return member
 
 
 def _members_after_removal(replica: Replica) -> MembersReply:

@@ -81,12 +81,12 @@ class NamedWrites:
         loop = asyncio.get_running_loop()
         begun_s = now_s = loop.time()
         while True:
-            run = self._run_of(name, now_s)
+            run = self._touch_run(name, now_s)
             if run is None or now_s >= run.next_opening_s:
                 # At least half of the time is left for the write itself.
                 await self._provide_session(name, plain, begun_s + min(timeout_s / 2, LEADER_WAIT_S))
                 now_s = loop.time()
-                run = self._run_of(name, now_s)
+                run = self._touch_run(name, now_s)
 
             spent_s = now_s - begun_s
             if spent_s >= timeout_s:
@@ -102,7 +102,7 @@ class NamedWrites:
                 run.session, run.next_opening_s = 0, 0.0
             now_s = loop.time()
 
-    def _run_of(self, name: str, now_s: float) -> _Run | None:
+    def _touch_run(self, name: str, now_s: float) -> _Run | None:
         """Return the current run of this name, if there is one, and restart its idle time."""
         timeline = self._host.running_replica().identity.timeline
         if timeline != self._timeline:  # After a restore, the same number may be another client's session.
@@ -114,16 +114,16 @@ class NamedWrites:
         run.used_s = now_s
         return run
 
-    async def _provide_session(self, name: str, plain: Command, ends_s: float) -> None:
-        """Open or renew the session of a name if the limits allow it, and wait until `ends_s` at most.
+    async def _provide_session(self, name: str, plain: Command, deadline_s: float) -> None:
+        """Open or renew the session of a name if the limits allow it, and wait until `deadline_s` at most.
 
         Concurrent writes share one attempt.
         """
         loop = asyncio.get_running_loop()
         for _ in range(_OPENING_ATTEMPTS):
             now_s = loop.time()
-            run = self._run_of(name, now_s) or _Run(name, now_s)
-            if now_s < run.next_opening_s or now_s >= ends_s:
+            run = self._touch_run(name, now_s) or _Run(name, now_s)
+            if now_s < run.next_opening_s or now_s >= deadline_s:
                 return
 
             if run.opening is None:
@@ -132,12 +132,12 @@ class NamedWrites:
                 self._runs[name] = run
                 self._openings_s.append(now_s)
                 run.opening = loop.create_future()
-                self._host.spawn(self._open(run, now_s))
+                self._host.spawn(self._open_session(run, now_s))
 
             # No write waits for a renewal, because it can use the old session.
             if run.session:
                 return
-            await asyncio.wait([run.opening], timeout=ends_s - now_s)
+            await asyncio.wait([run.opening], timeout=deadline_s - now_s)
 
     def _has_capacity(self, name: str, now_s: float) -> bool:
         """Forget idle runs and old openings, and return whether the limits allow another session."""
@@ -157,15 +157,17 @@ class NamedWrites:
 
         An invalid command opens no session. Refusing it is left to the leader, whose limits count.
         """
-        own = self._host.config.limits
-        limits = command.Limits(own.key_bytes_max, own.value_bytes_max, own.batch_rows_max)
+        configured = self._host.config.limits
+        limits = command.Limits(
+            configured.key_bytes_max, configured.value_bytes_max, configured.batch_rows_max
+        )
         try:
             validation.check(command.encode(plain), limits)
         except BadInput:
             return False
         return True
 
-    async def _open(self, run: _Run, begun_s: float) -> None:
+    async def _open_session(self, run: _Run, begun_s: float) -> None:
         """Open a session and name it. The outcome of the naming entry does not matter: it is in the log."""
         session = 0
         try:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 METHOD = "snapshot.count"
 _TIMEOUT_S = 3600.0
 _WAIT_S = 5.0
-_KEPT = 8
+_TASKS_MAX = 8
 
 
 class SnapshotCounts:
@@ -34,7 +34,7 @@ class SnapshotCounts:
         self._host = host
         self._gauge = gauge
         # Running and finished counts by snapshot id, oldest first.
-        self._asked: dict[str, asyncio.Task[SnapshotContentReply]] = {}
+        self._tasks: dict[str, asyncio.Task[SnapshotContentReply]] = {}
 
     async def poll(self, snapshot_id: str, *, wait: bool = True) -> SnapshotContentReply:
         """Start a count if necessary, and return the rows, the digest and the member that counted.
@@ -42,19 +42,19 @@ class SnapshotCounts:
         `rows` is None while the count is running: call again. With `wait`, this first waits a few seconds for
         the result.
         """
-        task = self._asked.get(snapshot_id)
+        task = self._tasks.get(snapshot_id)
         if task is None:
-            while len(self._asked) >= _KEPT:
-                self._asked.pop(next(iter(self._asked))).cancel()
+            while len(self._tasks) >= _TASKS_MAX:
+                self._tasks.pop(next(iter(self._tasks))).cancel()
             task = asyncio.get_running_loop().create_task(self._count(snapshot_id))
-            self._asked[snapshot_id] = task
+            self._tasks[snapshot_id] = task
 
         await asyncio.wait({task}, timeout=_WAIT_S if wait else 0)
         if not task.done():
             return {"id": snapshot_id, "rows": None, "content_digest": None, "node_id": None}
         if task.cancelled() or task.exception() is not None:
             # Forget a failure, so that the next poll starts again.
-            self._asked.pop(snapshot_id, None)
+            self._tasks.pop(snapshot_id, None)
         return task.result()
 
     async def _count(self, snapshot_id: str) -> SnapshotContentReply:
@@ -95,5 +95,5 @@ class SnapshotCounts:
 
     def close(self) -> None:
         """Cancel the counts that `poll` has started."""
-        for task in self._asked.values():
+        for task in self._tasks.values():
             task.cancel()

@@ -84,7 +84,7 @@ class Integer(Input):
 
     def schema(self) -> Schema:
         schema: Schema = {"type": "integer", "format": "int64", "minimum": 1}
-        return schema | _known(maximum=self.most, default=self.default)
+        return schema | _without_none(maximum=self.most, default=self.default)
 
     def parse(self, text: str) -> object:
         return int(text) if text.isascii() and text.isdecimal() and len(text) < 20 else text
@@ -110,7 +110,7 @@ class Seconds(Input):
 
     def schema(self) -> Schema:
         schema: Schema = {"type": "number", "exclusiveMinimum": 0, "maximum": self.most}
-        return schema | _known(default=self.default)
+        return schema | _without_none(default=self.default)
 
     def check(self, value: object) -> float:
         try:
@@ -163,7 +163,7 @@ class Array(Input):
         return value
 
 
-def _known(**keywords: object) -> Schema:
+def _without_none(**keywords: object) -> Schema:
     return {name: value for name, value in keywords.items() if value is not None}
 
 
@@ -177,7 +177,7 @@ def check_map(given: Mapping[str, object], known: Sequence[Input]) -> Inputs:
 
     Raises BadInput for an unknown key, a missing required one, or an invalid value.
     """
-    fields = {each.name: each for each in known}
+    fields = {declared.name: declared for declared in known}
     for key in given:
         if key not in fields:
             raise BadInput(f"unknown key {key!r:.80}", remedy=hint(str(key), fields))
@@ -188,7 +188,7 @@ def check_map(given: Mapping[str, object], known: Sequence[Input]) -> Inputs:
         if value is not None or not fields[key].takes_null
     }
 
-    for each in known:
-        if each.needed and each.name not in checked:
-            raise BadInput(f"{each.name} {each.rule}, and is missing")
+    for declared in known:
+        if declared.needed and declared.name not in checked:
+            raise BadInput(f"{declared.name} {declared.rule}, and is missing")
     return checked

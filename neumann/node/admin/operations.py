@@ -202,14 +202,17 @@ class Admin:
         if declared is not None and f"{prefix}." == ANY_NODE:
             return await self.run(name, **check_map(given, declared.rpc_inputs))
         if declared is not None and f"{prefix}." == LEADER_ONLY and declared.on_leader is not None:
-            return await _lead(declared, given, self.host.running_replica())
+            return await _run_as_leader(declared, given, self.host.running_replica())
         raise BadInput(f"unknown RPC method {method!r:.80}")
 
     async def on_leader(self, name: str, inputs: Inputs, leader_wait_s: float | None = None) -> Result:
         """Run the leader's part of an operation, here or over the network."""
         timeout_s = inputs.get("timeout_s", _READ_TIMEOUT_S)
         wait_s = min(LEADER_WAIT_S, timeout_s) if leader_wait_s is None else leader_wait_s
-        here, forward_s = partial(_lead, OPERATIONS[name], inputs), wait_s + timeout_s + 2 * _MARGIN_S
+        here, forward_s = (
+            partial(_run_as_leader, OPERATIONS[name], inputs),
+            wait_s + timeout_s + 2 * _MARGIN_S,
+        )
         return dict(await self.leader_calls.run(here, LEADER_ONLY + name, [inputs], forward_s, wait_s))
 
     async def read_snapshots(self, read: Callable[..., T], *arguments: object) -> T:
@@ -219,7 +222,7 @@ class Admin:
         return result
 
 
-async def _lead(declared: Operation, given: Mapping[str, object], replica: Replica) -> Result:
+async def _run_as_leader(declared: Operation, given: Mapping[str, object], replica: Replica) -> Result:
     """Run the leader's part of an operation on this node, with a time limit."""
     assert declared.on_leader is not None
 
@@ -390,10 +393,10 @@ async def _take_snapshot(admin: Admin, timeout_s: float, wait_s: float) -> Snaps
         ) from None
 
     # The leader replied once a majority had the snapshot, which may not have included this node.
-    own = host.config.node.id
+    own_id = host.config.node.id
     assert host.replica is not None
-    if host.replica.snapshots.find(taken["index"]) is not None and own not in taken["durable_on"]:
-        taken["durable_on"] = sorted([*taken["durable_on"], own])
+    if host.replica.snapshots.find(taken["index"]) is not None and own_id not in taken["durable_on"]:
+        taken["durable_on"] = sorted([*taken["durable_on"], own_id])
     return taken
 
 

@@ -67,15 +67,24 @@ def node_gauges(metrics: Metrics, serves: bool, reason: str, now_ns: int) -> Gau
 
 def replica_gauges(replica: Replica) -> Gauges:
     """Return the metrics of a running replica."""
-    own, raft, now = replica.identity, replica.raft, replica.env.clock.monotonic_ns()
-    state, wall = replica.state, replica.env.clock.wall_ns()
+    identity, raft, now_ns = replica.identity, replica.raft, replica.env.clock.monotonic_ns()
+    state, wall_ns = replica.state, replica.env.clock.wall_ns()
     peers = replica.peers.states
-    node = (own.node_id, own.cluster_id.hex(), str(own.timeline), own.storage_id.hex())
-    lag = {n: raft.last.index - p.match_index for n, p in raft.progress.items() if n != own.node_id}
+    node_labels = (
+        identity.node_id,
+        identity.cluster_id.hex(),
+        str(identity.timeline),
+        identity.storage_id.hex(),
+    )
+    lag = {
+        node_id: raft.last.index - progress.match_index
+        for node_id, progress in raft.progress.items()
+        if node_id != identity.node_id
+    }
     _, floor_index = raft.floor
 
     return {
-        "node_info": {node: 1},
+        "node_info": {node_labels: 1},
         "feature_level": state.feature_level,
         # Raft and the peers.
         "is_leader": int(raft.role == "leader"),
@@ -87,11 +96,14 @@ def replica_gauges(replica: Replica) -> Gauges:
         "members": dict(Counter(m.role for m in raft.configuration.members)),
         "voters_wanted": voters_configured(replica),
         "peer_lag_entries": lag,
-        "peer_contact_age_seconds": {n: (now - s.heard_ns) / 1e9 for n, s in peers.items()},
-        "clock_skew_seconds": {
-            n: (s.status.clock_ns + now - s.heard_ns - wall) / 1e9 for n, s in peers.items()
+        "peer_contact_age_seconds": {
+            node_id: (now_ns - peer.heard_ns) / 1e9 for node_id, peer in peers.items()
         },
-        "log_time_ahead_seconds": max(0, state.time_ns - wall) / 1e9,
+        "clock_skew_seconds": {
+            node_id: (peer.status.clock_ns + now_ns - peer.heard_ns - wall_ns) / 1e9
+            for node_id, peer in peers.items()
+        },
+        "log_time_ahead_seconds": max(0, state.time_ns - wall_ns) / 1e9,
         "voting_floor": floor_index,
         # The log, the store and its snapshots.
         "wal_bytes": replica.wal.disk_bytes,

@@ -16,7 +16,9 @@ from neumann.node.discovery import diagnosis
 from neumann.node.replica.replica import Replica
 from neumann.remedy import admin_command
 
-_START = "start {}, or check the network; if a disk is lost, start that node with an empty data directory"
+_START_REMEDY = (
+    "start {}, or check the network; if a disk is lost, start that node with an empty data directory"
+)
 
 
 def other_timeline_problems(replica: Replica, missing: Collection[str]) -> list[Problem]:
@@ -28,8 +30,8 @@ def other_timeline_problems(replica: Replica, missing: Collection[str]) -> list[
 def contact_problem(replica: Replica, lost: list[str]) -> Problem:
     """Build one problem for all `lost` members, which this leader has not heard lately."""
     stopped = [n for n in lost if not has_answered(replica, n)]
-    listed = [n for n in stopped if n in replica.config.node.peers]
-    remedies = [_START.format(", ".join(listed))] if listed else []
+    stopped_peers = [n for n in stopped if n in replica.config.node.peers]
+    remedies = [_START_REMEDY.format(", ".join(stopped_peers))] if stopped_peers else []
     remedies += remedies_from_probe(replica, lost)
 
     # A member that is not in `peers` may have been shut down on purpose.
@@ -39,7 +41,10 @@ def contact_problem(replica: Replica, lost: list[str]) -> Problem:
             remove = _command(replica, "member-remove", node_id)
             remedies.append(f"{subject} is not in `peers`; if it was retired: {remove}")
 
-    causes = [f"no recent contact with {', '.join(lost)}", *(one.cause for one in _failures(replica, lost))]
+    causes = [
+        f"no recent contact with {', '.join(lost)}",
+        *(failure.cause for failure in _explained_failures(replica, lost)),
+    ]
     return Problem("contact", "; ".join(causes), "; ".join(remedies))
 
 
@@ -69,13 +74,13 @@ def remedy_for_few_voters(replica: Replica, heard: Collection[str]) -> str:
         remedies.append(f"check that {_are(absent)} running, and see {_command(replica, 'status')}")
 
     if learners:
-        remedies.append(_promotion(replica, learners))
+        remedies.append(_promotion_remedy(replica, learners))
     if learners and len(replica.raft.configuration.voters) + len(missing) == 2:
         remedies.append("two voters tolerate no failure, so consider a third node")
     return "; ".join(remedies)
 
 
-def _promotion(replica: Replica, learners: list[str]) -> str:
+def _promotion_remedy(replica: Replica, learners: list[str]) -> str:
     commands = " and ".join(_command(replica, "member-promote", node_id) for node_id in learners)
     wait = "wait for the automatic promotion, or " if replica.config.raft.auto_promote else ""
     return f"{_are(learners)} running without a vote: {wait}run {commands}"
@@ -90,14 +95,14 @@ def has_answered(replica: Replica, node_id: str) -> bool:
 def remedies_from_probe(replica: Replica, node_ids: list[str]) -> list[str]:
     """Return the remedies for those of the nodes whose latest probe found more than silence."""
     remedies = [problem.remedy for problem in other_timeline_problems(replica, node_ids)]
-    remedies += [problem.remedy for problem in _failures(replica, node_ids)]
+    remedies += [problem.remedy for problem in _explained_failures(replica, node_ids)]
     reports = replica.reports
     if running := [n for n in node_ids if n in reports.responding and n not in reports.other_timeline]:
         remedies.append(f"{_are(running)} running: read /health and the log there, and check the network")
     return remedies
 
 
-def _failures(replica: Replica, node_ids: list[str]) -> list[Problem]:
+def _explained_failures(replica: Replica, node_ids: list[str]) -> list[Problem]:
     """Return the failed probes of these nodes that have a known cause."""
     failures = replica.reports.unreachable
     return [failures[n] for n in node_ids if n in failures and failures[n].step != diagnosis.SILENT]

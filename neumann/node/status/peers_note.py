@@ -16,16 +16,16 @@ from neumann.remedy import admin_command
 
 def peers_notes(replica: Replica, heard: Collection[str]) -> list[Problem]:
     """Return one note if any `peers` may be outdated. `heard` are the members that respond to this leader."""
-    own, configuration = replica.config.node, replica.raft.configuration
-    expected = expected_peers(configuration, own.peers)
-    configured = {node_id: polled.peers for node_id, polled in replica.reports.polled.items()}
-    configured[own.id] = own.peers
+    leader, configuration = replica.config.node, replica.raft.configuration
+    expected = expected_peers(configuration, leader.peers)
+    peers_by_node = {node_id: polled.peers for node_id, polled in replica.reports.polled.items()}
+    peers_by_node[leader.id] = leader.peers
 
     causes = []
     for member in configuration.members:
         node_id = member.node_id
-        if node_id in heard and node_id in configured:
-            causes.append(describe_difference(node_id, configured[node_id], expected))
+        if node_id in heard and node_id in peers_by_node:
+            causes.append(describe_difference(node_id, peers_by_node[node_id], expected))
         elif node_id not in heard and configuration.removed:
             # It may be silent because it knows only removed nodes. Its error then refers to this note.
             causes.append(f"`peers` on {node_id} cannot be checked, and may still name removed nodes")

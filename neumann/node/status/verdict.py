@@ -136,38 +136,42 @@ def _other_cluster_problems(replica: Replica, lost: list[str], *, lacks_voters: 
     On their own they change no verdict, because a machine that this cluster does not need may serve another
     cluster.
     """
-    foreign = {
+    in_other_cluster = {
         node_id: cluster_id
         for node_id, cluster_id in replica.reports.foreign.items()
         if node_id not in replica.raft.configuration.removed
     }
-    if not any(lacks_voters or node_id in lost for node_id in foreign):
+    if not any(lacks_voters or node_id in lost for node_id in in_other_cluster):
         return []
 
-    own = dict.fromkeys(heard_lately(replica), replica.identity.cluster_id)
-    return [diagnosis.of_other_cluster(own, foreign)]
+    in_this_cluster = dict.fromkeys(heard_lately(replica), replica.identity.cluster_id)
+    return [diagnosis.of_other_cluster(in_this_cluster, in_other_cluster)]
 
 
 def own_problems(replica: Replica) -> list[Problem]:
     """Return the problems with this member's files and connections. Followers report them to the leader."""
-    own, problems = replica.identity.node_id, []
+    node_id, problems = replica.identity.node_id, []
     if (problem := replica.reports.follower_problem) and problem.step == diagnosis.LEADER_PORT:
         problems.append(problem)
 
     if corrupt := replica.repair.corrupt_in_use():
         more = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
-        problems.append(Problem("corruption", f"unrepaired corruption on {own}: {corrupt[0]}{more}", _REPAIR))
-
-    if replica.space.is_short and own in replica.raft.configuration.voters:
-        cause = f"too little disk space on {own}, which has {replica.metrics.usage.describe()}"
         problems.append(
-            Problem("disk-space", cause, replica.config.node_flags.add_to(_FREE_SPACE.format(own)))
+            Problem("corruption", f"unrepaired corruption on {node_id}: {corrupt[0]}{more}", _REPAIR)
+        )
+
+    if replica.space.is_short and node_id in replica.raft.configuration.voters:
+        cause = f"too little disk space on {node_id}, which has {replica.metrics.usage.describe()}"
+        problems.append(
+            Problem("disk-space", cause, replica.config.node_flags.add_to(_FREE_SPACE.format(node_id)))
         )
 
     holds_writes = flush_limits.holds_writes(replica.store)
     if (stalled_s := replica.snapshots.stalled_s) > (_HELD_WRITES_S if holds_writes else _STALLED_FLUSH_S):
-        remedy = f"check the disk, the CPU load and the helper processes of {own}, or {restart_safely(own)}"
-        problems.append(Problem("flush", f"a flush on {own} has not finished for {stalled_s:.0f} s", remedy))
+        remedy = f"check the disk, the CPU load and the helper processes of {node_id}, or {restart_safely(node_id)}"
+        problems.append(
+            Problem("flush", f"a flush on {node_id} has not finished for {stalled_s:.0f} s", remedy)
+        )
     return problems
 
 
