@@ -60,13 +60,14 @@ class ChangeLog:
             try:
                 await step()
             except Exception as error:  # a diagnosis must not stop the node
-                if self._observe("error", type(error), 1):
+                if self._observe("error", type(error), samples=1):
                     log.exception("the state of this node cannot be logged")
             await asyncio.sleep(interval_s)
 
     async def _sample(self) -> None:
         if (replica := self._host.replica) is not None:
             self._log_leader(replica)
+            self._log_quorum(replica)
         self._log_verdict(replica)
 
     async def _check_addresses(self) -> None:
@@ -94,7 +95,7 @@ class ChangeLog:
                     log.warning("peer %s", result.cause)
             else:
                 was_unreachable = self._logged.get(subject)
-                if self._observe(subject, "", 1) and was_unreachable:
+                if self._observe(subject, "", samples=1) and was_unreachable:
                     log.warning("peer %s at %s responds again", peer, peers[peer])
 
     def _is_probe_due(self, replica: Replica, peer: str) -> bool:
@@ -122,15 +123,19 @@ class ChangeLog:
         return True
 
     def _log_leader(self, replica: Replica) -> None:
-        raft, (old, old_term) = replica.raft, self._leader
+        raft = replica.raft
+        old_leader, old_term = self._leader
         if raft.leader and (raft.leader, raft.term) != self._leader:
             log.info("new leader: %s in term %d", raft.leader, raft.term)
-        elif old and not raft.leader:
-            log.info("lost the leader: %s of term %d", old, old_term)
+        elif old_leader and not raft.leader:
+            log.info("lost the leader: %s of term %d", old_leader, old_term)
         self._leader = raft.leader, raft.term
 
-        had_quorum = self._logged.get("quorum")
-        if not self._observe("quorum", bool(raft.leader), 1 if raft.leader else _STABLE_SAMPLES):
+    def _log_quorum(self, replica: Replica) -> None:
+        raft = replica.raft
+        had_quorum = self._logged.get("quorum")  # None at the start, when a quorum is not worth a warning.
+        samples = 1 if raft.leader else _STABLE_SAMPLES
+        if not self._observe("quorum", bool(raft.leader), samples):
             return
         if not raft.leader:
             what = "quorum lost" if had_quorum else "no quorum yet"

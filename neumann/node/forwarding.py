@@ -94,12 +94,12 @@ class LeaderCalls:
                         await self._verify(replica, address, call_deadline_s - now_s)
                         now_s = loop.time()
                     return await self._call(leader, address, method, params, call_deadline_s - now_s)
+                except NotLeader:
+                    pass
                 except Unavailable as error:
-                    # Retry after NotLeader and a plain Unavailable, but not after a more specific error.
-                    if not isinstance(error, NotLeader):
-                        if error.code != "unavailable":
-                            raise
-                        last_refusal = error
+                    if error.code != "unavailable":  # A more specific error is not retried.
+                        raise
+                    last_refusal = error
             elif (full := replica.space.refusal) and not replica.raft.memberships.others:
                 raise DiskFull(full.message, remedy=full.remedy)  # no other node can lead
 

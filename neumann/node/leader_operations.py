@@ -64,6 +64,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _DESCRIBE_AGAIN_S = 0.05
 _DESCRIBE_TIMEOUT_S = 2.0
+_LAGGARD_WAIT_S = 10.0
 _PROTECTED_WAIT_S = 0.5
 _SECOND_NS = 1_000_000_000
 
@@ -270,7 +271,7 @@ async def _wait_applied_everywhere(replica: Replica, index: int, timeout_s: floa
     def is_settled() -> bool:
         return not replica.snapshots.is_busy and not any(is_late(peer) and is_heard(peer) for peer in others)
 
-    await replica.wait_until(is_settled, min(timeout_s, 10.0))
+    await replica.wait_until(is_settled, min(timeout_s, _LAGGARD_WAIT_S))
     late = list(filter(is_late, others))
     return [replica.identity.node_id, *late] if replica.snapshots.is_busy else late
 
@@ -494,7 +495,7 @@ def member_list(replica: Replica) -> MembersReply:
     }
 
 
-async def member_add(replica: Replica, node_id: str, address: str, stays_learner: bool) -> MembersReply:
+async def member_add(replica: Replica, node_id: str, address: str, *, stays_learner: bool) -> MembersReply:
     """Add a node as a learner. With `stays_learner`, it is not promoted automatically.
 
     The new member has no storage id yet. It gets that of the node which announces itself from `address`.

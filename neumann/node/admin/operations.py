@@ -279,20 +279,26 @@ async def get_status(admin: Admin, inputs: Inputs) -> StatusReply:
             raise host.not_serving()  # the request would only time out
         report = cast("StatusReply", await admin.on_leader("status", inputs, leader_wait_s=0.5))
     except (Unavailable, OutcomeUnknown) as error:
-        serves, reason, advice = host.diagnose()
-        remedy = str(advice)
-        steps = () if isinstance(advice, str) else advice.steps()
-        if host.replica is None:
-            report = as_reply(down(reason, remedy or "wait", steps))
-        else:
-            if serves:
-                reason, remedy = f"the leader has not reported: {error.message}", "try again in a few seconds"
-            report = cluster_status(host.replica) | as_reply(down(reason, remedy, steps))
+        report = _status_without_leader(host, error)
 
     for part in admin.status_parts:
         report |= part()
     report |= {"encryption_key_file": host.config.backup.encryption_key_file}
     return report | {"served_by": host.config.node.id}  # `node_id` is the leader's
+
+
+def _status_without_leader(host: Host, error: NeumannError) -> StatusReply:
+    """Build a DOWN status from what this node knows, after the leader's was unavailable with `error`."""
+    serves, reason, advice = host.diagnose()
+    remedy = str(advice)
+    steps = () if isinstance(advice, str) else advice.steps()
+    if host.replica is None:
+        return as_reply(down(reason, remedy or "wait", steps))
+
+    if serves:
+        reason = f"the leader has not reported: {error.message}"
+        remedy = "try again in a few seconds"
+    return cluster_status(host.replica) | as_reply(down(reason, remedy, steps))
 
 
 @operation("cluster_info", "metrics", "GET /admin/cluster", query=[Flag("count", default=True)])
@@ -623,7 +629,9 @@ async def get_members(replica: Replica, inputs: Inputs) -> MembersReply:
 )
 async def post_member(replica: Replica, inputs: Inputs) -> MembersReply:
     """Add a node, and return the new membership. With `learner` it stays a learner until it is promoted."""
-    return await leader_operations.member_add(replica, inputs["id"], inputs["address"], inputs["learner"])
+    return await leader_operations.member_add(
+        replica, inputs["id"], inputs["address"], stays_learner=inputs["learner"]
+    )
 
 
 @leader_operation("member_remove", "operate", "DELETE /admin/members/{id}", _ID, _TIMEOUT)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from neumann.backup.archive.archiver import Archiver
 from neumann.config import hide
+from neumann.format.ids import Member
 from neumann.format.manifest import Manifest
 from neumann.format.status import (
     Problem,
@@ -91,32 +92,40 @@ def snapshot_info(manifest: Manifest, digest: bytes) -> SnapshotJson:
 
 def member_statuses(replica: Replica) -> list[MemberJson]:
     """Describe each member as this node knows it. Unknown values are None; the leader knows most."""
-    raft, now = replica.raft, replica.env.clock.monotonic_ns()
-    own, successors = replica.identity.node_id, replica.peers.successors
-    members: list[MemberJson] = []
-    for m in raft.configuration.members:
-        progress = raft.progress.get(m.node_id)
-        state = replica.peers.states.get(m.node_id)
-        match = raft.durable_index if m.node_id == own else None
-        if progress is not None and progress.counts:
-            match = progress.match_index
-        free = replica.space.free_bytes if m.node_id == own else state.status.free_bytes if state else None
-        heard = 0.0 if m.node_id == own else (now - state.heard_ns) / 1e9 if state else None
-        members.append(
-            {
-                "node_id": m.node_id,
-                "role": "leader" if m.node_id == raft.leader else m.role,
-                "address": m.address,
-                "storage_id": m.storage_id.hex(),
-                "joined": bool(m.storage_id),
-                "successor": successors[m.node_id].storage_id.hex() if m.node_id in successors else None,
-                "match": match,
-                "lag_entries": raft.last.index - match if match is not None else None,
-                "contact_age_s": round(heard, 3) if heard is not None else None,
-                "free_bytes": free,
-            }
-        )
-    return members
+    now_ns = replica.env.clock.monotonic_ns()
+    return [_member_status(replica, member, now_ns) for member in replica.raft.configuration.members]
+
+
+def _member_status(replica: Replica, member: Member, now_ns: int) -> MemberJson:
+    raft = replica.raft
+    match_index: int | None = None  # The last entry that the member is known to have.
+    free_bytes: int | None = None
+    contact_age_s: float | None = None
+    if member.node_id == replica.identity.node_id:
+        match_index = raft.durable_index
+        free_bytes = replica.space.free_bytes
+        contact_age_s = 0.0
+    elif peer := replica.peers.states.get(member.node_id):
+        free_bytes = peer.status.free_bytes
+        contact_age_s = round((now_ns - peer.heard_ns) / 1e9, 3)
+
+    progress = raft.progress.get(member.node_id)
+    if progress is not None and progress.counts:
+        match_index = progress.match_index
+
+    successor = replica.peers.successors.get(member.node_id)  # The same node with a new disk.
+    return {
+        "node_id": member.node_id,
+        "role": "leader" if member.node_id == raft.leader else member.role,
+        "address": member.address,
+        "storage_id": member.storage_id.hex(),
+        "joined": bool(member.storage_id),
+        "successor": successor.storage_id.hex() if successor is not None else None,
+        "match": match_index,
+        "lag_entries": raft.last.index - match_index if match_index is not None else None,
+        "contact_age_s": contact_age_s,
+        "free_bytes": free_bytes,
+    }
 
 
 def cluster_status(replica: Replica, archiver: Archiver | None = None) -> StatusReply:
@@ -180,10 +189,14 @@ def archive_status(replica: Replica, archiver: Archiver, protection: ProtectionS
     """Build the `archive` section of the status."""
     archiving, status, lag = replica.state.archiving, archiver.status, archiver.lag()
     problem = next(iter(protection.problems), None) if protection else archive_problem(replica, archiver)
-    trouble, reached_ns = problem.cause if problem else "", recoverable_until_ns(replica, protection)
-    age_s = (
-        protection.lag_s if protection else max((replica.env.clock.wall_ns() - reached_ns) / 1e9, lag.seconds)
-    )
+    trouble = problem.cause if problem else ""
+
+    reached_ns = recoverable_until_ns(replica, protection)
+    if protection is not None:
+        age_s = protection.lag_s
+    else:
+        age_s = max((replica.env.clock.wall_ns() - reached_ns) / 1e9, lag.seconds)
+
     end = replica.wal.end_at(archiving.through)
     body: ArchiveReply = {
         "on": archiving.on,
@@ -208,23 +221,33 @@ def archive_status(replica: Replica, archiver: Archiver, protection: ProtectionS
         "last_success": time_text(status.last_success_ns, 3) if status.last_success_ns else None,
         "last_failure": time_text(status.last_failure_ns, 3) if status.last_failure_ns else None,
     }
-    if protection is not None:  # the same status under the names of earlier releases
-        seen, window = replica.metrics.protected, protection_to_json(protection)["window"]
-        body["protect"] = {
-            "place": replica.config.backup.protect,
-            "last_backup": time_text(seen.backup_ns, 3) if seen.backup_ns else None,
-            "last_verified": time_text(seen.proven_ns, 3) if seen.proven_ns else None,
-            "proven_by": seen.proven_by,
-            "failures": dict(seen.failures),
-            "last_error": trouble,
-        }
-        body["repo"] = {
-            "place": protection.repository,
-            "windows": [window] if window else [],
-            "is_good": bool(window) if window or protection.broken else None,
-            "error": "" if window else trouble,
-        }
+    if protection is not None:
+        _add_legacy_fields(body, replica, protection, trouble)
     return body
+
+
+def _add_legacy_fields(
+    body: ArchiveReply, replica: Replica, protection: ProtectionStatus, trouble: str
+) -> None:
+    """Repeat the protection status under the keys of earlier releases."""
+    metrics = replica.metrics.protected
+    body["protect"] = {
+        "place": replica.config.backup.protect,
+        "last_backup": time_text(metrics.backup_ns, 3) if metrics.backup_ns else None,
+        "last_verified": time_text(metrics.proven_ns, 3) if metrics.proven_ns else None,
+        "proven_by": metrics.proven_by,
+        "failures": dict(metrics.failures),
+        "last_error": trouble,
+    }
+
+    window = protection_to_json(protection)["window"]
+    is_known = bool(window) or protection.broken
+    body["repo"] = {
+        "place": protection.repository,
+        "windows": [window] if window else [],
+        "is_good": bool(window) if is_known else None,
+        "error": "" if window else trouble,
+    }
 
 
 def recoverable_until_ns(replica: Replica, protection: ProtectionStatus | None) -> int:

@@ -10,7 +10,7 @@ polling the other nodes.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from neumann.backup.archive.archiver import Archiver
 from neumann.format.status import (
@@ -41,10 +41,30 @@ _REPAIR = (
     f"{admin_command('verify-checksums', '--admin', 'URL')} starts one"
 )
 _STEPS_ON_MEMBERS = "contact", "voters", "rollback", "disk-space", diagnosis.LEADER_PORT
-_STALLED_FLUSH_S, _HELD_WRITES_S = 20.0, 5.0
-"""A flush is stalled after the first time, or after the second if writes already wait for it."""
+"""The problems whose remedy may have to run on another member than the leader."""
+_STALLED_FLUSH_S = 20.0
+_HELD_WRITES_S = 5.0
+"""A flush counts as stalled after this shorter time if writes already wait for it."""
 _FAILURES_MAX = 3
-_LAG_TIMEOUTS_MAX, _ARCHIVE_TIMEOUT_S_MIN = 3, 20.0
+_LAG_TIMEOUTS_MAX = 3
+_ARCHIVE_TIMEOUT_S_MIN = 20.0
+
+
+@dataclass(frozen=True)
+class _ImpairedMembers:
+    """The ids of the members that the leader cannot rely on, by cause.
+
+    Attributes:
+        silent: Not heard lately.
+        rolled_back: Running on an old disk image.
+        full: Short of disk space.
+        behind: Unable to keep up with the log.
+    """
+
+    silent: list[str]
+    rolled_back: list[str]
+    full: list[str]
+    behind: list[str]
 
 
 def protection_status(replica: Replica) -> ProtectionStatus | None:
@@ -58,52 +78,83 @@ def verdict(
     """Collect every problem that the leader knows of, and count how many lost nodes a write survives now."""
     if not replica.leads:
         return down("no leader has committed an entry yet", "try again in a few seconds")
-    voters = replica.raft.configuration.voters
-    members = [member.node_id for member in replica.raft.configuration.members if member.storage_id]
-    silent = sorted({*voters, *members} - heard_lately(replica))
-    rolled_back = _rolled_back(replica, silent)
-    free_min = replica.config.store.disk_free_bytes_min
-    full = [v for v in replica.peers.without_space(free_min) if v not in silent]
-    behind = [m for m in members if m not in silent + rolled_back and replica.membership.is_behind(m)]
-    replaced = [v for v in silent if v in replica.peers.successors]
-    lost = [v for v in silent if v not in replaced]
-    # A node from 0.6.0 on reports its full disk itself, with what holds the space.
-    unexplained = [v for v in full if all(p.step != "disk-space" for p in replica.reports.problems_of(v))]
-    wanted = voters_configured(replica)
+
+    impaired = _impaired_members(replica)
     problems = list(protection.problems) if protection is not None else []
-    problems += _address_problems(replica, silent, lacks_voters=len(voters) < wanted)
-    problems += _other_cluster_problems(replica, lost, lacks_voters=len(voters) < wanted)
-    awaited = missing_nodes.without_vote(replica) if len(voters) < wanted else []
-    problems += missing_nodes.other_timeline_problems(replica, lost + awaited)
-    problems += [missing_nodes.contact_problem(replica, lost)] if lost else []
-    problems += [diagnosis.of_rollback(n, replica.reports.polled[n].flags) for n in rolled_back]
-    problems += [
-        Problem(step, cause.format(", ".join(nodes)), remedy.format(", ".join(nodes)))
-        for nodes, step, cause, remedy in (
-            (replaced, "replacement", "{} lost its disk, and the new one is catching up", _WAIT),
-            (unexplained, "disk-space", "too little disk space on {}", _FREE_SPACE),
-            (behind, "replication", "{} cannot keep up", "check the disk and the network of {}"),
-        )
-        if nodes
-    ]
-    problems += own_problems(replica)
-    for member in replica.raft.configuration.members:
-        if member.node_id not in silent:
-            problems += replica.reports.problems_of(member.node_id)
-    if len(voters) < wanted:
-        remedy = missing_nodes.remedy_for_few_voters(replica, heard_lately(replica))
-        problems.append(Problem("voters", f"{len(voters)} of {wanted} voters", remedy))
+    problems += _member_problems(replica, impaired)
     if archiver is not None and protection is None and (problem := archive_problem(replica, archiver)):
         problems.append(problem)
     if (refusal := replica.write_gate()) is not None:
         problems.append(Problem("writes", refusal.message, refusal.remedy or _WAIT))
     if protection is not None and protection.copy is not None and protection.copy.problem is not None:
         problems.append(protection.copy.problem)  # last, because every other remedy is more urgent
-    spare = max(0, len({*voters} - {*silent, *full, *behind, *rolled_back}) - majority(len(voters)))
-    redundancy = f"tolerates the loss of {spare} of {len(voters)} nodes"
-    if len(voters) == 1:
-        redundancy = "single node, no redundancy"
+
+    redundancy = _describe_redundancy(replica, impaired)
     return assess([_with_address(replica, problem) for problem in problems], redundancy)
+
+
+def _impaired_members(replica: Replica) -> _ImpairedMembers:
+    configuration = replica.raft.configuration
+    joined = [member.node_id for member in configuration.members if member.storage_id]
+    silent = sorted({*configuration.voters, *joined} - heard_lately(replica))
+    rolled_back = _rolled_back(replica, silent)
+    free_min = replica.config.store.disk_free_bytes_min
+    full = [n for n in replica.peers.without_space(free_min) if n not in silent]
+    behind = [n for n in joined if n not in silent + rolled_back and replica.membership.is_behind(n)]
+    return _ImpairedMembers(silent, rolled_back, full, behind)
+
+
+def _describe_redundancy(replica: Replica, impaired: _ImpairedMembers) -> str:
+    voters = replica.raft.configuration.voters
+    if len(voters) == 1:
+        return "single node, no redundancy"
+
+    # Only a voter that responds, has caught up and has disk space can replace a lost one.
+    healthy = {*voters} - {*impaired.silent, *impaired.full, *impaired.behind, *impaired.rolled_back}
+    spare = max(0, len(healthy) - majority(len(voters)))
+    return f"tolerates the loss of {spare} of {len(voters)} nodes"
+
+
+def _member_problems(replica: Replica, impaired: _ImpairedMembers) -> list[Problem]:
+    """Return the problems of the individual members, and that of too few voters."""
+    reports = replica.reports
+    voters = replica.raft.configuration.voters
+    wanted = voters_configured(replica)
+    lacks_voters = len(voters) < wanted
+    replaced = [n for n in impaired.silent if n in replica.peers.successors]  # Back with a new disk.
+    lost = [n for n in impaired.silent if n not in replaced]
+
+    # Missing nodes. The specific explanations come first.
+    problems = list(_address_problems(replica, impaired.silent, lacks_voters=lacks_voters))
+    problems += _other_cluster_problems(replica, lost, lacks_voters=lacks_voters)
+    awaited = missing_nodes.without_vote(replica) if lacks_voters else []
+    problems += missing_nodes.other_timeline_problems(replica, lost + awaited)
+    if lost:
+        problems.append(missing_nodes.contact_problem(replica, lost))
+
+    # What the leader observes about running members. A node from 0.6.0 on reports its full disk itself, with
+    # what holds the space, so that is not repeated here.
+    problems += [diagnosis.of_rollback(n, reports.polled[n].flags) for n in impaired.rolled_back]
+    unreported = [n for n in impaired.full if all(p.step != "disk-space" for p in reports.problems_of(n))]
+    for node_ids, step, cause, remedy in (
+        (replaced, "replacement", "{} lost its disk, and the new one is catching up", _WAIT),
+        (unreported, "disk-space", "too little disk space on {}", _FREE_SPACE),
+        (impaired.behind, "replication", "{} cannot keep up", "check the disk and the network of {}"),
+    ):
+        if node_ids:
+            names = ", ".join(node_ids)
+            problems.append(Problem(step, cause.format(names), remedy.format(names)))
+
+    # What the members report about themselves.
+    problems += own_problems(replica)
+    for member in replica.raft.configuration.members:
+        if member.node_id not in impaired.silent:
+            problems += reports.problems_of(member.node_id)
+
+    if lacks_voters:
+        remedy = missing_nodes.remedy_for_few_voters(replica, heard_lately(replica))
+        problems.append(Problem("voters", f"{len(voters)} of {wanted} voters", remedy))
+    return problems
 
 
 def _with_address(replica: Replica, problem: Problem) -> Problem:
@@ -114,7 +165,7 @@ def _with_address(replica: Replica, problem: Problem) -> Problem:
 
 
 def _address_problems(replica: Replica, silent: list[str], *, lacks_voters: bool) -> list[Problem]:
-    """Report suspicious addresses if they explain too few voters, or a member that cannot reach us.
+    """Report suspicious addresses if they explain too few voters, or why a member cannot reach the leader.
 
     On its own, such an address changes no verdict, because a proxy may forward it.
     """
@@ -166,8 +217,9 @@ def own_problems(replica: Replica) -> list[Problem]:
             Problem("disk-space", cause, replica.config.node_flags.add_to(_FREE_SPACE.format(node_id)))
         )
 
-    holds_writes = flush_limits.holds_writes(replica.store)
-    if (stalled_s := replica.snapshots.stalled_s) > (_HELD_WRITES_S if holds_writes else _STALLED_FLUSH_S):
+    limit_s = _HELD_WRITES_S if flush_limits.holds_writes(replica.store) else _STALLED_FLUSH_S
+    stalled_s = replica.snapshots.stalled_s
+    if stalled_s > limit_s:
         remedy = f"check the disk, the CPU load and the helper processes of {node_id}, or {restart_safely(node_id)}"
         problems.append(
             Problem("flush", f"a flush on {node_id} has not finished for {stalled_s:.0f} s", remedy)
