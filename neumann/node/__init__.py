@@ -4,7 +4,7 @@ node.py               `Node`, which servers and embedding programs call; any nod
 forwarding.py         forwards requests to the leader
 named_writes.py       keeps named sessions for the writers over HTTP
 direct.py             fast paths for a caller in the only member's process
-leader_operations.py  what the leader does for admin operations
+leader_operations.py  the leader's part of snapshots, pauses and restore points
 change_log.py         logs when the status changes
 
 protection/  the leader's automatic backups

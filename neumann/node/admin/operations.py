@@ -27,7 +27,7 @@ from neumann.errors import BadInput, NeumannError, OutcomeUnknown, RefusedByStat
 from neumann.format.ids import LogPoint
 from neumann.format.status import as_reply, down
 from neumann.node import leader_operations
-from neumann.node.admin import compaction, published
+from neumann.node.admin import archiving, compaction, members, published
 from neumann.node.admin.counting import SnapshotCounts
 from neumann.node.admin.inputs import (
     OPERATION_TIMEOUT_S,
@@ -539,7 +539,7 @@ async def get_restore_points(admin: Admin, inputs: Inputs) -> RestorePointListRe
 async def post_restore_point(replica: Replica, inputs: Inputs) -> RestorePointReply:
     """Create a restore point and wait until it is archived; with ?wait=false only create it."""
     wait_s = inputs["timeout_s"] if inputs["wait"] else 0.0
-    return await leader_operations.name_restore_point(replica, inputs["name"], wait_s)
+    return await archiving.name_restore_point(replica, inputs["name"], wait_s)
 
 
 # --- the archive ---------------------------------------------------------------------------------
@@ -583,7 +583,7 @@ async def post_backup(replica: Replica, inputs: Inputs) -> BackupRequestedReply:
 @leader_operation("archive_flush", "backup", "POST /admin/archive/flush", _LONG_TIMEOUT)
 async def post_flush(replica: Replica, inputs: Inputs) -> ArchiveFlushReply:
     """Seal the open segment, and wait until the log up to now is archived."""
-    return await leader_operations.archive_flush(replica, inputs["timeout_s"])
+    return await archiving.archive_flush(replica, inputs["timeout_s"])
 
 
 @leader_operation(
@@ -594,19 +594,19 @@ async def post_archive_check(replica: Replica, inputs: Inputs) -> ArchiveCheckRe
 
     With ?begin=true, first let a restored cluster archive.
     """
-    return await leader_operations.archive_check(replica, inputs["timeout_s"], begin=inputs["begin"])
+    return await archiving.archive_check(replica, inputs["timeout_s"], begin=inputs["begin"])
 
 
 @leader_operation("wait_protected", "read", "", Integer("index", default=0))
 async def wait_protected(replica: Replica, inputs: Inputs) -> WaitProtectedReply:
     """Wait briefly for the repository to reach `index`. Store.wait_protected calls this repeatedly."""
-    return await leader_operations.wait_protected(replica, inputs["index"])
+    return await archiving.wait_protected(replica, inputs["index"])
 
 
 @leader_operation("archive_stop", "operate", "POST /admin/archive/stop", Text("reason"), _TIMEOUT)
 async def post_archive_stop(replica: Replica, inputs: Inputs) -> ArchiveStopReply:
     """Stop archiving; the log records the reason."""
-    return await leader_operations.archive_stop(replica, inputs["reason"])
+    return await archiving.archive_stop(replica, inputs["reason"])
 
 
 # --- membership ----------------------------------------------------------------------------------
@@ -615,7 +615,7 @@ async def post_archive_stop(replica: Replica, inputs: Inputs) -> ArchiveStopRepl
 @leader_operation("members", "metrics", "GET /admin/members")
 async def get_members(replica: Replica, inputs: Inputs) -> MembersReply:
     """List the members as the leader knows them."""
-    return leader_operations.member_list(replica)
+    return members.member_list(replica)
 
 
 @leader_operation(
@@ -629,21 +629,19 @@ async def get_members(replica: Replica, inputs: Inputs) -> MembersReply:
 )
 async def post_member(replica: Replica, inputs: Inputs) -> MembersReply:
     """Add a node, and return the new membership. With `learner` it stays a learner until it is promoted."""
-    return await leader_operations.member_add(
-        replica, inputs["id"], inputs["address"], stays_learner=inputs["learner"]
-    )
+    return await members.member_add(replica, inputs["id"], inputs["address"], stays_learner=inputs["learner"])
 
 
 @leader_operation("member_remove", "operate", "DELETE /admin/members/{id}", _ID, _TIMEOUT)
 async def delete_member(replica: Replica, inputs: Inputs) -> MembersReply:
     """Remove a member, even the leader, and return the new membership."""
-    return await leader_operations.member_remove(replica, inputs["id"])
+    return await members.member_remove(replica, inputs["id"])
 
 
 @leader_operation("member_promote", "operate", "POST /admin/members/{id}/promote", _ID, _TIMEOUT)
 async def post_promote(replica: Replica, inputs: Inputs) -> MembersReply:
     """Promote a learner that has caught up to voter, and return the new membership."""
-    return await leader_operations.member_promote(replica, inputs["id"])
+    return await members.member_promote(replica, inputs["id"])
 
 
 @leader_operation(
@@ -651,7 +649,7 @@ async def post_promote(replica: Replica, inputs: Inputs) -> MembersReply:
 )
 async def post_transfer(replica: Replica, inputs: Inputs) -> LeaderTransferReply:
     """Transfer leadership to the voter `to`, and wait until it leads."""
-    return await leader_operations.leader_transfer(replica, inputs["to"], inputs["timeout_s"])
+    return await members.leader_transfer(replica, inputs["to"], inputs["timeout_s"])
 
 
 @operation("rejoin", "operate", "POST /admin/rejoin", Text("data_dir", filled=True), _TIMEOUT)

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from neumann.errors import BadInput, NotFound, NotLeader, OutcomeUnknown, Unavailable
-from neumann.node import leader_operations
+from neumann.node.admin.members import leader_transfer
 from neumann.node.forwarding import FORWARDED_WRITE
 from neumann.node.replica.responses import FutureSink
 from neumann.node.status.members import heard_lately
@@ -153,7 +153,7 @@ async def test_a_transfer_without_a_known_end_is_unknown(tmp_path: Path) -> None
         leader, (wanted, _) = _leader(running), _followers(running)
         assert leader.node.replica is not None
         with pytest.raises(OutcomeUnknown, match=_id(wanted)):
-            await leader_operations.leader_transfer(leader.node.replica, _id(wanted), 0.0)
+            await leader_transfer(leader.node.replica, _id(wanted), 0.0)
         await until(lambda: leads(wanted.node), "it takes over")
 
 

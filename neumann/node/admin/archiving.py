@@ -1,0 +1,219 @@
+"""The leader's part of the admin operations that wait for the WAL archive, check it, or stop it.
+
+The rules of node/leader_operations.py apply. Three separate facts describe archiving:
+
+- `state.archiving` comes from the log. It records whether archiving is `on`, and `through` which index it has
+  advanced. That can include entries which the leader has skipped (`archiver.given_up_through`).
+- `config.archives` tells whether this node is configured to archive. An empty archive_command only pauses
+  archiving and keeps the log (R7 in docs/internals/architecture.md); `archive_stop` ends it.
+- Archiving is *held* in a cluster that was restored from another one's backup, until it is confirmed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from neumann.errors import (
+    ArchiveGap,
+    BadInput,
+    OutcomeUnknown,
+    RefusedByState,
+    Unavailable,
+)
+from neumann.format import limits, names
+from neumann.format.special import Break
+from neumann.format.times import time_text
+from neumann.node.leader_operations import check_leads, restore_point, wait_applied, wait_in_term
+from neumann.node.replica.replica import Replica
+from neumann.node.status.verdict import HELD, HELD_REMEDY
+
+if TYPE_CHECKING:
+    from neumann.format.admin_replies import (
+        ArchiveCheckReply,
+        ArchiveFlushReply,
+        ArchiveStopReply,
+        RestorePointReply,
+        WaitProtectedReply,
+    )
+
+_PROTECTED_WAIT_S = 0.5
+
+
+async def archive_flush(replica: Replica, timeout_s: float) -> ArchiveFlushReply:
+    """Seal the open segment and wait until it is archived."""
+    await _ensure_archiving(replica, timeout_s)
+    term = replica.raft.term
+    index = replica.duties.propose_marker(seal=True)
+    await wait_applied(replica, index, term)
+    await _wait_archived(replica, index, term, timeout_s)
+    return {"sealed": index, "archived_through": replica.state.archiving.through}
+
+
+async def archive_check(replica: Replica, timeout_s: float, *, begin: bool) -> ArchiveCheckReply:
+    """Create a restore point, seal its segment, and wait until the segment is archived.
+
+    The leader only knows the exit code of archive_command. So the reply names the `file`, for a caller that
+    can read the archive to inspect.
+
+    `begin` releases held archiving: a cluster that was restored from another cluster's backup archives
+    nothing until then.
+    """
+    check_leads(replica)
+    if begin and replica.config.archives:
+        replica.archiving.archiver.begin()
+    await _ensure_archiving(replica, timeout_s)
+
+    term = replica.raft.term
+    point = await restore_point(replica, f"archive-check-{time_text(replica.env.clock.wall_ns())}")
+    index = point["index"]
+    first = replica.wal.segment_at(index).first_index
+    await _wait_archived(replica, index, term, timeout_s)
+    return {
+        **point,
+        "file": names.segment_name(replica.identity.timeline, first),
+        "cluster_id": replica.identity.cluster_id.hex(),
+        "archived_through": replica.state.archiving.through,
+    }
+
+
+async def name_restore_point(replica: Replica, name: str, wait_s: float) -> RestorePointReply:
+    """Create a restore point and, if the cluster archives, wait up to `wait_s` for the archive.
+
+    The reply's `archived` tells whether the archive has the restore point.
+    """
+    point = await restore_point(replica, name)
+    index = point["index"]
+    term = replica.raft.term
+    state = replica.state
+    if wait_s > 0 and replica.config.archives and not replica.archiving.archiver.is_held:
+        what = f"the archiving of restore point {name}"
+        await wait_in_term(replica, term, what, lambda: state.archiving.through >= index, wait_s)
+
+    is_archived = state.archiving.through >= index > replica.archiving.archiver.given_up_through
+    return {**point, "archived": state.archiving.on and is_archived}
+
+
+async def wait_protected(replica: Replica, index: int) -> WaitProtectedReply:
+    """Wait briefly until the repository has the log through `index`; 0 means all acknowledged writes.
+
+    This is one step of a client's polling loop. While the reply's `problem` is not empty, the client repeats
+    the call with the returned `index`, on any leader. A `remedy` in the reply means that waiting will not
+    help; clients before release 0.6.0 ignore it.
+    """
+    check_leads(replica)
+    if not replica.config.archives:
+        raise RefusedByState(
+            f"nothing protects this store: {replica.identity.node_id} leads it, and has no repository",
+            remedy="pass protect to neumann.open, or set [backup] protect on every node",
+        )
+    if replica.archiving.archiver.is_held:
+        raise RefusedByState(f"archiving is held: {HELD}", remedy=HELD_REMEDY)
+
+    is_first_step = not index
+    index = index or await replica.reader.read_index()
+    check_leads(replica)
+
+    # Every step requests the upload, because the previous one may have reached another leader.
+    replica.request_upload(index)
+    protector = None if replica.config.wal.archive_command else replica.protector
+    if is_first_step and protector is not None:
+        await protector.refresh(index)
+
+    def is_over() -> bool:
+        if not replica.leads or not _why_unprotected(replica, index):
+            return True
+        # A later step takes its full time, or a client that ignores `remedy` would repeat it without a pause.
+        return is_first_step and protector is not None and protector.is_in_conflict()
+
+    await replica.wait_until(is_over, _PROTECTED_WAIT_S)
+    check_leads(replica)
+
+    problem = _why_unprotected(replica, index)
+    conflict = None
+    if problem and protector is not None and (is_first_step or protector.is_in_conflict()):
+        conflict = await protector.look_for_conflict()
+    if conflict is not None:
+        return {"index": index, "problem": conflict.cause, "remedy": conflict.remedy}
+    return {"index": index, "problem": problem}
+
+
+def _why_unprotected(replica: Replica, index: int) -> str:
+    """Return why a restore would not reach this index, or "" if it would.
+
+    Raises ArchiveGap if a leader with an archive_command has skipped the entry.
+    """
+    pending = f"the upload of index {index} has not finished"
+    archiver = replica.archiving.archiver
+    if replica.config.wal.archive_command:
+        if archiver.given_up_through >= index:
+            raise ArchiveGap(f"entry {index} is not in the archive: the leader has skipped it")
+        return "" if replica.state.archiving.through >= index else archiver.status.last_error or pending
+    return replica.protector.unprotected(index) if replica.protector is not None else pending
+
+
+async def archive_stop(replica: Replica, reason: str) -> ArchiveStopReply:
+    """End archiving with a `Break` entry that records the reason.
+
+    From then on, the log is no longer kept for the archive.
+    """
+    check_leads(replica)
+    if not reason or len(reason.encode()) > limits.RESTORE_POINT_BYTES_MAX:
+        raise BadInput(f"invalid reason {reason!r:.160}", remedy="give 1 to 128 bytes; the log records them")
+    if replica.config.archives:
+        raise RefusedByState(
+            f"{replica.identity.node_id} is the leader and has an archive_command: archiving would restart "
+            "immediately",
+            remedy="remove archive_command or protect on each node and run neumann-admin reload, then retry",
+        )
+    if not replica.state.archiving.on:
+        raise RefusedByState("archiving is not on", remedy="nothing is to be stopped")
+
+    index = await replica.proposer.submit_special(Break(0, 0, reason))
+    return {"index": index, "archived_through": replica.state.archiving.through, "reason": reason}
+
+
+async def _wait_archived(replica: Replica, index: int, term: int, timeout_s: float) -> None:
+    """Wait until the log records that everything through `index` is archived.
+
+    Raises OutcomeUnknown on timeout, and ArchiveGap if the leader has skipped the entry.
+    """
+    what = f"the archiving of entry {index}"
+    if not await wait_in_term(
+        replica, term, what, lambda: replica.state.archiving.through >= index, timeout_s
+    ):
+        through = replica.state.archiving.through
+        attempts = replica.archiving.archiver.status
+        why = attempts.last_error or "archive_command has not ended yet"
+        raise OutcomeUnknown(
+            f"archived through {through} of {index} after {timeout_s:g} s; {why}",
+            remedy=attempts.remedy or "it continues; neumann-admin status shows the progress",
+        )
+
+    if replica.archiving.archiver.given_up_through >= index:
+        raise ArchiveGap(
+            f"entry {index} is not in the archive: the leader has skipped it",
+            remedy="see neumann-admin status; when archiving works, back up a new snapshot",
+        )
+
+
+async def _ensure_archiving(replica: Replica, timeout_s: float) -> None:
+    """Retry a failed archive command immediately, and wait until archiving is on.
+
+    A leader with an archive_command turns it on automatically. Raises RefusedByState if this leader is not
+    configured to archive, or if archiving is held.
+    """
+    check_leads(replica)
+    is_on = replica.state.archiving.on
+    if not replica.config.archives:
+        what = "archiving is paused" if is_on else "archiving is not on"
+        raise RefusedByState(
+            f"{what}: {replica.identity.node_id} is the leader and has no archive_command",
+            remedy="set [wal] archive_command on every node",
+        )
+    if replica.archiving.archiver.is_held:
+        raise RefusedByState(f"archiving is held: {HELD}", remedy=HELD_REMEDY)
+
+    replica.archiving.archiver.retry()
+    term = replica.raft.term
+    if not await wait_in_term(replica, term, "archiving", lambda: replica.state.archiving.on, timeout_s):
+        raise Unavailable("archiving has not started yet", remedy="try again")
