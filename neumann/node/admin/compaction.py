@@ -107,7 +107,7 @@ class _Request:
         return result
 
     def _is_merged(self) -> bool:
-        """Return whether a full merge that was ordered after this request arrived is installed."""
+        """Return whether no table file here has a value that was replaced before this request arrived."""
         return self._merges.merged_index > self._arrival_index
 
     def _check_members_support_level(self) -> None:

@@ -220,7 +220,8 @@ def own_problems(replica: Replica) -> list[Problem]:
     limit_s = _HELD_WRITES_S if flush_limits.holds_writes(replica.store) else _STALLED_FLUSH_S
     stalled_s = replica.snapshots.stalled_s
     if stalled_s > limit_s:
-        remedy = f"check the disk, the CPU load and the helper processes of {node_id}, or {restart_safely(node_id)}"
+        restart = restart_safely(node_id)
+        remedy = f"check the disk, the CPU load and the helper processes of {node_id}, or {restart}"
         problems.append(
             Problem("flush", f"a flush on {node_id} has not finished for {stalled_s:.0f} s", remedy)
         )
