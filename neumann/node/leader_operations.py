@@ -148,7 +148,8 @@ async def pause_writes(
 ) -> PauseReply:
     """Pause client writes for at most `max_s`, replacing any current pause.
 
-    Waits for every reachable member to apply the pause. The reply lists the late members as `laggards`.
+    Waits up to _LAGGARD_WAIT_S for the reachable members to apply the pause. The reply lists the late and the
+    unreachable members as `laggards`.
     """
     check_leads(replica)
     if not 0 < max_s <= limits.PAUSE_MAX_S:

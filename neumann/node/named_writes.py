@@ -51,7 +51,7 @@ class _Run:
         first_session: The run's first session, which identifies the run in the log.
         session: The current session, or 0 while there is none.
         serial: The serial number of the latest command.
-        next_opening_s: From when on a write opens a new session.
+        next_opening_s: The time from which a write tries to open a new session.
         opening: While a session is being opened, a future that resolves when that attempt ends.
     """
 

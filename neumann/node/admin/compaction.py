@@ -61,7 +61,7 @@ async def compact(replica: Replica, *, upgrade: bool) -> CompactReply:
 
 
 class _Request:
-    """One call of `compact`, within one term."""
+    """One call of `compact`, within one term. Only the task of that call uses it."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica

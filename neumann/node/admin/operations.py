@@ -175,7 +175,7 @@ def leader_operation(
 
 @dataclass
 class Admin:
-    """Runs the operations of one node, and holds what their handlers need."""
+    """Runs the operations of one node, and holds what their handlers need. Use it on the event loop."""
 
     host: Host
     rejoin: Rejoin
@@ -209,10 +209,8 @@ class Admin:
         """Run the leader's part of an operation, here or over the network."""
         timeout_s = inputs.get("timeout_s", _READ_TIMEOUT_S)
         wait_s = min(LEADER_WAIT_S, timeout_s) if leader_wait_s is None else leader_wait_s
-        here, forward_s = (
-            partial(_run_as_leader, OPERATIONS[name], inputs),
-            wait_s + timeout_s + 2 * _MARGIN_S,
-        )
+        here = partial(_run_as_leader, OPERATIONS[name], inputs)
+        forward_s = wait_s + timeout_s + 2 * _MARGIN_S
         return dict(await self.leader_calls.run(here, LEADER_ONLY + name, [inputs], forward_s, wait_s))
 
     async def read_snapshots(self, read: Callable[..., T], *arguments: object) -> T:

@@ -1,7 +1,9 @@
 """Decides whether the cluster is SAFE, and collects the problems that say why it is not.
 
-On the leader, the verdict is SAFE if there is no problem, and otherwise DEGRADED. On any other node it is
-DOWN. Each `Problem` has a stable name (`step`), a cause and a remedy. Their order matters, because the first
+The leader decides: the verdict is SAFE if there is no problem, and otherwise DEGRADED. On any other node,
+`verdict` returns DOWN, so such a node requests the status from the leader.
+
+Each `Problem` has a stable name (`step`), a cause and a remedy. Their order matters, because the first
 problem's remedy becomes that of the whole status.
 
 Everything here reads state that is already in memory. `replica.reports` has what the leader has learned by
