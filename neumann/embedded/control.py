@@ -1,6 +1,14 @@
-"""The node process's side of the control socket: which applications are attached, and what is sent to them.
+"""Tracks the applications that use a node process, and decides when that process stops.
 
-control_messages.py has the protocol.
+The node process runs the node of a shared store. Each application keeps one connection to its control socket
+(attachment.py is the other end), and sends these requests:
+
+- ATTACH, when it opens the store. The process accepts it, or replies that it has to be replaced.
+- EXITING, when its program begins to exit. The last application then waits for an upload of the log, because
+  its remaining exit handlers may delete the data directory.
+- DETACH, when it closes the store. The process stops unless another application needs it.
+
+control_messages.py has the protocol, and defines an application's identity, rank and environment.
 """
 
 from __future__ import annotations
@@ -34,15 +42,25 @@ from neumann.format import rpc
 LINGER_S = 2.0
 """How long the node outlives an application that died. A web server replaces a worker in less."""
 _BACKLOG_BYTES_MAX = 1 << 20
+"""An application with this many unsent bytes gets no further log records."""
 
 
 class Applications(logging.Handler):
-    """Sets `stop` when no application needs this process any more. As a log handler, it passes the node's
-    records to the application that has been attached the longest.
+    """The applications that are attached to this node process.
 
-    The node sets `ports`, which it listens on; `reload`, which reads its certificates again; `upload`, for
-    when the last application begins to exit; `is_uploaded`, which tells whether that has covered every write;
-    and `on_abandoned`, for when the last application that needs it has ended without detaching."""
+    It is also the process's log handler, which passes the node's records to the application that has been
+    attached the longest. `emit` may run in any thread, and everything else runs on the event loop.
+    node_process.py sets `ports` and the four callbacks.
+
+    Attributes:
+        ports: The ports on which the node listens.
+        reload: Reads the node's certificates again.
+        upload: Uploads the log, when the last application begins to exit.
+        on_abandoned: Called when the last application that needs the node has ended without detaching.
+        is_uploaded: Returns whether `upload` has covered every write.
+        arrivals: How many applications have attached so far.
+        stop: Set when no application needs this process any more, or it must stop for another reason.
+    """
 
     def __init__(self, identity: str, rank: Rank, environment: str | None, restores: bool) -> None:
         super().__init__()
@@ -52,9 +70,9 @@ class Applications(logging.Handler):
         self.on_abandoned: Callable[[], None] = lambda: None
         self.is_uploaded: Callable[[], bool] = lambda: False
         self.arrivals = 0
-        """How many applications have attached so far."""
         self.stop = asyncio.Event()
         self.first_attached = asyncio.Event()
+
         self._identity = identity
         """Identifies the release and settings with which this process was started."""
         self._rank = rank
@@ -64,6 +82,7 @@ class Applications(logging.Handler):
         self._restores = restores
         """Whether this process was started with `restore_if_missing`."""
         self._warning: list[Any] | None = None
+        """The message of `warn_each`, for the applications that attach later."""
         self._loop = asyncio.get_running_loop()
         self._attached: list[_Connection] = []
         self._state: list[Any] = [STARTING]
@@ -78,7 +97,7 @@ class Applications(logging.Handler):
         return any(one.identity == self._identity and one.rank.priority >= 0 for one in others)
 
     def expects_cleanup(self) -> bool:
-        """Whether an exit handler may be deleting the directory, and loses nothing by that."""
+        """Return whether an exit handler may be deleting the directory, and loses nothing by that."""
         return self._are_all_ending and self.is_uploaded()
 
     def accept(self) -> asyncio.Protocol:
@@ -86,6 +105,7 @@ class Applications(logging.Handler):
 
     def announce(self, *state: Any) -> None:
         """Tell the node's state to the attached applications, and to those that attach later."""
+        # STARTING is sent even if nothing has changed, because it serves as a heartbeat.
         if list(state) != self._state or state == (STARTING,):
             self._state = list(state)
             for connection in self._attached:
@@ -98,14 +118,14 @@ class Applications(logging.Handler):
             connection.send(self._warning)
 
     async def flush_connections(self) -> None:
-        """Give the last messages a second to leave."""
+        """Wait up to a second until the buffered messages have been sent."""
         deadline = self._loop.time() + 1.0
         await asyncio.sleep(0)
         while any(one.backlog for one in self._attached) and self._loop.time() < deadline:
             await asyncio.sleep(0.01)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Called in any thread."""
+        """Forward a log record to an application. Any thread may call this."""
         text = self.format(record).encode(errors="replace").decode()
         self._loop.call_soon_threadsafe(self._forward, record.name, record.levelno, text)
 
@@ -121,6 +141,8 @@ class Applications(logging.Handler):
         rank = Rank(*request.rank)
         has_same_identity = request.identity == self._identity
         is_outranked = not has_same_identity and rank > self._rank
+
+        # `restore_if_missing` compares the directory with the repository, which takes a new start.
         must_compare = has_same_identity and request.restores and not self._restores
         if self.stop.is_set() or is_outranked or must_compare:
             is_in_use = self._restores and bool(self._attached) and not self.stop.is_set()
@@ -128,6 +150,8 @@ class Applications(logging.Handler):
             if request.may_replace:
                 self.stop.set()
             return
+
+        # Register the application. If it needs another process, this one stops after LINGER_S.
         if has_same_identity:
             self._rank = max(self._rank, rank)
         connection.identity = request.identity
@@ -139,6 +163,8 @@ class Applications(logging.Handler):
             self._linger.cancel()
         elif self._linger.cancelled():  # only scripts kept it running
             self._linger = self._loop.call_later(LINGER_S, self.stop.set)
+
+        # Send the reply, followed by the node's state.
         offered = Environment.decode(request.environment)
         has_fewer = offered.credential_count < Environment.decode(self._environment).credential_count
         reply = Attached(self._is_own(connection), has_fewer, has_same_identity, knows_exiting=True)
@@ -170,7 +196,11 @@ class Applications(logging.Handler):
         return all(one.is_exiting or one.is_leaving for one in self._attached)
 
     def _upload_if_last(self, connection: _Connection, then: Callable[[], None] = lambda: None) -> None:
-        """A stop does the upload instead. The last application then waits for the end of its connection."""
+        """Send MAY_EXIT and call `then`, after an upload if all applications are exiting or leaving.
+
+        If the process is stopping, the stop does the upload instead. The last application then gets no reply,
+        and waits for the end of its connection.
+        """
 
         def reply(error: NeumannError | None) -> None:
             connection.send([MAY_EXIT] if error is None else [MAY_EXIT, rpc.error_to_wire(error)])
@@ -186,8 +216,9 @@ class Applications(logging.Handler):
             self.upload().add_done_callback(reply_unless_stopped)
 
     def _release(self, connection: _Connection) -> None:
+        """Confirm a DETACH, or stop this process if no other application needs it."""
         if not self._is_wanted_without(connection):
-            self.stop.set()  # it stays attached, and sees the connection end when this process does
+            self.stop.set()  # The application stays attached until this process ends.
         elif connection in self._attached:
             self._attached.remove(connection)
             connection.send([DETACHED, self.expects_cleanup()])
@@ -203,22 +234,27 @@ class Applications(logging.Handler):
                     self.on_abandoned()
 
     def _is_own(self, connection: _Connection) -> bool:
-        """Whether the application has the same settings and environment as this process."""
+        """Return whether the application has the same settings and environment as this process."""
         return (connection.identity, connection.environment) == (self._identity, self._environment)
 
     def _is_wanted_without(self, connection: _Connection) -> bool:
         return self._is_wanted_by([one for one in self._attached if one is not connection])
 
     def _is_wanted_by(self, attached: list[_Connection]) -> bool:
-        """Whether this process should keep running for these applications: one of them has its settings and
-        environment, or all have a lower priority, as scripts do. Otherwise it stops. For example, when the
-        last old worker of a deployment exits, the new workers start a process with their own credentials."""
+        """Return whether this process should keep running for these applications.
+
+        It should if one of them has its settings and environment, or if all have a lower priority, as scripts
+        without settings do. For example, it stops when the last old worker of a deployment exits, and the new
+        workers then start a process with their own credentials.
+        """
         if any(map(self._is_own, attached)):
             return True
         return bool(attached) and all(one.rank.priority < self._rank.priority for one in attached)
 
 
 class _Connection(asyncio.Protocol):
+    """One application's control connection, which passes its requests to `Applications`."""
+
     def __init__(self, applications: Applications) -> None:
         self.identity = ""
         self.rank = Rank(0, 0)
@@ -226,6 +262,7 @@ class _Connection(asyncio.Protocol):
         self.is_exiting = False
         """Whether the application is running its exit handlers, which may still use the store."""
         self.is_leaving = False
+        """Whether the application has sent DETACH."""
         self._applications = applications
         self._unpacker = rpc.new_unpacker()
         self._transport: asyncio.Transport

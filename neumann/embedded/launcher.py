@@ -1,7 +1,8 @@
 """Starts the node process of a shared store, and the process that checks its settings first.
 
-attachment.py decides when. The application may fork at any time, and a forked child must not keep copies of
-the locks and connections, because they would outlive their owner.
+The supervisor thread in attachment.py decides when. The application may fork at any time, and a forked child
+must not keep copies of the locks and connections, because they would outlive their owner. So short-lived
+descriptors are opened while forks are blocked, and long-lived ones through `open_private`.
 """
 
 from __future__ import annotations
@@ -33,11 +34,17 @@ _COLLECT_RARELY = "import gc; gc.set_threshold(100_000); "
 
 _T = TypeVar("_T", socket.socket, io.FileIO)
 _no_fork = threading.RLock()
+"""While a thread holds this lock, `os.fork` waits in all other threads."""
 _private: set[socket.socket | io.FileIO] = set()
+"""The files and sockets that a forked child closes."""
 
 
 class Launcher:
-    """`attachment.Claim` explains `module` and `request`."""
+    """Starts processes for one data directory, and explains why a start has failed.
+
+    `module` has their entry points, `main` and `check`. `request` has the settings, as the leading fields of
+    a `control_messages.StartRequest`.
+    """
 
     def __init__(self, data_dir: str, module: str, request: tuple[object, ...]) -> None:
         self._data_dir = data_dir
@@ -49,13 +56,18 @@ class Launcher:
         return f"{local.run_directory(self._data_dir)}/{local.STDERR}"
 
     def check(self, ports: list[int] | None, receive: Callable[[socket.socket], Iterator[Any]]) -> None:
-        """Raise the error with which a node process would refuse the request. `receive` reads messages."""
+        """Check the request in a child process, and raise the error with which a node would refuse it.
+
+        `ports` are those of the running node process. `receive` reads the messages from a socket.
+        """
         with _no_fork:
             process, channel = start_helper(f"from {self._module} import check; check()")
         with process, channel:
             channel.sendall(rpc.pack((ports, *self._request)))
             channel.shutdown(socket.SHUT_WR)
             reply = next(receive(channel), None)
+
+        # The reply is an empty list, or a list with the error. There is none if the child has died.
         if reply is None and process.returncode == -signal.SIGKILL:
             raise NeumannError(f"the process that checks the settings {KILLED}", remedy=KILLED_REMEDY)
         if reply is None:
@@ -64,22 +76,29 @@ class Launcher:
             raise rpc.error_from_wire(reply[0])
 
     def spawn(self, is_in_use: bool) -> bool:
-        """Start a node process, which inherits the locks and the listening socket. False while one exists.
+        """Start a node process, which inherits the locks and the listening socket.
 
-        The directory is locked too, because the lock files may have been deleted."""
+        Returns False, and starts nothing, while another node process exists. `is_in_use` says that the store
+        is known to be open already, so that a restore must not replace its data.
+        """
         with _no_fork, self.open_file(local.NODE_LOCK) as lock, contextlib.ExitStack() as stack:
+            # The run directory is locked too, because the lock files may have been deleted.
             directory = os.open(local.run_directory(self._data_dir), os.O_RDONLY | os.O_DIRECTORY)
             stack.callback(os.close, directory)
             if not (try_lock(lock.fileno()) and try_lock_directory(directory)):
                 return False
+
+            # Applications with `restore_if_missing` share this lock while they have the store open.
             with self.open_file(local.ATTACHED_LOCK) as presence:
                 is_unused = not is_in_use and try_lock(presence.fileno())
+
             with (
                 local.listen(self._data_dir, local.CONTROL) as control,
                 self.open_file(local.STDERR) as stderr,
             ):
                 if stderr.tell() > _STDERR_BYTES_MAX:
                     stderr.truncate(0)
+
                 code = f"from {self._module} import main; main({control.fileno()}, {lock.fileno()})"
                 with subprocess.Popen(
                     python_command(_DETACH_FROM_PARENT + _COLLECT_RARELY + code),
@@ -93,12 +112,12 @@ class Launcher:
         return True
 
     def open_file(self, name: str) -> io.FileIO:
-        """Open or create a file in the run directory."""
+        """Open or create a file in the run directory, `<data_dir>/.run`."""
         path = f"{local.run_directory(self._data_dir)}/{name}"
         return io.FileIO(path, "a", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW, 0o600))
 
     def crash(self) -> NeumannError:
-        """The error for a node process that died during its start."""
+        """Return the error for a node process that died during its start."""
         path = self.stderr_path
         with open(path, errors="replace") as file:
             last_line = file.read().strip().rpartition("\n")[2]
@@ -107,7 +126,7 @@ class Launcher:
         return NeumannError(f"the node process died during its start: {last_line}", remedy=f"see {path}")
 
     def refusal(self, error: OSError) -> NeumannError:
-        """The error for a start that the operating system has refused."""
+        """Return the error for a start that the operating system has refused."""
         text = f"can't run a node process in {self._data_dir}: {error}"
         if error.errno in (errno.EMFILE, errno.EAGAIN):
             return Unavailable(text, remedy="raise the limits on open files and processes (ulimit -n, -u)")
@@ -131,6 +150,7 @@ def close_private(opened: socket.socket | io.FileIO) -> None:
 
 
 def _forget_parent() -> None:
+    """Close the parent's private descriptors in a forked child, and replace the held lock."""
     global _no_fork
     _no_fork = threading.RLock()
     while _private:

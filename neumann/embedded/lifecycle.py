@@ -1,4 +1,10 @@
-"""One run of a shared store: compare its directory, restore, serve, and upload the last writes.
+"""Runs a shared store once, from the start of its node process to the stop.
+
+1. With `restore_if_missing`, compare a directory that is left over from an earlier run with the repository
+   (leftover.py), and replace it if it is outdated.
+2. With `restore_if_missing` and without peers, restore into an empty directory if backups exist.
+3. Start the node, and serve the applications until none needs the store.
+4. Stop the node, and check that the repository has the last writes (closing.py).
 
 These decisions reach the machine only through an `Env`, so the simulation runs them as the node process does.
 """
@@ -43,7 +49,7 @@ _DEADLINE_POLL_S = 0.25
 
 
 class Process(Protocol):
-    """What a run needs from the process that it is in."""
+    """What a run needs from its process. node_process.py and the simulation implement this."""
 
     stop: asyncio.Event
     """Set when no application needs the store any more."""
@@ -53,10 +59,10 @@ class Process(Protocol):
         """Whether applications wait to start another node process on this directory."""
 
     def file_env(self) -> Env:
-        """A new Env for work on files, with its own connections to the repository."""
+        """Return a new Env for work on files, with its own connections to the repository."""
 
     def io_thread(self, name: str) -> IoThread:
-        """A new thread for such work."""
+        """Return a new thread for such work."""
 
     def running(self, config: Config) -> AbstractAsyncContextManager[Node]:
         """Start a node and its protection. At the end of the block, it hands over and stops."""
@@ -66,10 +72,17 @@ class Process(Protocol):
 
 
 async def run(process: Process, config: Config, *, restore_if_missing: bool, may_compare: bool) -> None:
-    """Raises the error of `open` before the store is served, and that of the last `close` afterwards."""
+    """Prepare the data directory, and run the node until `process.stop` is set.
+
+    An error before the store is served is that of the application's `open`, and a later one that of the last
+    `close`. `may_compare` is False if applications still have the store open, as after a crash of the node
+    process.
+    """
     if restore_if_missing or config.backup.restore_if_missing:
         await unless_stopped(process.stop, _replace_leftover(process, config, may_compare))
+
     # Another instance may start to use the repository between the check for backups and the node's own.
+    # The node then finds backups beside its empty directory, and a second attempt restores them.
     restores = restore_if_missing and not config.node.others
     for _ in range(2 if restores else 1):
         action = None
@@ -82,7 +95,7 @@ async def run(process: Process, config: Config, *, restore_if_missing: bool, may
 
 
 async def unless_stopped(stop: asyncio.Event, work: Awaitable[_T]) -> _T | None:
-    """The result of `work`. When `stop` is set, it is cancelled, and the result is None."""
+    """Return the result of `work`. If `stop` is set first, cancel the work and return None."""
     working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
     await asyncio.wait([working, stopping], return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
@@ -90,11 +103,15 @@ async def unless_stopped(stop: asyncio.Event, work: Awaitable[_T]) -> _T | None:
 
 
 async def _run_node(process: Process, config: Config, *, found_no_backups: bool) -> bool:
-    """Run the node until it is no longer needed. False if it is alone and empty while backups exist."""
+    """Run the node until it is no longer needed, and return True.
+
+    Returns False without serving if the node has no peers and is empty, while backups exist.
+    """
     if process.stop.is_set():
         return True
+
     async with process.running(config) as node:
-        if not config.node.others:  # no peer could end a wait
+        if not config.node.others:  # No peer could help a waiting node, so refuse instead of waiting.
             decision = node.host.decision
             if decision.has_backups:
                 return False
@@ -104,9 +121,11 @@ async def _run_node(process: Process, config: Config, *, found_no_backups: bool)
                 warn_of_empty_start(config)
             node.host.refuse_member_of_cluster()
             await wait_for_replay(node, process.stop)
+
         if config.backup.protect:
             await _on_files(process, lambda env: protection_note.write(env.disk, config.node.data_dir))
         await process.serve()
+
         # Retries would block the remaining applications, whose credentials may work.
         check_last_upload = require_last_upload(node, retries=not process.has_successor)
     check_last_upload()
@@ -114,7 +133,10 @@ async def _run_node(process: Process, config: Config, *, found_no_backups: bool)
 
 
 async def _on_files(process: Process, work: Callable[[Env], _T], env: Env | None = None) -> _T:
-    """Each call has its own thread, because one that was cancelled may still be blocked."""
+    """Run blocking work on files in a thread, with `env` or a new Env.
+
+    Each call has its own thread, because that of a cancelled call may still be blocked.
+    """
     thread = process.io_thread("leftover")
     result: _T = await thread.run(partial(work, env or process.file_env()))
     thread.close()
@@ -122,10 +144,12 @@ async def _on_files(process: Process, work: Callable[[Env], _T], env: Env | None
 
 
 async def _compare(process: Process, config: Config, env: Env) -> Leftover:
-    """A directory that cannot be compared in time is kept."""
+    """Compare the directory with the repository. A directory that can't be compared in time is kept."""
     deadline = leftover.Deadline(env.clock)
     compare = partial(leftover.compare, config=config, deadline=deadline)
     comparison = asyncio.ensure_future(_on_files(process, compare, env))
+
+    # Poll, because the comparison's threads can move the deadline.
     try:
         while deadline.left_s > 0:
             await asyncio.wait([comparison], timeout=_DEADLINE_POLL_S)
@@ -133,16 +157,22 @@ async def _compare(process: Process, config: Config, env: Env) -> Leftover:
                 return comparison.result()
     finally:
         comparison.cancel()
+
     deadline.is_missed = True
     await _on_files(process, partial(leftover.keep_uncompared, config=config, cause="no response in time"))
     return Leftover.KEPT
 
 
 async def _replace_leftover(process: Process, config: Config, may_compare: bool) -> None:
+    """Restore over an existing directory, if the comparison with the repository calls for that."""
     root = config.node.data_dir
+
+    # A directory that is in use or has peers is compared only if it is a placeholder: a store that has never
+    # run with `protect`, and never held a row.
     is_exempt = not may_compare or config.node.others
     if is_exempt and not await _on_files(process, partial(leftover.is_placeholder, config=config)):
         return
+
     # This Env remembers that the repository has answered, so the restore retries even its first request.
     env = process.file_env()
     state = await _compare(process, config, env)
@@ -151,6 +181,7 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
             f"{root} holds an empty store without peers, and {config.backup.protect} has backups",
             remedy=f"stop what has opened it without peers, delete {root}, and open the store again",
         )
+
     if state is Leftover.EMPTY:
         await _on_files(process, partial(leftover.set_aside, root=root))
         await _on_files(process, partial(_restore, config=config), env)
@@ -168,12 +199,16 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
 
 
 def _restore_if_empty(env: Env, config: Config) -> Action | None:
-    """Restore if a node without peers would only wait, because it is empty and backups exist. Unavailable if
-    it would wait because the repository can't be read. Returns what the node would have done, if known."""
+    """Restore if a node without peers would only wait, because it is empty and backups exist.
+
+    Returns what the node would have done, if that is known. Raises Unavailable if it would wait because the
+    repository can't be read.
+    """
     try:
         on_disk = look(env.disk, Paths(config.node.data_dir), config.node.id)
     except (NeumannError, OSError):  # the starting node repairs or reports its own files
         return None
+
     with closing(backends_of(env)):
         planned = decide(on_disk, config.node.id, {}, {}, bootstrap=True)
         decision = check_repository(env, config, planned, bootstrap=True)
@@ -185,9 +220,12 @@ def _restore_if_empty(env: Env, config: Config) -> Action | None:
 
 
 def _restore(env: Env, config: Config, why: str = "empty", *, refuses_cluster: bool = False) -> None:
+    """Restore the latest state into the data directory. `why` describes that directory in the log."""
     root = config.node.data_dir
     level = logging.INFO if why == "empty" else logging.WARNING  # without a volume, every start is empty
     log.log(level, "%s is %s: restoring the latest state from %s", root, why, config.backup.protect)
+
+    # A simulated disk has no file owners.
     has_owners = isinstance(env.disk, RealDisk)
     try:
         if has_owners:
@@ -203,7 +241,7 @@ def _restore(env: Env, config: Config, why: str = "empty", *, refuses_cluster: b
 
 
 def empty_beside_backups(config: Config) -> NeumannError:
-    """The refusal to start an empty store on a repository that is in use."""
+    """Return the refusal to start an empty store on a repository that is in use."""
     own, repository = config.node, config.backup.protect
     remedy = "pass restore_if_missing=True to restore the latest state"
     if own.others:

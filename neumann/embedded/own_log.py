@@ -16,15 +16,18 @@ async def wait_for_replay(node: Node, stop: asyncio.Event | None = None) -> None
     """Wait until the state is current, and overdue rows have expired.
 
     There is no time limit while the replay advances, because the next attempt would start over. Raises
-    Unavailable if it has stalled, or if it is slow and `stop` is set."""
+    Unavailable if it has stalled, or if it is slow and `stop` is set.
+    """
     loop = asyncio.get_running_loop()
     advanced_s = loop.time()
+
     while True:
         applied = node.host.running_replica().applier.applied_index
         try:
             await node.barrier()
             break
         except Unavailable:
+            # A read barrier times out during a long replay. Try again while there can be progress.
             replica = node.host.running_replica()
             if replica.has_ended or (stop is not None and stop.is_set()):
                 raise
@@ -32,9 +35,10 @@ async def wait_for_replay(node: Node, stop: asyncio.Event | None = None) -> None
                 advanced_s = loop.time()
             elif not _can_advance(replica) or loop.time() - advanced_s > _STALL_S_MAX:
                 raise
+
     await node.host.running_replica().expiry.catch_up()
 
 
 def _can_advance(replica: Replica) -> bool:
-    """A leader without peers waits only for its own disk and processor."""
+    """Return whether the replica leads and has disk space, so that it waits only for its disk and CPU."""
     return replica.raft.role == "leader" and replica.space.refusal is None

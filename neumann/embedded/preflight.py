@@ -1,5 +1,8 @@
 """Finds out whether an `open` would be refused, before it stops the running node process.
 
+An `open` with other settings replaces the process that runs a shared store's node. A mistake in them must not
+take the store away from the other applications, so `Launcher.check` runs `check` first.
+
 This runs in a child of the application, and only reads: the directory belongs to the running node.
 """
 
@@ -38,29 +41,38 @@ from neumann.server.listener import check_bindable
 
 
 def check() -> None:
-    """Reply to the request on the socket in `sys.argv` with a list that holds the refusal, if any."""
+    """Read a start request from the socket whose descriptor is `sys.argv[1]`, reply, and exit.
+
+    The reply is an empty list, or a list with the error that the start would raise.
+    """
     logging.disable()  # the node process will log the same
     channel = socket.socket(fileno=int(sys.argv[1]))
     with channel.makefile("rb") as file:
         ports, *fields = msgpack.unpackb(file.read())
     request = parse(StartRequest, fields)
+
     reply: list[Any] = []
     try:
         config = config_of(request.data_dir, request.node_id, request.settings)
         _check_addresses(config, ports)
         access.load(RealDisk(), config)
-        with contextlib.suppress(FileNotFoundError, Corrupt):  # the node is changing them: the start decides
+        # The running node may be changing these files. In that case the real start decides.
+        with contextlib.suppress(FileNotFoundError, Corrupt):
             _check_member(config)
         if request.restore_if_missing or config.backup.require_backups:
             asyncio.run(_check_repository(config, restores=request.restore_if_missing))
     except NeumannError as error:
         reply.append(rpc.error_to_wire(error))
+
     channel.sendall(rpc.pack(reply))
     daemon.exit_now()
 
 
 def _check_addresses(config: Config, ports: list[int] | None) -> None:
-    """The running node will release its `ports`. Release 0.3.0 does not name them."""
+    """Raise if an address can't be bound, except for the `ports` that the running node will release.
+
+    `ports` is None if that node is of release 0.3.0, which does not name them. Any busy port passes then.
+    """
     for key in ("listen", "admin_listen"):
         if address := getattr(config.node, key):
             try:
@@ -71,12 +83,14 @@ def _check_addresses(config: Config, ports: list[int] | None) -> None:
 
 
 def _check_member(config: Config) -> None:
+    """Raise if the node id, the lack of peers or the address contradicts the data directory."""
     disk, own, paths = RealDisk(), config.node, Paths(config.node.data_dir)
     if (node_id := read_identity(disk, paths).node_id) != own.id:
         raise Unavailable(
             f"{paths.root} belongs to node {node_id!r}, and this node is {own.id!r}",
             remedy=f"pass node_id={node_id!r}, or open another directory",
         )
+
     state = look(disk, paths, own.id, own.advertise)
     if state.other_voters and not own.others:
         raise ConfigError(

@@ -1,7 +1,8 @@
-"""The note with which a directory remembers that it was opened with `protect`.
+"""Remembers that a data directory was opened with `protect`, so that an `open` without it can warn.
 
-It holds no settings: the directory may be a copy, which must never upload to the original's repository.
-Its name is hidden, so released versions ignore it, and it outlasts a restore into the directory.
+The *note* is an empty file in the directory. It holds no settings: the directory may be a copy, which must
+never upload to the original's repository. Its name is hidden, so released versions ignore it, and it outlasts
+a restore into the directory.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def write(disk: Disk, root: str) -> None:
 
 
 def find(disk: Disk, root: str) -> list[str]:
-    """The files that show a protected run. Release 0.4.0 left only the note of its last upload."""
+    """Return the files that show a protected run. Release 0.4.0 left only the note of its last upload."""
     return list(filter(disk.exists, (f"{root}/{_NAME}", upload_note_path(root))))
 
 
@@ -53,10 +54,11 @@ def last_repository(disk: Disk, root: str) -> str:
 
 
 def warning(disk: Disk, config: Config) -> str:
-    """What to write to `log` if this configuration leaves a protected directory unprotected, or ""."""
+    """Return a warning for `log` if this configuration leaves a protected directory unprotected, or ""."""
     root = config.node.data_dir
     if config.backup.protect or not (notes := find(disk, root)):
         return ""
+
     remove = shlex.join(["rm", *notes])
     release_log = admin_command("archive-stop", "--data-dir", root, "--reason", "unprotected")
     return (
@@ -68,12 +70,15 @@ def warning(disk: Disk, config: Config) -> str:
 
 @contextmanager
 def without_warning() -> Iterator[None]:
-    """For a command that opens a stopped store without its settings, and explains that itself.
+    """Suppress the warnings about missing protection while the block runs.
 
-    After a few seconds, the node's verdict would repeat that the log is not uploaded."""
+    This is for a command that opens a stopped store without its settings, and explains that itself.
+    """
+    # After a few seconds, the node's own logger would repeat that the log is not uploaded.
     levels = {logger: logger.level for logger in (log, logging.getLogger("neumann.node.change_log"))}
     for logger in levels:
         logger.setLevel(logging.ERROR)
+
     try:
         yield
     finally:

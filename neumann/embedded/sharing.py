@@ -1,4 +1,12 @@
-"""Which calls of `neumann.sync.open` share one open store: those with the same directory and settings."""
+"""Lets the calls of `neumann.sync.open` with the same directory and settings share one open store.
+
+Each call returns its own *handle* (`join`), and the last handle to close also closes the store
+(`OpenStore.leave`). Any thread may do either, under a mutex for each directory.
+
+A store is either *in-process* (`EmbeddedStore`), and then holds the directory's lock, or *shared*
+(`SharedStore`), and then is a `Client` of a separate node process. Several shared stores with different
+settings can be open on one directory.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +35,25 @@ if TYPE_CHECKING:
 H = TypeVar("H")
 log = logging.getLogger(__name__)
 _stores: dict[OpenStore, None] = {}
-"""A forked child keeps those of its parent, because it must not delete their event loops."""
+"""The open stores, as an ordered set. A forked child keeps its parent's: it must not delete their loops."""
 _mutexes: WeakValueDictionary[tuple[int, str], threading.RLock] = WeakValueDictionary()
+"""The mutex for each process id and directory."""
 _guards: dict[int, threading.RLock] = {}
+"""The lock that protects `_mutexes`, for each process id."""
 
 
 class OpenStore:
-    """A store and its handles. `runner` runs the store (sync/runner.py), and opens it at its first call."""
+    """A store and its handles.
+
+    Attributes:
+        runner: Runs the store (sync/runner.py), and opens it at its first call.
+        process: The id of the process that created it.
+        handles: The handles that are neither closed nor garbage-collected.
+        unclosed: The number of handles that were not closed, including collected ones.
+        error: Why `evict` failed. The remaining handles raise it when they close.
+        is_outranked: Whether a later `open` has brought other settings. It then gets no new handles.
+        has_warned: Whether the warning about handles that were never closed has been logged.
+    """
 
     def __init__(self, store: EmbeddedStore | SharedStore, runner: Any) -> None:
         self.store = store
@@ -49,16 +69,21 @@ class OpenStore:
 
     @property
     def is_unused(self) -> bool:
-        """A shared store stays open without references, because it may serve peers or a port."""
+        """Whether no handle keeps the store open.
+
+        A shared store stays open without references, because it may serve peers or a port.
+        """
         return not (self.unclosed if isinstance(self.store, Client) else self.handles)
 
     @property
     def is_healthy(self) -> bool:
+        """Whether the store has neither failed nor closed, and its directory is still the same."""
         is_in_place = self.runner.files in (None, file_ids(self.path))
         return is_in_place and not (self.store.transport.has_failed or self.runner.is_closed)
 
     def leave(self, handle: object) -> None:
-        """The last handle closes the store. A new `open` waits for that, or it would find it in use."""
+        """Remove a handle, and close the store if it was the last one."""
+        # A new `open` waits until the store has closed, or it would find the directory in use.
         with _mutex(self.path):
             if handle in self.handles:
                 self.handles.discard(handle)
@@ -70,10 +95,15 @@ class OpenStore:
                 self._warn_of_dropped_handles()
 
     def _warn_of_dropped_handles(self) -> None:
-        """Only this warning depends on the garbage collector. The dropped handles may have other settings."""
+        """Warn once if only handles that were dropped without `close` keep a protected store open.
+
+        For a shared store, only this warning depends on the garbage collector.
+        """
+        # The dropped handles may have other settings, and so belong to another store in this directory.
         remaining = [one for one in _open_in(self.path) if isinstance(one.store, Client)]
         if any(one.handles or one.has_warned for one in remaining):
             return
+
         running = [one for one in remaining if one.is_healthy]
         if running and any(one.store.transport.config.backup.protect for one in (self, *running)):
             running[0].has_warned = True
@@ -90,7 +120,7 @@ class OpenStore:
         self.runner.close()
 
     def evict(self) -> None:
-        """Close it for another `open`. An error belongs to its own handles, and not to that caller."""
+        """Close the store for another `open`. An error is kept for its own handles, and not raised."""
         try:
             self.close()
         except NeumannError as error:
@@ -101,10 +131,13 @@ class OpenStore:
 def join(store: Any, new_runner: Callable[[Any, str], Any], new_handle: Callable[[Any, OpenStore], H]) -> H:
     """Return a new handle of the open store that has the directory and the settings of `store`.
 
-    If there is none, a copy of `store` takes that role. `store` itself is never opened."""
+    If there is none, a copy of `store` takes that role. `store` itself is never opened.
+    """
     path = os.path.realpath(store.transport.config.node.data_dir)
     settings = _settings(store)
+
     with _mutex(path):
+        # Find a matching store, and clear away those that have failed.
         joined = None
         for other in _open_in(path):
             is_shared = isinstance(other.store, Client)
@@ -117,10 +150,12 @@ def join(store: Any, new_runner: Callable[[Any, str], Any], new_handle: Callable
                 del _stores[other]
             elif is_shared and _outranks(store, other.store):
                 other.is_outranked = True
+
         if joined is None:
             copy = _copy(store)
             joined = OpenStore(copy, new_runner(copy, path))
             _stores[joined] = None
+
         handle = new_handle(joined.runner, joined)
         joined.handles.add(handle)
         joined.unclosed += 1
@@ -128,7 +163,10 @@ def join(store: Any, new_runner: Callable[[Any, str], Any], new_handle: Callable
 
 
 def close_unreferenced() -> None:
-    """Not done in a finalizer, because the collector may run in one of the store's own threads."""
+    """Close the stores of this process that no handle keeps open.
+
+    A finalizer can't do this, because the collector may run in one of the store's own threads.
+    """
     for store in _stores.copy():
         if store.process == os.getpid() and store.is_unused:
             with _mutex(store.path):
@@ -137,7 +175,7 @@ def close_unreferenced() -> None:
 
 
 def needs_node_process(data_dir: str) -> bool:
-    """For an `open` without settings: whether a node in this process would lock an application out."""
+    """Return whether an `open` without settings must use a node process, so as to lock no application out."""
     from neumann.env.child import is_frozen  # A sync client on Windows cannot load that module.
 
     if local.socket_address(data_dir) or local.will_restart(data_dir):
@@ -147,7 +185,7 @@ def needs_node_process(data_dir: str) -> bool:
 
 
 def file_ids(data_dir: str) -> list[tuple[int, int]]:
-    """The devices and inodes of a data directory and its log, as far as they can be looked up."""
+    """Return the devices and inodes of a data directory and its log, as far as they can be looked up."""
     ids = []
     with suppress(OSError):
         for path in (data_dir, Paths(data_dir).wal):
@@ -178,7 +216,10 @@ def _settings(store: EmbeddedStore | SharedStore) -> object:
 
 
 def _outranks(new: EmbeddedStore | SharedStore, old: Any) -> bool:
-    """Whether `new` replaces the node process. To win again, a later `open` like `old` must attach anew."""
+    """Return whether `new` has other settings than the shared store `old`, and so replaces its node process.
+
+    To win again, a later `open` with the old settings must attach as a new store.
+    """
     return isinstance(new, Client) and new.transport.options.settings not in (
         {},
         old.transport.options.settings,
@@ -186,12 +227,13 @@ def _outranks(new: EmbeddedStore | SharedStore, old: Any) -> bool:
 
 
 def _mutex(path: str) -> threading.RLock:
-    """Each process has its own: at a fork, another thread may hold the parent's."""
+    """Return this process's mutex for a directory. At a fork, another thread may hold the parent's."""
     with _guards.setdefault(os.getpid(), threading.RLock()):
         return _mutexes.setdefault((os.getpid(), path), threading.RLock())
 
 
 def _close_in_process_stores() -> None:
+    """Close the in-process stores at exit, newest first. attachment.py detaches the shared ones."""
     with ExitStack() as closing:
         for store in _stores.copy():
             if not isinstance(store.store, Client):

@@ -1,4 +1,4 @@
-"""The listening sockets of a node process.
+"""Serves the Unix sockets of a shared store's node process, and recreates them if they are deleted.
 
 They do not use `create_unix_server`. From Python 3.13 on it looks up and deletes the path that a socket was
 bound to, which for a long path went through a descriptor that has been closed since.
@@ -23,13 +23,18 @@ _CHECK_S, _RETRY_S = 0.25, 0.05
 
 
 class Sockets:
+    """The listening sockets in `<data_dir>/.run`, by file name. Use it only on the event loop."""
+
     def __init__(self, data_dir: str) -> None:
         self._data_dir, self._run = data_dir, local.run_directory(data_dir)
         self._stat = os.stat(self._run)
         self._served: dict[str, tuple[Handler, asyncio.Task[None]]] = {}
 
     def serve(self, name: str, handle: Handler, listening: socket.socket | None = None) -> None:
-        """Pass each connection to `handle`."""
+        """Pass each connection to `handle`, replacing any earlier socket of this name.
+
+        The socket is created, unless the caller has one that is `listening` already.
+        """
         task = asyncio.create_task(_accept(listening or local.listen(self._data_dir, name), handle))
         if name in self._served:
             self._served[name][1].cancel()
@@ -37,6 +42,7 @@ class Sockets:
 
     @contextlib.contextmanager
     def serving(self, name: str, handle: Handler) -> Iterator[None]:
+        """Serve a socket while the block runs."""
         self.serve(name, handle)
         try:
             yield
@@ -44,8 +50,12 @@ class Sockets:
             self._served.pop(name)[1].cancel()
 
     async def keep(self, stop: asyncio.Event, expects_cleanup: Callable[[], bool]) -> None:
-        """Create deleted sockets again. If their directory is gone, so are this process's locks: it stops,
-        and the attached applications start another one. Either would defeat a cleanup at exit."""
+        """Recreate deleted sockets until `stop` is set, and set it if their directory is gone.
+
+        This process's locks vanish with the directory. So it stops, and the attached applications start
+        another one. Nothing is done while `expects_cleanup()`, because either reaction would defeat an exit
+        handler that is deleting the data directory.
+        """
         thread = RealIoThread("sockets")
         while True:
             await asyncio.sleep(_CHECK_S)
@@ -55,14 +65,18 @@ class Sockets:
                     return
                 if expects_cleanup():
                     continue
+
                 if names is None:
                     log.warning("the node process stops: %s was deleted or replaced", self._run)
                     return stop.set()
+
+                # Only a socket that was served both before and after the listing can be missing from it.
                 for name in served.intersection(self._served).difference(names):
                     self.serve(name, self._served[name][0])
                     log.warning("%s/%s was deleted, and has been created again", self._run, name)
 
     def _list(self) -> list[str] | None:
+        """List the directory, or return None if it was deleted or replaced. This runs in an I/O thread."""
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             if os.path.samestat(self._stat, os.stat(self._run)):
                 return os.listdir(self._run)

@@ -1,4 +1,12 @@
-"""`find` and `count` on this node. Any node serves them from its own indexes, after a read barrier."""
+"""Serves `find` and `count`. Any node does so from its own indexes, after a read barrier unless `stale`.
+
+An index holds the sorted *positions* of a table's rows: bytes that join the values of the queried fields and
+the row's key (format/find.py). A query selects a range of positions, and a cursor is a position too. A query
+without fields needs no index, and is served by a scan.
+
+Indexes are built on demand. If one is not ready in time, the call raises `NotReady`, and the client repeats
+its request.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +33,17 @@ T = TypeVar("T")
 
 LIMIT_MAX = 10_000
 WAIT_S_MAX = 30.0
-"""It is less than indexes.IN_USE_S, so the index of a waiting call is in use."""
+"""The longest wait for an index. It is less than indexes.IN_USE_S, so that index counts as in use."""
 _PAGE_BYTES = 8 * 1024 * 1024
 
 
 class Freshness(NamedTuple):
-    """A repeated call passes the `since` of `NotReady`, and so keeps its place among the waiting calls."""
+    """How current a result has to be, and how long the call waits for its index.
+
+    Attributes:
+        stale: Whether to skip the read barrier.
+        since: In a repeated call, the `since` of `NotReady`. It keeps the call's place among those that wait.
+    """
 
     stale: bool
     since: int | None
@@ -38,7 +51,13 @@ class Freshness(NamedTuple):
 
 
 class Options(NamedTuple):
-    """What a request adds to its query. It asks for the types that follow each prefix in `types_after`."""
+    """What a request adds to its query.
+
+    Attributes:
+        suspicions: Possible mistakes in the query, which only the rows can confirm (format/mistakes.py).
+        one_of: The position prefixes of a condition with several values (format/one_of.py).
+        types_after: Position prefixes. The result also reports the types of the values that follow them.
+    """
 
     suspicions: Sequence[Suspicion] = ()
     one_of: Prefixes = NO_PREFIXES
@@ -49,7 +68,12 @@ _NO_OPTIONS = Options()
 
 
 class NotReady(Exception):
-    """The index has `rows` so far. Any state that includes the log index `since` can serve the call."""
+    """The index did not become ready in time.
+
+    Attributes:
+        since: Any state that includes this log index can serve the call.
+        rows: How many rows the index has so far.
+    """
 
     def __init__(self, since: int, rows: int) -> None:
         self.since = since
@@ -60,14 +84,14 @@ class NotReady(Exception):
 
 
 class Finding:
-    """A query without fields needs no index: it is a scan."""
+    """Runs the `find` and `count` requests of one node, on its event loop."""
 
     def __init__(self, reads: LocalReads, scans: Scans) -> None:
         self._reads = reads
         self._scans = scans
 
     async def respond(self, method: str, params: Sequence[Any]) -> Any:
-        """The RPC methods. A map as the result means that the client has to repeat its request."""
+        """Answer the RPC `find` or `count`. A map as the result tells the client to repeat its request."""
         try:
             match method, params:
                 case "find", (plain, int() as limit, *rest):
@@ -83,10 +107,14 @@ class Finding:
     async def page(
         self, query: Query, limit: int, freshness: Freshness, options: Options = _NO_OPTIONS
     ) -> tuple[Any, ...]:
-        """Return rows as a scan does, the position of the last one if more follow, and requested types."""
+        """Return `(rows, cursor)`, followed by the types if `options` requests them.
+
+        The rows are as in a scan. The cursor is the last row's position, or empty if no more rows follow.
+        """
         _check_limit(limit)
         if not query.fields:
             return await self._scan(query, limit, freshness.stale)
+
         select = partial(_select_page, query, limit, options)
         replica, (positions, types), view = await self._select(query, select, freshness, options)
         return *await _read_page(replica, view, query.table, positions, limit), *types
@@ -102,13 +130,15 @@ class Finding:
     async def page_of_view(
         self, pinned: Pinned, query: Query, limit: int, wait_s: float, options: Options
     ) -> tuple[Any, ...] | None:
-        """`page` for an older view, or None if only a scan can serve it.
+        """Return a `page` of an older view, or None if only a scan can serve it.
 
         A row that was not written since has the same position in the live index. So the page is among the
-        rows that the index selects and those that were written."""
+        rows that the index selects and those that were written.
+        """
         _check_limit(limit)
         if not query.fields:
             return await self._scan(query, limit, stale=True, view=pinned.view)
+
         freshness = Freshness(stale=True, since=pinned.applied_index, wait_s=wait_s)
         select = partial(_select_page, query, limit, options)
         try:
@@ -118,6 +148,8 @@ class Finding:
         written = await pinned.written_rows(query.table) if replica is pinned.replica else None
         if written is None:
             return None
+
+        # Keep the unchanged rows, and add the written ones that the view had up to the end of this page.
         end = positions[limit - 1] if len(positions) > limit else b""
         selected = [one for one in positions[:limit] if row_key(query.table, key_at(one)) not in written]
         if written:
@@ -126,11 +158,15 @@ class Finding:
                 partial(_positions_in, pinned.view, part, options.one_of, written)
             )
         selected.sort(reverse=query.reverse)
+
         rows, cursor = await _read_page(replica, pinned.view, query.table, selected, limit)
         return rows, cursor or end, *types
 
     async def _count_table(self, table: str, stale: bool) -> int:
-        """Every index has all rows of its table. A count neither builds one nor keeps one from eviction."""
+        """Count all rows of a table, from a built index if there is one, and otherwise by a scan.
+
+        Every index has all rows of its table. A count neither builds one nor keeps one from eviction.
+        """
         applier = (await self._fresh_replica(stale)).applier
         if built := [index for index in applier.indexes.by_table.get(table, ()) if index.is_built]:
             index = max(built, key=lambda index: index.used_s)
@@ -139,6 +175,7 @@ class Finding:
                     return index.entries.rows
                 rows, _ = await index.wait(lambda entries: entries.rows, applier.applied_index, WAIT_S_MAX)
                 return rows
+
         return await self._scans.count_table(table, stale=True)  # It has passed the barrier.
 
     async def _fresh_replica(self, stale: bool) -> Replica:
@@ -154,7 +191,11 @@ class Finding:
         freshness: Freshness,
         options: Options,
     ) -> tuple[Replica, T, View | None]:
-        """Call `select` on the index. Without a view, the result matches the store until the next await."""
+        """Call `select` on the query's index, once that is current enough, or raise NotReady.
+
+        Returns the replica, the result, and the view that the result matches. Without a view, it matches the
+        live store until the next await.
+        """
 
         def checked(entries: FieldIndex) -> T:
             mistakes.check(query.table, query.fields, options.suspicions, entries.has_trait)
@@ -164,10 +205,13 @@ class Finding:
         index = replica.applier.indexes.use(query)
         if index.catch_up():
             return replica, checked(index.entries), None
+
         since = replica.applier.applied_index
         if freshness.since is not None:
             since = min(since, freshness.since)
-        # Only all rows of the table can confirm a suspicion, and a cold lookup finds a single text.
+
+        # Until the index is built, a lookup of a single text can serve the call. That is not enough for
+        # `one_of`, or for a suspicion, which only all rows of the table can confirm.
         equality = None if options.suspicions or options.one_of or index.is_built else query.text_equality()
         try:
             result, view = await index.wait(checked, since, min(freshness.wait_s, WAIT_S_MAX), equality)
@@ -178,11 +222,13 @@ class Finding:
     async def _scan(
         self, query: Query, limit: int, stale: bool, view: View | None = None
     ) -> tuple[list[Any], bytes]:
+        """Return the rows and the cursor for a query without fields, whose positions are in key order."""
         try:
             start = key_at(query.low)
             stop = "" if query.high == END else key_at(query.high)
         except UnicodeDecodeError:
             raise BadInput("the cursor does not belong to this query") from None
+
         rows, cursor = await self._scans.page(query.table, start, stop, "", limit, query.reverse, stale, view)
         if not cursor:
             return rows, b""
@@ -217,13 +263,15 @@ def _positions_in(view: View, query: Query, one_of: Prefixes, rows: Iterable[str
 async def _read_page(
     replica: Replica, view: View | None, table: str, positions: Sequence[bytes], limit: int
 ) -> tuple[list[Any], bytes]:
-    """Read the rows at the first positions, from the view or else from the live store."""
+    """Return the rows at the first positions, from the view or else the live store, and the cursor."""
     keys = [key_at(position) for position in positions[:limit]]
     addresses = [row_key(table, key) for key in keys]
     if view is None:
         versions = await _read_current(replica, addresses)
     else:
         versions = await replica.applier.indexes.read(partial(get_some, view, addresses, _PAGE_BYTES))
+
+    # There are fewer versions than keys if the page has reached _PAGE_BYTES.
     rows = []
     for key, version in zip(keys, versions, strict=False):
         assert version is not None, "the index and the rows are of the same state"
@@ -237,6 +285,8 @@ async def _read_current(replica: Replica, rows: Sequence[str]) -> list[Any]:
     if (peeked := store.peek_some(rows, _PAGE_BYTES)) is not None:
         versions, _ = peeked
         return versions
+
+    # Writes continue while the thread reads. If they change one of the rows, this view has its old version.
     view = store.view()
     applied = replica.applier.applied_index
 

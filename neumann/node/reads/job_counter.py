@@ -37,7 +37,15 @@ _RETRY_NS = 60 * NS_PER_S
 
 
 class _Cached(NamedTuple):
-    """The counts at `time_ns`. They hold until `until_ns`, or until the node's state leaves `position`."""
+    """The newest count for /metrics.
+
+    Attributes:
+        exported: The tallies of the queues that appear in the metrics.
+        queues: The number of queues with jobs, including those that are not exported.
+        time_ns: The wall-clock time for which the counts hold.
+        until_ns: When the next job becomes due, which outdates the counts.
+        position: The timeline and the applied index. A change of either outdates the counts too.
+    """
 
     exported: dict[str, Tally]
     queues: int
@@ -50,7 +58,7 @@ _UNKNOWN = _Cached(exported={}, queues=0, time_ns=0, until_ns=0, position=None)
 
 
 class JobCounter:
-    """Counts the jobs in this node's own rows."""
+    """Counts the jobs in this node's own rows. Only the event loop touches its state."""
 
     def __init__(self, host: Host, reads: LocalReads) -> None:
         self._host = host
@@ -58,7 +66,7 @@ class JobCounter:
         self._clock = host.env.clock
         self._io_thread = host.env.io_thread("jobs")
         self._cached = _UNKNOWN
-        self._next_count_ns: float = -math.inf
+        self._next_count_ns: float = -math.inf  # the earliest monotonic time of the next recount
 
     async def exact(self, queue: str = "", now_ns: int | None = None) -> dict[str, JobCounts]:
         """Count one queue or all of them, linearizably. `now_ns` decides which jobs are due."""
@@ -73,9 +81,11 @@ class JobCounter:
         replica = self._host.replica
         if replica is None:
             return
+
         cached = self._cached
         now_ns = self._clock.wall_ns()
         if cached.position == _position(replica) and cached.time_ns <= now_ns < cached.until_ns:
+            # The counts still hold, and only the waiting times have grown.
             self._cached = cached._replace(time_ns=now_ns)
         elif self._clock.monotonic_ns() >= self._next_count_ns:
             self._next_count_ns = math.inf  # Concurrent scrapes must not start further counts.
@@ -101,6 +111,7 @@ class JobCounter:
         self._io_thread.close()
 
     async def _recount(self, replica: Replica, counted: asyncio.Event) -> None:
+        """Replace the cached counts, decide when the next count may begin, and set `counted`."""
         started_ns = self._clock.monotonic_ns()
         try:
             view = replica.store.view()
@@ -112,6 +123,7 @@ class JobCounter:
             pause_ns = _RETRY_NS
         else:
             pause_ns = min(_PAUSE_FACTOR * (self._clock.monotonic_ns() - started_ns), _PAUSE_NS_MAX)
+
         self._next_count_ns = self._clock.monotonic_ns() + pause_ns
         counted.set()
 
@@ -125,11 +137,14 @@ def _position(replica: Replica) -> tuple[str, int]:
 
 
 def _count_for_export(view: View, position: tuple[str, int], now_ns: int, previous: _Cached) -> _Cached:
-    """Keep the queues that have waited longest, so that the limit hides no alert."""
+    """Count the jobs, and choose the queues that /metrics exports. This runs in the I/O thread."""
     tallies = tally_jobs(view, now_ns)
     until_ns = min((tally.next_due_ns for tally in tallies.values()), default=math.inf)
+
+    # Keep the queues that have waited longest, so that the limit hides no alert.
     names = heapq.nsmallest(EXPORTED_QUEUES_MAX, tallies, key=lambda name: tallies[name].waiting_since_ns)
     # An empty queue has no rows. Its series drop to zero, because a gap would look like an outage.
     names += [name for name in previous.exported if name not in tallies]
+
     exported = {name: tallies.get(name, Tally()) for name in sorted(names[:EXPORTED_QUEUES_MAX])}
     return _Cached(exported, len(tallies), now_ns, until_ns, position)

@@ -1,5 +1,9 @@
 """Offers each due row of a job queue to one worker at a time, so that the workers' claims do not collide.
 
+A worker sends `offer` as a long poll, with a *ticket*: a number by which it can withdraw or resend the
+request. The queue's `_Dispatcher` answers with the first due row, and puts a *hold* on that row, which hides
+it from the other workers. All of this runs on the node's event loop.
+
 An offer is only advice, and exists only in memory: the worker's conditional batch decides who has the job
 (queues/claiming.py). It ends when its row changes, when the worker withdraws, or after a short time. Timers
 are offered like jobs, because only they recover the job of a dead worker.
@@ -27,14 +31,17 @@ OFFER_S = 0.5
 SKIP_S = 60.0
 """A row that could not be claimed is offered again after this time, and so reported again."""
 _QUEUES_MAX = 1000
-"""With more, those that no worker waits for are forgotten."""
+"""With more queues, the dispatchers that no worker waits for are dropped."""
 _NAME_LENGTH_MAX = 255
 _TICK_S = 0.001
 """The resolution of timers. A shorter wait would spin."""
 
 
 class Offers:
-    """The RPC methods `offer` and `withdraw`. A long poll takes one of the `slots` of the watchers."""
+    """Serves the RPC methods `offer` and `withdraw`.
+
+    A long poll takes one of the `slots` of the watchers. `get` reads a row of this node.
+    """
 
     def __init__(
         self,
@@ -50,7 +57,7 @@ class Offers:
         self._dispatchers: dict[str, _Dispatcher] = {}
 
     async def respond(self, method: str, params: Sequence[Any]) -> tuple[str, Version] | None:
-        """Carry out one of the two methods."""
+        """Answer the RPC `offer` or `withdraw`."""
         match method, params:
             case "offer", (str() as queue, int() as ticket, int() | float() as wait_s, int() as now_ns):
                 with self._slots.take() if wait_s else nullcontext():
@@ -64,14 +71,19 @@ class Offers:
         )
 
     async def offer(self, queue: str, ticket: int, wait_s: float, now_ns: int) -> tuple[str, Version] | None:
-        """Return the key and version of a row that is due by the worker's clock, or None after `wait_s`.
+        """Return the key and version of a row that is due, or None after `wait_s`.
 
-        Only None needs a barrier, because the claim checks a row anyway."""
+        `now_ns` is the worker's clock, which decides what is due.
+        """
         if not 0 <= wait_s <= WAIT_S_MAX:
             raise BadInput(f"invalid wait of {wait_s:g} s for a job", remedy=f"0 to {WAIT_S_MAX:g}")
+
         dispatcher = self._dispatcher(queue)
         now_s = asyncio.get_running_loop().time()
         request = _Request(ticket, now_s, now_s + wait_s, now_ns / NS_PER_S - now_s)
+
+        # A stale row does no harm, because the worker's claim checks it. But before this node reports that
+        # nothing is due, it passes a read barrier and looks again.
         is_current = False
         with dispatcher.serving(request):
             while not request.is_withdrawn:
@@ -86,9 +98,11 @@ class Offers:
         raise _withdrawn()
 
     def _dispatcher(self, queue: str) -> _Dispatcher:
+        """Return the queue's dispatcher, and create it if it is missing or outdated."""
         known = self._dispatchers.get(queue)
         if known is not None and not known.is_outdated():
             return known
+
         if len(queue) > _NAME_LENGTH_MAX:
             raise BadInput(f"the name of a queue has at most {_NAME_LENGTH_MAX} bytes")
         if len(self._dispatchers) >= _QUEUES_MAX:
@@ -120,21 +134,27 @@ class _Hold(NamedTuple):
 
 
 class _Dispatcher:
-    """Serves the requests for one queue in their order. One task does that, so a new job wakes only one."""
+    """Serves the requests for one queue in their order.
+
+    A single task does that while any request waits, so that a new job wakes only one task.
+
+    Attributes:
+        requests: The calls of `offer` that are in progress, by ticket.
+    """
 
     def __init__(self, queue: str, reads: LocalReads, scans: Scans) -> None:
         self.requests: dict[int, _Request] = {}
         self._reads = reads
         self._changes = reads.replica().applier.changes
         self._head = QueueHead(queue, scans, self._changes, self._release)
-        self._holds: dict[str, _Hold] = {}
-        self._waiting: dict[_Request, asyncio.Future[str]] = {}
+        self._holds: dict[str, _Hold] = {}  # by row key
+        self._waiting: dict[_Request, asyncio.Future[str]] = {}  # those that need a key, oldest first
         self._loop = asyncio.get_running_loop()
         self._woken: asyncio.Future[None] = self._loop.create_future()
         self._task: asyncio.Task[None] | None = None
 
     def is_outdated(self) -> bool:
-        """Return whether an install has replaced the rows that the head was read from."""
+        """Return whether a snapshot install has replaced the rows that the queue's keys were read from."""
         return self._reads.replica().applier.changes is not self._changes
 
     @contextmanager
@@ -166,6 +186,7 @@ class _Dispatcher:
         if request := self.requests.pop(ticket, None):
             request.is_withdrawn = True
             self._fail(request, _withdrawn())
+
         for row_key in [row_key for row_key, hold in self._holds.items() if hold.ticket == ticket]:
             self._release(row_key)
         if skipped and skipped in self._head:
@@ -173,6 +194,7 @@ class _Dispatcher:
         self._wake()
 
     async def _run(self) -> None:
+        """Dispatch whenever something may have changed, until no request waits. An error fails them all."""
         try:
             while self._waiting:
                 if self.is_outdated():
@@ -189,9 +211,11 @@ class _Dispatcher:
         """Answer the requests that need not wait, and return when to look at the others again."""
         now_s = self._loop.time()
         self._holds = {row_key: hold for row_key, hold in self._holds.items() if hold.until_s > now_s}
+
         while self._waiting:
             row_key, due_s = await self._head.first(self._holds)
             now_s = self._loop.time()
+            # Choose the oldest request by whose worker's clock the row is due.
             request = next((one for one in self._waiting if due_s - one.offset_s <= now_s), None)
             if request is None:
                 return self._time_out(due_s, now_s)
@@ -200,12 +224,12 @@ class _Dispatcher:
         return math.inf
 
     def _time_out(self, due_s: float, now_s: float) -> float:
-        """End the overdue requests, and return the time of the next event. The next row is due at `due_s`.
-
-        A row on offer may come back. So even a request that does not wait outlasts the offers before it."""
+        """End the overdue requests, and return the time of the next event. The next row is due at `due_s`."""
+        # A row on offer may come back. So even a request that does not wait outlasts the offers before it.
         is_undecided = any(
             hold.ticket is not None and row_key in self._head for row_key, hold in self._holds.items()
         )
+
         next_s = min((hold.until_s for hold in self._holds.values()), default=math.inf)
         for request in list(self._waiting):
             deadline_s = request.deadline_s

@@ -24,7 +24,7 @@ class RowGauge:
         self._newest: RowSample | None = None
 
     def record(self, sample: RowSample) -> None:
-        """Ignore the count of an earlier state, which comes from a slow backup or an old snapshot."""
+        """Keep the sample, unless it is of an earlier state, as from a slow backup or an old snapshot."""
         known = self._newest
         if (
             known is None
@@ -34,7 +34,7 @@ class RowGauge:
             self._newest = sample
 
     def gauges(self) -> dict[str, float]:
-        """Both metrics are absent until the first count."""
+        """Return the row count and its time. Both metrics are absent until the first count."""
         if self._newest is None:
             return {}
         return {

@@ -1,4 +1,8 @@
-"""The node's part of a transaction (transactions/attempt.py): the RPC methods `write_if` and `validate`."""
+"""Serves the node's part of a transaction: the RPC methods `write_if` and `validate`.
+
+Transactions are optimistic (client/transactions/attempt.py). At its end, the client sends the key ranges that
+it has read (`spans`), which must not have changed after the log index `since`.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +27,22 @@ class Transactions:
         self._budget = Budget()
 
     async def ranged(self, raw: bytes, since: int, spans: Sequence[Any]) -> RangedCommand:
-        """The command with its ranges, to be submitted like any write. The leader's proposer decides."""
+        """Attach the ranges to a command, to be submitted like any write. The leader's proposer decides."""
         command = RangedCommand(raw)
         command.ranges = Ranges(since, spans)
         await command.ranges.catch_up(self._reads.replica().applier.changes, self._budget)
         return command
 
     async def validate(self, since: int, spans: Sequence[Any], rows: Sequence[Any]) -> bool:
-        """Whether at one index during this call the ranges were as at `since`, and each (table, key,
-        revision) held; revision 0 is an absent row. After the barrier, any node can tell."""
+        """Return whether all reads of a transaction held together, at one index during this call.
+
+        The ranges must be as they were at `since`. Each of `rows` is a (table, key, revision) that must
+        match, where revision 0 is an absent row. After the read barrier, any node can tell.
+        """
         ranges = Ranges(since, spans)
         replica = self._reads.replica()
         await self._reads.barrier()
+
         before = replica.applier.applied_index
         changes = replica.applier.changes
         for count, row in enumerate(rows, 1):
@@ -47,8 +55,10 @@ class Transactions:
                     raise BadInput("a row to validate is an array of table, key and revision")
             if count % _ROWS_PER_TURN == 0:
                 await asyncio.sleep(0)
-        points = Ranges(before, [(table, key, key + "\x01") for table, key, _ in rows])  # read one by one
+
+        # The rows were read one by one, so also check that none was written in the meantime.
+        points = Ranges(before, [(table, key, key + "\x01") for table, key, _ in rows])
         for each in (points, ranges):
             if not await each.catch_up(changes, self._budget):
                 return False
-        return self._reads.replica() is replica  # an install replaces the history
+        return self._reads.replica() is replica  # a snapshot install replaces the history

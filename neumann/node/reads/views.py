@@ -1,4 +1,8 @@
-"""Pinned views, on which transactions run after a conflict: the RPC methods `view.*`.
+"""Serves the RPC methods `view.*`: pinned views, on which transactions run after a conflict.
+
+A pinned view is the store's state at one log index. A client opens one (`view.open`), reads from it
+(`view.get`, `view.scan`, `view.find`), and releases it (`view.close`). A node has VIEWS_MAX slots for views,
+and further clients queue for a slot.
 
 The client chooses the name of a view, so it can repeat `view.open`, and can release a view whose response it
 never got. A repeated request may pin the same name on two nodes, so each read also states the index.
@@ -26,11 +30,13 @@ VIEWS_MAX = 64
 WAITERS_MAX = 1000
 """Further callers get no place in the queue, and ask again."""
 IDLE_S = 60.0
+"""A view, or a place in the queue, is released after this time without a request."""
 RECONNECT_S = 2.0
 """For so long a view outlives its connection, because a living client may continue on another one."""
 _NAME_BYTES_MAX = 64
 _WAIT_S_MAX = 10.0
 _FILTERED_ROWS = 5000
+"""How many rows one `view.find` examines if it can't use an index."""
 
 
 @dataclass
@@ -41,11 +47,11 @@ class _Entry:
     expiry: asyncio.TimerHandle | None = None
     pinned: Pinned | None = None
     connection: object = None
-    """The one that has used it last. None is a caller in this process."""
+    """The connection that has used the entry last. None is a caller in this process."""
 
 
 class Views:
-    """The pinned views of one node."""
+    """The pinned views of one node, by name. Only the event loop touches them."""
 
     def __init__(self, reads: LocalReads, scans: Scans, finding: Finding) -> None:
         self._reads = reads
@@ -59,7 +65,7 @@ class Views:
         return len(self._entries)
 
     async def respond(self, method: str, params: Sequence[Any], connection: object = None) -> Any:
-        """Carry out a method. The result of a read is None if the view is lost."""
+        """Answer one of the RPCs. The result of a read is None if the view is lost."""
         match method, params:
             case "view.open", (bytes() as name, int() | float() as wait_s) if wait_s >= 0:
                 return await self._open(name, min(wait_s, _WAIT_S_MAX), connection)
@@ -90,11 +96,14 @@ class Views:
         self._reads.replica()  # A node that does not serve refuses here.
         if len(name) > _NAME_BYTES_MAX:
             raise BadInput(f"the name of a view has at most {_NAME_BYTES_MAX} bytes, not {len(name)}")
+
         if name not in self._entries:
             if len(self._entries) >= VIEWS_MAX + WAITERS_MAX:
                 await asyncio.sleep(wait_s)
                 return None
             self._entries[name] = _Entry(asyncio.create_task(self._pin(name)))
+
+        # The task outlives this wait, so that a repeated request finds it.
         entry = self._entries[name]
         self._keep(name, connection)
         await asyncio.wait([entry.opening], timeout=wait_s)
@@ -104,7 +113,10 @@ class Views:
         return entry.pinned.applied_index if entry.pinned else None
 
     async def _pin(self, name: bytes) -> NeumannError | None:
-        """An error is returned for `_open` to raise, because the caller may never ask again."""
+        """Wait for a slot and a read barrier, and pin the current state.
+
+        An error is returned for `_open` to raise, because the caller may never ask again.
+        """
         entry = self._entries[name]
         await self._slots.acquire()
         try:
@@ -118,6 +130,7 @@ class Views:
         return None
 
     def _keep(self, name: bytes, connection: object, seconds: float = IDLE_S) -> None:
+        """Assign the entry to `connection`, and restart the timer that releases it."""
         entry = self._entries[name]
         entry.connection = connection
         if entry.expiry is not None:
@@ -140,9 +153,13 @@ class Views:
         scans = self._scans
         match method, request:
             case "view.get", (str() as table, str() as key):
+                # The list distinguishes an absent row from a lost view.
                 return [as_version(await scans.in_thread(partial(view.get, row_key(table, key))))]
+
             case "view.scan", (str() as table, str() as start, str() as stop, int() as limit, bool() as back):
                 return list(await scans.page(table, start, stop, "", limit, back, stale=True, view=view))
+
+            # Find with an index. An empty list tells the client to use the next form instead.
             case "view.find", (plain, int() as limit, int() | float() as wait_s, *rest) if wait_s >= 0:
                 query = parse_query(plain)
                 options = parse_options(query, rest)
@@ -150,6 +167,8 @@ class Views:
                     return await self._finding.page_of_view(pinned, query, limit, wait_s, options) or []
                 except NotReady as progress:
                     return progress.response()
+
+            # Find without an index, by filtering one page of a scan.
             case "view.find", (plain, str() as start):
                 query = parse_query(plain)
                 page = await scans.page(

@@ -29,7 +29,7 @@ class Slots:
 
     @contextmanager
     def take(self) -> Iterator[None]:
-        """Hold a slot while the block runs. BackPressure if all are taken."""
+        """Hold a slot while the block runs. Raises BackPressure if all are taken."""
         if self._taken >= self._most:
             text = f"too many watchers on this node: limits.{self._key} is {self._most}"
             raise BackPressure(text, remedy="use another node, or raise the limit")
@@ -41,7 +41,12 @@ class Slots:
 
 
 class Watching:
-    """The watchers of one node. `streams` are those over HTTP, of which each holds a connection."""
+    """Serves the watchers of one node, on its event loop.
+
+    Attributes:
+        streams: The slots of watchers over HTTP, each of which holds a connection.
+        calls: The slots of long polls over RPC.
+    """
 
     def __init__(self, reads: LocalReads, limits: LimitsConfig) -> None:
         self.streams = Slots(limits.streams_max, "streams_max")
@@ -49,7 +54,7 @@ class Watching:
         self._reads = reads
 
     async def respond(self, params: Sequence[Any]) -> Page:
-        """The RPC method `watch`: changes, and the index up to which they are complete."""
+        """Answer the RPC `watch` with the changes, and the index up to which they are complete."""
         match params:
             case (
                 str() as table,
@@ -58,7 +63,9 @@ class Watching:
                 int() | float() as wait_s,
                 str() as timeline,
             ):
-                if since is None:  # it does not wait, and a client's writes may be waiting for it
+                # The start of a watch needs no slot: it is no long poll, and a client's writes may be waiting
+                # for it.
+                if since is None:
                     return await self.read(table, prefix, since, wait_s, timeline)
                 with self.calls.take():
                     return await self.read(table, prefix, since, wait_s, timeline)
@@ -69,41 +76,54 @@ class Watching:
     async def read(
         self, table: str, prefix: str, since: int | None, wait_s: float, timeline: str = ""
     ) -> Page:
-        """The changes after index `since`, and the index up to which they are complete. Waits up to `wait_s`
-        for one, but returns an empty page early if there is much log to search: continue from its index.
+        """Return the changes after index `since`, and the index up to which they are complete.
 
-        Without `since`, only the index from which one can watch now. TimelineChanged if the caller knew
-        another `timeline`, or if it changes during the wait.
+        This waits up to `wait_s` for a change. If there is much log to search, it returns an empty page
+        early, and the caller continues from that page's index. Without `since`, it returns only the index at
+        which a watch can start now.
+
+        Raises TimelineChanged if the caller knew another `timeline`, or if that changes during the wait.
         """
         if not table or SEPARATOR in table:
             raise BadInput(f"invalid table name {table!r}")
         if not 0 <= wait_s <= WAIT_S_MAX:
             raise BadInput(f"invalid wait of {wait_s:g} s for a watch", remedy=f"0 to {WAIT_S_MAX:g}")
+
         replica = self._reads.replica()
         timeline = timeline or str(replica.identity.timeline)
-        self._recent(timeline)
+        self._recent(timeline)  # only checks the timeline
         if since is None:
             return Page((), await self._reads.barrier())
         if since > replica.applier.applied_index and since > (newest := await self._reads.barrier()):
             raise BadInput(f"since {since} is in the future: the newest index is {newest}")
+
+        # Read the changes that are already applied.
         await self._reads.replica().watch_history.load(since)
         recent = self._recent(timeline)
         changes, through = recent.read(table, prefix, since)
         if not wait_s or through < recent.applied:
             return Page(changes, through)
+
+        # Wait for a change. Before reporting none, confirm that this node is up to date.
         if not changes:
             through = await recent.wait(table, prefix, through, wait_s)
             changes, through = self._recent(timeline).read(table, prefix, through)
         if not changes:
             await self._reads.barrier()
             return self._recent(timeline).read(table, prefix, through)
+
+        # Replies take turns, and include the changes that arrive in the meantime. But a delete of exactly the
+        # watched key is what a lock's waiter needs, and there is nothing to batch with it.
         if changes[-1].key == prefix and changes[-1].value is None:
-            return Page(changes, through)  # a lock's waiter: there is nothing to batch with this delete
+            return Page(changes, through)
         await recent.turn()
         return self._recent(timeline).read(table, prefix, changes[0].revision - 1)
 
     def _recent(self, timeline: str) -> RecentChanges:
-        """What this node has applied lately. An install replaces it."""
+        """Return the recently applied changes, or raise TimelineChanged.
+
+        Call this again after an await, because a snapshot install replaces the object.
+        """
         replica = self._reads.replica()
         own = str(replica.identity.timeline)
         if own != timeline:
