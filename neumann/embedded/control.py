@@ -93,8 +93,15 @@ class Applications(logging.Handler):
     @property
     def has_successor(self) -> bool:
         """Whether a remaining application will start the same node in another environment."""
-        others = (one for one in self._attached if not one.is_leaving and not self._is_own(one))
-        return any(one.identity == self._identity and one.rank.priority >= 0 for one in others)
+        others = (
+            application
+            for application in self._attached
+            if not application.is_leaving and not self._is_own(application)
+        )
+        return any(
+            application.identity == self._identity and application.rank.priority >= 0
+            for application in others
+        )
 
     def expects_cleanup(self) -> bool:
         """Return whether an exit handler may be deleting the directory, and loses nothing by that."""
@@ -121,7 +128,7 @@ class Applications(logging.Handler):
         """Wait up to a second until the buffered messages have been sent."""
         deadline = self._loop.time() + 1.0
         await asyncio.sleep(0)
-        while any(one.backlog for one in self._attached) and self._loop.time() < deadline:
+        while any(application.backlog for application in self._attached) and self._loop.time() < deadline:
             await asyncio.sleep(0.01)
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -130,7 +137,9 @@ class Applications(logging.Handler):
         self._loop.call_soon_threadsafe(self._forward, record.name, record.levelno, text)
 
     def _forward(self, name: str, level: int, text: str) -> None:
-        reader = next((one for one in self._attached if one.backlog < _BACKLOG_BYTES_MAX), None)
+        reader = next(
+            (application for application in self._attached if application.backlog < _BACKLOG_BYTES_MAX), None
+        )
         if reader is not None:
             reader.send([LOG, name, level, text])
         elif level >= logging.WARNING:
@@ -193,7 +202,7 @@ class Applications(logging.Handler):
 
     @property
     def _are_all_ending(self) -> bool:
-        return all(one.is_exiting or one.is_leaving for one in self._attached)
+        return all(application.is_exiting or application.is_leaving for application in self._attached)
 
     def _upload_if_last(self, connection: _Connection, then: Callable[[], None] = lambda: None) -> None:
         """Send MAY_EXIT and call `then`, after an upload if all applications are exiting or leaving.
@@ -238,7 +247,9 @@ class Applications(logging.Handler):
         return (connection.identity, connection.environment) == (self._identity, self._environment)
 
     def _is_wanted_without(self, connection: _Connection) -> bool:
-        return self._is_wanted_by([one for one in self._attached if one is not connection])
+        return self._is_wanted_by(
+            [application for application in self._attached if application is not connection]
+        )
 
     def _is_wanted_by(self, attached: list[_Connection]) -> bool:
         """Return whether this process should keep running for these applications.
@@ -249,7 +260,9 @@ class Applications(logging.Handler):
         """
         if any(map(self._is_own, attached)):
             return True
-        return bool(attached) and all(one.rank.priority < self._rank.priority for one in attached)
+        return bool(attached) and all(
+            application.rank.priority < self._rank.priority for application in attached
+        )
 
 
 class _Connection(asyncio.Protocol):

@@ -87,7 +87,7 @@ async def run(process: Process, config: Config, *, restore_if_missing: bool, may
     for _ in range(2 if restores else 1):
         action = None
         if restores:
-            restore = _on_files(process, partial(_restore_if_empty, config=config))
+            restore = _in_thread(process, partial(_restore_if_empty, config=config))
             action = await unless_stopped(process.stop, restore)
         if await _run_node(process, config, found_no_backups=action is Action.FORM):
             return
@@ -123,7 +123,7 @@ async def _run_node(process: Process, config: Config, *, found_no_backups: bool)
             await wait_for_replay(node, process.stop)
 
         if config.backup.protect:
-            await _on_files(process, lambda env: protection_note.write(env.disk, config.node.data_dir))
+            await _in_thread(process, lambda env: protection_note.write(env.disk, config.node.data_dir))
         await process.serve()
 
         # Retries would block the remaining applications, whose credentials may work.
@@ -132,7 +132,7 @@ async def _run_node(process: Process, config: Config, *, found_no_backups: bool)
     return True
 
 
-async def _on_files(process: Process, work: Callable[[Env], _T], env: Env | None = None) -> _T:
+async def _in_thread(process: Process, work: Callable[[Env], _T], env: Env | None = None) -> _T:
     """Run blocking work on files in a thread, with `env` or a new Env.
 
     Each call has its own thread, because that of a cancelled call may still be blocked.
@@ -147,7 +147,7 @@ async def _compare(process: Process, config: Config, env: Env) -> Leftover:
     """Compare the directory with the repository. A directory that can't be compared in time is kept."""
     deadline = leftover.Deadline(env.clock)
     compare = partial(leftover.compare, config=config, deadline=deadline)
-    comparison = asyncio.ensure_future(_on_files(process, compare, env))
+    comparison = asyncio.ensure_future(_in_thread(process, compare, env))
 
     # Poll, because the comparison's threads can move the deadline.
     try:
@@ -159,7 +159,7 @@ async def _compare(process: Process, config: Config, env: Env) -> Leftover:
         comparison.cancel()
 
     deadline.is_missed = True
-    await _on_files(process, partial(leftover.keep_uncompared, config=config, cause="no response in time"))
+    await _in_thread(process, partial(leftover.keep_uncompared, config=config, cause="no response in time"))
     return Leftover.KEPT
 
 
@@ -170,26 +170,28 @@ async def _replace_leftover(process: Process, config: Config, may_compare: bool)
     # A directory that is in use or has peers is compared only if it is a placeholder: a store that has never
     # run with `protect`, and never held a row.
     is_exempt = not may_compare or config.node.others
-    if is_exempt and not await _on_files(process, partial(leftover.is_placeholder, config=config)):
+    if is_exempt and not await _in_thread(process, partial(leftover.is_placeholder, config=config)):
         return
 
     # This Env remembers that the repository has answered, so the restore retries even its first request.
     env = process.file_env()
-    state = await _compare(process, config, env)
-    if state is not Leftover.KEPT and config.node.others:
+    verdict = await _compare(process, config, env)
+    if verdict is not Leftover.KEPT and config.node.others:
         raise RefusedByState(
             f"{root} holds an empty store without peers, and {config.backup.protect} has backups",
             remedy=f"stop what has opened it without peers, delete {root}, and open the store again",
         )
 
-    if state is Leftover.EMPTY:
-        await _on_files(process, partial(leftover.set_aside, root=root))
-        await _on_files(process, partial(_restore, config=config), env)
-    elif state in (Leftover.OUTDATED, Leftover.OLD_IMAGE):
-        is_image = state is Leftover.OLD_IMAGE
+    if verdict is Leftover.EMPTY:
+        await _in_thread(process, partial(leftover.set_aside, root=root))
+        await _in_thread(process, partial(_restore, config=config), env)
+    elif verdict in (Leftover.OUTDATED, Leftover.OLD_IMAGE):
+        is_image = verdict is Leftover.OLD_IMAGE
         why = f"{'an old image' if is_image else 'outdated'}, and its state moves to aside/"
         try:
-            await _on_files(process, partial(_restore, config=config, why=why, refuses_cluster=is_image), env)
+            await _in_thread(
+                process, partial(_restore, config=config, why=why, refuses_cluster=is_image), env
+            )
         except (DiskFull, InUse):
             raise
         except NeumannError as error:
@@ -242,14 +244,14 @@ def _restore(env: Env, config: Config, why: str = "empty", *, refuses_cluster: b
 
 def empty_beside_backups(config: Config) -> NeumannError:
     """Return the refusal to start an empty store on a repository that is in use."""
-    own, repository = config.node, config.backup.protect
+    node_config, repository = config.node, config.backup.protect
     remedy = "pass restore_if_missing=True to restore the latest state"
-    if own.others:
-        restore = f"restore({own.data_dir!r}, until='latest', node_id={own.id!r})"
+    if node_config.others:
+        restore = f"restore({node_config.data_dir!r}, until='latest', node_id={node_config.id!r})"
         key_file = config.backup.encryption_key_file
         opened = f"neumann.Repository({repository!r}{key_file and f', encryption_key_file={key_file!r}'})"
         remedy += f"; or stop this instance, run {opened}.{restore}, and start it again"
     return RefusedByState(
-        f"{own.data_dir} is empty, but {repository} has backups",
+        f"{node_config.data_dir} is empty, but {repository} has backups",
         remedy=f"{remedy}; a new store needs another location for protect",
     )

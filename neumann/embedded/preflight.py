@@ -84,23 +84,23 @@ def _check_addresses(config: Config, ports: list[int] | None) -> None:
 
 def _check_member(config: Config) -> None:
     """Raise if the node id, the lack of peers or the address contradicts the data directory."""
-    disk, own, paths = RealDisk(), config.node, Paths(config.node.data_dir)
-    if (node_id := read_identity(disk, paths).node_id) != own.id:
+    disk, node_config, paths = RealDisk(), config.node, Paths(config.node.data_dir)
+    if (node_id := read_identity(disk, paths).node_id) != node_config.id:
         raise Unavailable(
-            f"{paths.root} belongs to node {node_id!r}, and this node is {own.id!r}",
+            f"{paths.root} belongs to node {node_id!r}, and this node is {node_config.id!r}",
             remedy=f"pass node_id={node_id!r}, or open another directory",
         )
 
-    state = look(disk, paths, own.id, own.advertise)
-    if state.other_voters and not own.others:
+    on_disk = look(disk, paths, node_config.id, node_config.advertise)
+    if on_disk.other_voters and not node_config.others:
         raise ConfigError(
-            f"{paths.root} belongs to a cluster with {', '.join(state.other_voters)}",
+            f"{paths.root} belongs to a cluster with {', '.join(on_disk.other_voters)}",
             remedy="open it with its node_id, listen and peers, or use neumann.connect",
             detail={"key": "[node] peers"},
         )
-    if state.moved:
+    if on_disk.moved:
         raise Unavailable(
-            f"the running member in {paths.root} would move {state.moved}",
+            f"the running member in {paths.root} would move {on_disk.moved}",
             remedy="correct listen and advertise; to move the member, stop its applications first",
         )
 

@@ -100,12 +100,12 @@ class OpenStore:
         For a shared store, only this warning depends on the garbage collector.
         """
         # The dropped handles may have other settings, and so belong to another store in this directory.
-        remaining = [one for one in _open_in(self.path) if isinstance(one.store, Client)]
-        if any(one.handles or one.has_warned for one in remaining):
+        remaining = [opened for opened in _stores_in(self.path) if isinstance(opened.store, Client)]
+        if any(opened.handles or opened.has_warned for opened in remaining):
             return
 
-        running = [one for one in remaining if one.is_healthy]
-        if running and any(one.store.transport.config.backup.protect for one in (self, *running)):
+        running = [opened for opened in remaining if opened.is_healthy]
+        if running and any(opened.store.transport.config.backup.protect for opened in (self, *running)):
             running[0].has_warned = True
             log.warning(
                 "%s stays open until this program exits, because an earlier handle was never closed, as when "
@@ -139,7 +139,7 @@ def join(store: Any, new_runner: Callable[[Any, str], Any], new_handle: Callable
     with _mutex(path):
         # Find a matching store, and clear away those that have failed.
         joined = None
-        for other in _open_in(path):
+        for other in _stores_in(path):
             is_shared = isinstance(other.store, Client)
             is_healthy = other.is_healthy
             if is_healthy and other.settings == settings and not other.is_outranked:
@@ -180,7 +180,7 @@ def needs_node_process(data_dir: str) -> bool:
 
     if local.socket_address(data_dir) or local.will_restart(data_dir):
         return True
-    runs_here = any(not isinstance(one.store, Client) for one in _open_in(os.path.realpath(data_dir)))
+    runs_here = any(not isinstance(opened.store, Client) for opened in _stores_in(os.path.realpath(data_dir)))
     return local.was_shared(data_dir) and not runs_here and not is_frozen()
 
 
@@ -194,7 +194,7 @@ def file_ids(data_dir: str) -> list[tuple[int, int]]:
     return ids
 
 
-def _open_in(path: str) -> list[OpenStore]:
+def _stores_in(path: str) -> list[OpenStore]:
     """Return the stores of this process in the directory with this real path."""
     return [store for store in _stores.copy() if store.process == os.getpid() and store.path == path]
 

@@ -26,8 +26,8 @@ class Sockets:
     """The listening sockets in `<data_dir>/.run`, by file name. Use it only on the event loop."""
 
     def __init__(self, data_dir: str) -> None:
-        self._data_dir, self._run = data_dir, local.run_directory(data_dir)
-        self._stat = os.stat(self._run)
+        self._data_dir, self._run_directory = data_dir, local.run_directory(data_dir)
+        self._stat = os.stat(self._run_directory)
         self._served: dict[str, tuple[Handler, asyncio.Task[None]]] = {}
 
     def serve(self, name: str, handle: Handler, listening: socket.socket | None = None) -> None:
@@ -60,26 +60,26 @@ class Sockets:
         while True:
             await asyncio.sleep(_CHECK_S)
             with contextlib.suppress(OSError):  # a failed lookup is not a deletion; both are tried again
-                served, names = set(self._served), await thread.run(self._list)
+                served, names = set(self._served), await thread.run(self._list_directory)
                 if stop.is_set():
                     return
                 if expects_cleanup():
                     continue
 
                 if names is None:
-                    log.warning("the node process stops: %s was deleted or replaced", self._run)
+                    log.warning("the node process stops: %s was deleted or replaced", self._run_directory)
                     return stop.set()
 
                 # Only a socket that was served both before and after the listing can be missing from it.
                 for name in served.intersection(self._served).difference(names):
                     self.serve(name, self._served[name][0])
-                    log.warning("%s/%s was deleted, and has been created again", self._run, name)
+                    log.warning("%s/%s was deleted, and has been created again", self._run_directory, name)
 
-    def _list(self) -> list[str] | None:
+    def _list_directory(self) -> list[str] | None:
         """List the directory, or return None if it was deleted or replaced. This runs in an I/O thread."""
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            if os.path.samestat(self._stat, os.stat(self._run)):
-                return os.listdir(self._run)
+            if os.path.samestat(self._stat, os.stat(self._run_directory)):
+                return os.listdir(self._run_directory)
         return None
 
 

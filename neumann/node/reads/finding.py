@@ -94,11 +94,11 @@ class Finding:
         """Answer the RPC `find` or `count`. A map as the result tells the client to repeat its request."""
         try:
             match method, params:
-                case "find", (plain, int() as limit, *rest):
-                    query = parse_query(plain)
+                case "find", (raw_query, int() as limit, *rest):
+                    query = parse_query(raw_query)
                     return await self.page(query, limit, *_parse_last_params(query, rest))
-                case "count", (plain, *rest):
-                    query = parse_query(plain)
+                case "count", (raw_query, *rest):
+                    query = parse_query(raw_query)
                     return await self.count(query, *_parse_last_params(query, rest))
         except NotReady as progress:
             return progress.response()
@@ -151,11 +151,15 @@ class Finding:
 
         # Keep the unchanged rows, and add the written ones that the view had up to the end of this page.
         end = positions[limit - 1] if len(positions) > limit else b""
-        selected = [one for one in positions[:limit] if row_key(query.table, key_at(one)) not in written]
+        selected = [
+            position
+            for position in positions[:limit]
+            if row_key(query.table, key_at(position)) not in written
+        ]
         if written:
-            part = query.through(end) if end else query
+            page_query = query.through(end) if end else query
             selected += await replica.applier.indexes.read(
-                partial(_positions_in, pinned.view, part, options.one_of, written)
+                partial(_positions_in, pinned.view, page_query, options.one_of, written)
             )
         selected.sort(reverse=query.reverse)
 
@@ -197,14 +201,14 @@ class Finding:
         live store until the next await.
         """
 
-        def checked(entries: FieldIndex) -> T:
+        def check_and_select(entries: FieldIndex) -> T:
             mistakes.check(query.table, query.fields, options.suspicions, entries.has_trait)
             return select(entries)
 
         replica = await self._fresh_replica(freshness.stale)
         index = replica.applier.indexes.use(query)
         if index.catch_up():
-            return replica, checked(index.entries), None
+            return replica, check_and_select(index.entries), None
 
         since = replica.applier.applied_index
         if freshness.since is not None:
@@ -214,7 +218,9 @@ class Finding:
         # `one_of`, or for a suspicion, which only all rows of the table can confirm.
         equality = None if options.suspicions or options.one_of or index.is_built else query.text_equality()
         try:
-            result, view = await index.wait(checked, since, min(freshness.wait_s, WAIT_S_MAX), equality)
+            result, view = await index.wait(
+                check_and_select, since, min(freshness.wait_s, WAIT_S_MAX), equality
+            )
         except TimeoutError:
             raise NotReady(since, index.entries.rows) from None
         return replica, result, view

@@ -106,7 +106,7 @@ class Offers:
         if len(queue) > _NAME_LENGTH_MAX:
             raise BadInput(f"the name of a queue has at most {_NAME_LENGTH_MAX} bytes")
         if len(self._dispatchers) >= _QUEUES_MAX:
-            self._dispatchers = {name: one for name, one in self._dispatchers.items() if one.requests}
+            self._dispatchers = {name: other for name, other in self._dispatchers.items() if other.requests}
         self._dispatchers[queue] = _Dispatcher(queue, self._reads, self._scans)
         return self._dispatchers[queue]
 
@@ -216,7 +216,7 @@ class _Dispatcher:
             row_key, due_s = await self._head.first(self._holds)
             now_s = self._loop.time()
             # Choose the oldest request by whose worker's clock the row is due.
-            request = next((one for one in self._waiting if due_s - one.offset_s <= now_s), None)
+            request = next((waiter for waiter in self._waiting if due_s - waiter.offset_s <= now_s), None)
             if request is None:
                 return self._time_out(due_s, now_s)
             self._holds[row_key] = _Hold(request.ticket, now_s + OFFER_S)
@@ -226,14 +226,14 @@ class _Dispatcher:
     def _time_out(self, due_s: float, now_s: float) -> float:
         """End the overdue requests, and return the time of the next event. The next row is due at `due_s`."""
         # A row on offer may come back. So even a request that does not wait outlasts the offers before it.
-        is_undecided = any(
+        has_open_offer = any(
             hold.ticket is not None and row_key in self._head for row_key, hold in self._holds.items()
         )
 
         next_s = min((hold.until_s for hold in self._holds.values()), default=math.inf)
         for request in list(self._waiting):
             deadline_s = request.deadline_s
-            if is_undecided:
+            if has_open_offer:
                 deadline_s = max(deadline_s, request.begun_s + OFFER_S)
             if deadline_s <= now_s:
                 self._answer(request, "")

@@ -25,11 +25,11 @@ class RowGauge:
 
     def record(self, sample: RowSample) -> None:
         """Keep the sample, unless it is of an earlier state, as from a slow backup or an old snapshot."""
-        known = self._newest
+        newest = self._newest
         if (
-            known is None
-            or known.timeline != sample.timeline
-            or (known.log_index, known.time_ns) < (sample.log_index, sample.time_ns)
+            newest is None
+            or newest.timeline != sample.timeline
+            or (newest.log_index, newest.time_ns) < (sample.log_index, sample.time_ns)
         ):
             self._newest = sample
 

@@ -43,7 +43,7 @@ class Transactions:
         replica = self._reads.replica()
         await self._reads.barrier()
 
-        before = replica.applier.applied_index
+        start_index = replica.applier.applied_index
         changes = replica.applier.changes
         for count, row in enumerate(rows, 1):
             match row:
@@ -57,8 +57,8 @@ class Transactions:
                 await asyncio.sleep(0)
 
         # The rows were read one by one, so also check that none was written in the meantime.
-        points = Ranges(before, [(table, key, key + "\x01") for table, key, _ in rows])
-        for each in (points, ranges):
-            if not await each.catch_up(changes, self._budget):
+        row_ranges = Ranges(start_index, [(table, key, key + "\x01") for table, key, _ in rows])
+        for checked in (row_ranges, ranges):
+            if not await checked.catch_up(changes, self._budget):
                 return False
         return self._reads.replica() is replica  # a snapshot install replaces the history

@@ -76,7 +76,7 @@ class Views:
                 pinned = self._entries[name].pinned if name in self._entries else None
                 if pinned is None or pinned.applied_index != index or pinned.replica.has_ended:
                     return None
-                self._keep(name, connection)
+                self._renew(name, connection)
                 return await self._read(pinned, method, request)
         raise BadInput(f"invalid params of {method}")
 
@@ -84,7 +84,7 @@ class Views:
         """Release the views of a client that has gone, and its places in the queue."""
         for name, entry in self._entries.items():
             if entry.connection is connection:
-                self._keep(name, None, RECONNECT_S)
+                self._renew(name, None, RECONNECT_S)
 
     def close(self) -> None:
         """Release all views, because the node stops."""
@@ -105,7 +105,7 @@ class Views:
 
         # The task outlives this wait, so that a repeated request finds it.
         entry = self._entries[name]
-        self._keep(name, connection)
+        self._renew(name, connection)
         await asyncio.wait([entry.opening], timeout=wait_s)
         if entry.opening.done() and not entry.opening.cancelled() and (error := entry.opening.result()):
             self._release(name)
@@ -129,7 +129,7 @@ class Views:
                 self._slots.release()
         return None
 
-    def _keep(self, name: bytes, connection: object, seconds: float = IDLE_S) -> None:
+    def _renew(self, name: bytes, connection: object, seconds: float = IDLE_S) -> None:
         """Assign the entry to `connection`, and restart the timer that releases it."""
         entry = self._entries[name]
         entry.connection = connection
@@ -160,8 +160,8 @@ class Views:
                 return list(await scans.page(table, start, stop, "", limit, back, stale=True, view=view))
 
             # Find with an index. An empty list tells the client to use the next form instead.
-            case "view.find", (plain, int() as limit, int() | float() as wait_s, *rest) if wait_s >= 0:
-                query = parse_query(plain)
+            case "view.find", (raw_query, int() as limit, int() | float() as wait_s, *rest) if wait_s >= 0:
+                query = parse_query(raw_query)
                 options = parse_options(query, rest)
                 try:
                     return await self._finding.page_of_view(pinned, query, limit, wait_s, options) or []
@@ -169,8 +169,8 @@ class Views:
                     return progress.response()
 
             # Find without an index, by filtering one page of a scan.
-            case "view.find", (plain, str() as start):
-                query = parse_query(plain)
+            case "view.find", (raw_query, str() as start):
+                query = parse_query(raw_query)
                 page = await scans.page(
                     query.table, start, "", "", _FILTERED_ROWS, False, stale=True, view=view
                 )

@@ -22,16 +22,16 @@ WAIT_S_MAX = 60.0
 class Slots:
     """Limits the number of concurrent watchers. `key` is the limit in the configuration."""
 
-    def __init__(self, most: int, key: str) -> None:
-        self._most = most
+    def __init__(self, limit: int, key: str) -> None:
+        self._limit = limit
         self._key = key
         self._taken = 0
 
     @contextmanager
     def take(self) -> Iterator[None]:
         """Hold a slot while the block runs. Raises BackPressure if all are taken."""
-        if self._taken >= self._most:
-            text = f"too many watchers on this node: limits.{self._key} is {self._most}"
+        if self._taken >= self._limit:
+            text = f"too many watchers on this node: limits.{self._key} is {self._limit}"
             raise BackPressure(text, remedy="use another node, or raise the limit")
         self._taken += 1
         try:
@@ -91,7 +91,7 @@ class Watching:
 
         replica = self._reads.replica()
         timeline = timeline or str(replica.identity.timeline)
-        self._recent(timeline)  # only checks the timeline
+        self._recent_changes(timeline)  # only checks the timeline
         if since is None:
             return Page((), await self._reads.barrier())
         if since > replica.applier.applied_index and since > (newest := await self._reads.barrier()):
@@ -99,7 +99,7 @@ class Watching:
 
         # Read the changes that are already applied.
         await self._reads.replica().watch_history.load(since)
-        recent = self._recent(timeline)
+        recent = self._recent_changes(timeline)
         changes, through = recent.read(table, prefix, since)
         if not wait_s or through < recent.applied:
             return Page(changes, through)
@@ -107,25 +107,27 @@ class Watching:
         # Wait for a change. Before reporting none, confirm that this node is up to date.
         if not changes:
             through = await recent.wait(table, prefix, through, wait_s)
-            changes, through = self._recent(timeline).read(table, prefix, through)
+            changes, through = self._recent_changes(timeline).read(table, prefix, through)
         if not changes:
             await self._reads.barrier()
-            return self._recent(timeline).read(table, prefix, through)
+            return self._recent_changes(timeline).read(table, prefix, through)
 
         # Replies take turns, and include the changes that arrive in the meantime. But a delete of exactly the
         # watched key is what a lock's waiter needs, and there is nothing to batch with it.
         if changes[-1].key == prefix and changes[-1].value is None:
             return Page(changes, through)
         await recent.turn()
-        return self._recent(timeline).read(table, prefix, changes[0].revision - 1)
+        return self._recent_changes(timeline).read(table, prefix, changes[0].revision - 1)
 
-    def _recent(self, timeline: str) -> RecentChanges:
+    def _recent_changes(self, timeline: str) -> RecentChanges:
         """Return the recently applied changes, or raise TimelineChanged.
 
         Call this again after an await, because a snapshot install replaces the object.
         """
         replica = self._reads.replica()
-        own = str(replica.identity.timeline)
-        if own != timeline:
-            raise TimelineChanged(f"the cluster is on timeline {own} now, and the watcher knew {timeline}")
+        current = str(replica.identity.timeline)
+        if current != timeline:
+            raise TimelineChanged(
+                f"the cluster is on timeline {current} now, and the watcher knew {timeline}"
+            )
         return replica.applier.changes

@@ -60,7 +60,7 @@ async def test_separate_workers_do_not_collide(connect):
 
 
 async def test_the_idle_workers_of_an_event_loop_need_one_watcher(node, connect):
-    node.watching.calls._most = 1
+    node.watching.calls._limit = 1
     db = await connect()
     workers = asyncio.gather(*(take_one(db) for _ in range(30)))
     await until_polling(node, 1)
@@ -75,7 +75,7 @@ async def test_the_idle_workers_of_an_event_loop_need_one_watcher(node, connect)
 
 @pytest.mark.usefixtures("lasting_offers")
 async def test_a_cancelled_take_delays_no_job(node, connect):
-    node.watching.calls._most = 1
+    node.watching.calls._limit = 1
     db = await connect()
     workers = [asyncio.create_task(take_one(db)) for _ in range(4)]
     await until_polling(node, 1)
