@@ -18,13 +18,17 @@ from neumann.release_check import Upgraded
 from neumann.remedy import install_extra
 from neumann.server.running import Running
 
-_REQUEST_BYTES, _REQUEST_S = 65536, 5.0
+# The limits for reading a request that has to be refused.
+_REQUEST_BYTES = 65536
+_REQUEST_S = 5.0
 
 
 @contextlib.asynccontextmanager
 async def admin_handler(server: Running) -> AsyncIterator[Handler]:
     """Yield the handler of the socket's connections. The HTTP server closes when the block ends."""
-    loop, node, http = asyncio.get_running_loop(), server.node, None
+    loop = asyncio.get_running_loop()
+    node = server.node
+    http = None
 
     async def handle(connection: socket.socket) -> None:
         nonlocal http

@@ -96,7 +96,8 @@ async def run(process: Process, config: Config, *, restore_if_missing: bool, may
 
 async def unless_stopped(stop: asyncio.Event, work: Awaitable[_T]) -> _T | None:
     """Return the result of `work`. If `stop` is set first, cancel the work and return None."""
-    working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
+    working = asyncio.ensure_future(work)
+    stopping = asyncio.ensure_future(stop.wait())
     await asyncio.wait([working, stopping], return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
     return None if working.cancel() else working.result()
@@ -244,12 +245,14 @@ def _restore(env: Env, config: Config, why: str = "empty", *, refuses_cluster: b
 
 def empty_beside_backups(config: Config) -> NeumannError:
     """Return the refusal to start an empty store on a repository that is in use."""
-    node_config, repository = config.node, config.backup.protect
+    node_config = config.node
+    repository = config.backup.protect
     remedy = "pass restore_if_missing=True to restore the latest state"
     if node_config.others:
         restore = f"restore({node_config.data_dir!r}, until='latest', node_id={node_config.id!r})"
         key_file = config.backup.encryption_key_file
-        opened = f"neumann.Repository({repository!r}{key_file and f', encryption_key_file={key_file!r}'})"
+        key_argument = f", encryption_key_file={key_file!r}" if key_file else ""
+        opened = f"neumann.Repository({repository!r}{key_argument})"
         remedy += f"; or stop this instance, run {opened}.{restore}, and start it again"
     return RefusedByState(
         f"{node_config.data_dir} is empty, but {repository} has backups",

@@ -84,7 +84,9 @@ def _check_addresses(config: Config, ports: list[int] | None) -> None:
 
 def _check_member(config: Config) -> None:
     """Raise if the node id, the lack of peers or the address contradicts the data directory."""
-    disk, node_config, paths = RealDisk(), config.node, Paths(config.node.data_dir)
+    disk = RealDisk()
+    node_config = config.node
+    paths = Paths(config.node.data_dir)
     if (node_id := read_identity(disk, paths).node_id) != node_config.id:
         raise Unavailable(
             f"{paths.root} belongs to node {node_id!r}, and this node is {node_config.id!r}",

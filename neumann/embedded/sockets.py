@@ -12,6 +12,7 @@ import logging
 import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator
+from typing import NamedTuple
 
 from neumann.env import local
 from neumann.env.io_thread import RealIoThread
@@ -19,16 +20,23 @@ from neumann.env.io_thread import RealIoThread
 log = logging.getLogger(__name__)
 
 Handler = Callable[[socket.socket], Awaitable[object]]
-_CHECK_S, _RETRY_S = 0.25, 0.05
+_CHECK_S = 0.25
+_RETRY_S = 0.05
+
+
+class _Served(NamedTuple):
+    handle: Handler
+    accept_task: asyncio.Task[None]
 
 
 class Sockets:
     """The listening sockets in `<data_dir>/.run`, by file name. Use it only on the event loop."""
 
     def __init__(self, data_dir: str) -> None:
-        self._data_dir, self._run_directory = data_dir, local.run_directory(data_dir)
+        self._data_dir = data_dir
+        self._run_directory = local.run_directory(data_dir)
         self._stat = os.stat(self._run_directory)
-        self._served: dict[str, tuple[Handler, asyncio.Task[None]]] = {}
+        self._served: dict[str, _Served] = {}
 
     def serve(self, name: str, handle: Handler, listening: socket.socket | None = None) -> None:
         """Pass each connection to `handle`, replacing any earlier socket of this name.
@@ -37,8 +45,8 @@ class Sockets:
         """
         task = asyncio.create_task(_accept(listening or local.listen(self._data_dir, name), handle))
         if name in self._served:
-            self._served[name][1].cancel()
-        self._served[name] = handle, task
+            self._served[name].accept_task.cancel()
+        self._served[name] = _Served(handle, task)
 
     @contextlib.contextmanager
     def serving(self, name: str, handle: Handler) -> Iterator[None]:
@@ -47,7 +55,7 @@ class Sockets:
         try:
             yield
         finally:
-            self._served.pop(name)[1].cancel()
+            self._served.pop(name).accept_task.cancel()
 
     async def keep(self, stop: asyncio.Event, expects_cleanup: Callable[[], bool]) -> None:
         """Recreate deleted sockets until `stop` is set, and set it if their directory is gone.
@@ -60,7 +68,8 @@ class Sockets:
         while True:
             await asyncio.sleep(_CHECK_S)
             with contextlib.suppress(OSError):  # a failed lookup is not a deletion; both are tried again
-                served, names = set(self._served), await thread.run(self._list_directory)
+                served = set(self._served)
+                names = await thread.run(self._list_directory)
                 if stop.is_set():
                     return
                 if expects_cleanup():
@@ -68,11 +77,12 @@ class Sockets:
 
                 if names is None:
                     log.warning("the node process stops: %s was deleted or replaced", self._run_directory)
-                    return stop.set()
+                    stop.set()
+                    return
 
                 # Only a socket that was served both before and after the listing can be missing from it.
                 for name in served.intersection(self._served).difference(names):
-                    self.serve(name, self._served[name][0])
+                    self.serve(name, self._served[name].handle)
                     log.warning("%s/%s was deleted, and has been created again", self._run_directory, name)
 
     def _list_directory(self) -> list[str] | None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from neumann.errors import BadInput, Unavailable
 from neumann.format.job_rows import DUE
 from neumann.format.times import NS_PER_S
-from neumann.node.reads.queries import LocalReads, Scans
+from neumann.node.reads.queries import GetRow, LocalReads, Scans
 from neumann.node.reads.queue_head import QueueHead
 from neumann.node.reads.watching import WAIT_S_MAX, Slots
 from neumann.node.replica.responses import Version
@@ -48,7 +48,7 @@ class Offers:
         reads: LocalReads,
         scans: Scans,
         slots: Slots,
-        get: Callable[[str, str, bool], Awaitable[Version | None]],
+        get: GetRow,
     ) -> None:
         self._reads = reads
         self._scans = scans
@@ -80,7 +80,9 @@ class Offers:
 
         dispatcher = self._dispatcher(queue)
         now_s = asyncio.get_running_loop().time()
-        request = _Request(ticket, now_s, now_s + wait_s, now_ns / NS_PER_S - now_s)
+        request = _Request(
+            ticket, begun_s=now_s, deadline_s=now_s + wait_s, offset_s=now_ns / NS_PER_S - now_s
+        )
 
         # A stale row does no harm, because the worker's claim checks it. But before this node reports that
         # nothing is due, it passes a read barrier and looks again.
@@ -88,7 +90,7 @@ class Offers:
         with dispatcher.serving(request):
             while not request.is_withdrawn:
                 if row_key := await dispatcher.next_key(request):
-                    if version := await self._get(DUE, row_key, True):
+                    if version := await self._get(DUE, row_key, stale=True):
                         return row_key, version
                 elif is_current:
                     return None

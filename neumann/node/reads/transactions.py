@@ -7,13 +7,12 @@ it has read (`spans`), which must not have changed after the log index `since`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from neumann.errors import BadInput
-from neumann.node.reads.queries import LocalReads
+from neumann.node.reads.queries import GetRow, LocalReads
 from neumann.node.replica.changes.ranges import Budget, RangedCommand, Ranges
-from neumann.node.replica.responses import Version
 
 _ROWS_PER_TURN = 1000
 
@@ -21,7 +20,7 @@ _ROWS_PER_TURN = 1000
 class Transactions:
     """Checks what transactions have read against this node's history."""
 
-    def __init__(self, reads: LocalReads, get: Callable[[str, str, bool], Awaitable[Version | None]]) -> None:
+    def __init__(self, reads: LocalReads, get: GetRow) -> None:
         self._reads = reads
         self._get = get
         self._budget = Budget()
@@ -48,7 +47,7 @@ class Transactions:
         for count, row in enumerate(rows, 1):
             match row:
                 case (str() as table, str() as key, int() as revision):
-                    _, current, _ = await self._get(table, key, True) or (None, 0, 0)
+                    _, current, _ = await self._get(table, key, stale=True) or (None, 0, 0)
                     if revision != current:
                         return False
                 case _:

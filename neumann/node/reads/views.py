@@ -172,7 +172,7 @@ class Views:
             case "view.find", (raw_query, str() as start):
                 query = parse_query(raw_query)
                 page = await scans.page(
-                    query.table, start, "", "", _FILTERED_ROWS, False, stale=True, view=view
+                    query.table, start, "", "", _FILTERED_ROWS, reverse=False, stale=True, view=view
                 )
                 rows = await scans.in_thread(lambda: [row for row in page.rows if query.matches(*row[:2])])
                 return [rows, page.cursor]
