@@ -6,8 +6,8 @@ from contextlib import nullcontext
 import pytest
 
 from neumann.backup.data_directory import swap
-from neumann.embedded.attachment import _Directory
 from neumann.embedded.control_messages import READY, WAITING
+from neumann.embedded.directory_guard import DirectoryGuard
 from neumann.env.disk import RealDisk
 from neumann.errors import StorageFailed
 from neumann.format.names import Paths
@@ -27,7 +27,7 @@ from neumann.format.names import Paths
 )
 def test_a_missing_log_is_a_loss_unless_the_node_is_rejoining(tmp_path, events, is_lost):
     """Bug: `close` just after a rejoin reported a lost directory, and advised a restore."""
-    root, directory = str(tmp_path), _Directory()
+    root, directory = str(tmp_path), DirectoryGuard()
 
     def join():
         (tmp_path / "raft/wal").mkdir(parents=True)
