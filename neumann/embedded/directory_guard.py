@@ -9,9 +9,7 @@ import glob
 import os
 from dataclasses import dataclass
 
-from neumann.embedded.control_messages import (
-    READY,
-)
+from neumann.embedded.control_messages import READY
 from neumann.env.disk import exists
 from neumann.errors import NeumannError, directory_lost
 from neumann.format.names import RAFT, WAL, Paths

@@ -4,7 +4,7 @@
    (leftover.py), and replace it if it is outdated.
 2. With `restore_if_missing` and without peers, restore into an empty directory if backups exist.
 3. Start the node, and serve the applications until none needs the store.
-4. Stop the node, and check that the repository has the last writes (closing.py).
+4. Stop the node. With `protect` and without peers, check that the last writes are uploaded (closing.py).
 
 These decisions reach the machine only through an `Env`, so the simulation runs them as the node process does.
 """
@@ -75,8 +75,8 @@ async def run(process: Process, config: Config, *, restore_if_missing: bool, may
     """Prepare the data directory, and run the node until `process.stop` is set.
 
     An error before the store is served is that of the application's `open`, and a later one that of the last
-    `close`. `may_compare` is False if applications still have the store open, as after a crash of the node
-    process.
+    `close`. `may_compare` is False if applications with `restore_if_missing` still have the store open, as
+    after a crash of the node process.
     """
     if restore_if_missing or config.backup.restore_if_missing:
         await unless_stopped(process.stop, _replace_leftover(process, config, may_compare))

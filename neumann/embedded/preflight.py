@@ -1,7 +1,7 @@
 """Finds out whether an `open` would be refused, before it stops the running node process.
 
-An `open` with other settings replaces the process that runs a shared store's node. A mistake in them must not
-take the store away from the other applications, so `Launcher.check` runs `check` first.
+An `open` with other settings can replace the process that runs a shared store's node. A mistake in them must
+not take the store away from the other applications, so `Launcher.check` runs `check` first.
 
 This runs in a child of the application, and only reads: the directory belongs to the running node.
 """

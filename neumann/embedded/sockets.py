@@ -80,7 +80,7 @@ class Sockets:
                     stop.set()
                     return
 
-                # Only a socket that was served both before and after the listing can be missing from it.
+                # Skip the sockets that were added or removed while the directory was being listed.
                 for name in served.intersection(self._served).difference(names):
                     self.serve(name, self._served[name].handle)
                     log.warning("%s/%s was deleted, and has been created again", self._run_directory, name)

@@ -1,7 +1,7 @@
 """Serves the node's part of a transaction: the RPC methods `write_if` and `validate`.
 
-Transactions are optimistic (client/transactions/attempt.py). At its end, the client sends the key ranges that
-it has read (`spans`), which must not have changed after the log index `since`.
+Transactions are optimistic (client/transactions/attempt.py). When one ends, the client sends the key ranges
+and `find` queries that it has read (`spans`). Their rows must not have changed after the log index `since`.
 """
 
 from __future__ import annotations
