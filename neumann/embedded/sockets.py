@@ -94,7 +94,7 @@ class Sockets:
 
 
 async def _accept(listening: socket.socket, handle: Handler) -> None:
-    listening.setblocking(False)
+    listening.setblocking(False)  # noqa: FBT003
     with listening:
         while True:
             try:
