@@ -16,6 +16,7 @@ results.py     the iterators that `scan` and `find` return
 writes.py      batches, updates and `delete_all`; turn.py lets their tasks take turns
 watch.py       watches
 backup.py      backups that a client takes; protection.py waits for the automatic ones
+compaction.py  `compact`
 
 Transactions, queues, locks, typed tables and undo each have a sub-package.
 """

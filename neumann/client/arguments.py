@@ -2,6 +2,8 @@
 
 The leader checks writes in full (format/validation.py). These checks cover reads, and types that MessagePack
 would reject or change on the way.
+
+A check raises BadInput for an invalid value. Its parameter `name` is what the message calls the argument.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ T = TypeVar("T")
 
 
 def text(name: str, value: object) -> str:
-    """The argument as a plain string; a subclass such as an enum member counts by its value."""
+    """Return the argument as a plain `str`. For a subclass, such as an enum member, that is its value."""
     if not isinstance(value, str):
         raise _invalid(name, "a string", value)
     if not value.isascii():
@@ -28,24 +30,27 @@ def text(name: str, value: object) -> str:
             value.encode()
         except UnicodeEncodeError:
             raise _invalid(name, "valid Unicode", value) from None
+
+    # `str(value)` would call the subclass's own `__str__`, which may return an enum member's name.
     return value if type(value) is str else str.__str__(value)
 
 
 def count(name: str, value: object) -> int | None:
-    """An optional 64-bit integer."""
+    """Return the argument, which must be None or a signed 64-bit integer."""
     if value is not None and (not isinstance(value, int) or not -(2**63) <= value < 2**63):
         raise _invalid(name, "an integer", value)
     return value
 
 
 def seconds(name: str, value: Any, *, may_be_zero: bool = False) -> float:
+    """Return a duration as a float. It must be positive, or with `may_be_zero` at least 0."""
     if not command.is_number(value) or not (value > 0 or (may_be_zero and value == 0)):
         raise _invalid(name, f"a number of seconds, {'0 or more' if may_be_zero else 'above 0'}", value)
     return float(value)
 
 
 def items(name: str, value: object) -> list[Any]:
-    """The elements of any iterable but a string. A generator is consumed once."""
+    """Return the elements of any iterable but a string, as a new list. A generator is consumed once."""
     if type(value) is list:  # The usual case skips the slow check for `Iterable`.
         return value.copy()
     if isinstance(value, str | bytes) or not isinstance(value, Iterable):
@@ -54,7 +59,7 @@ def items(name: str, value: object) -> list[Any]:
 
 
 def addresses(value: object) -> list[str]:
-    """The addresses in a list, or in a string that separates them with commas."""
+    """Return the node addresses in a list, or in a string that separates them with commas."""
     if not isinstance(value, str):
         value = ",".join(text("an address", one) for one in items("addresses", value))
     return [part.strip() for part in value.split(",") if part.strip()]
@@ -78,12 +83,18 @@ def check_callback(name: str, value: object) -> None:
 
 
 def call_plain(function: Callable[[Any], T], argument: object) -> T:
-    """Call the application's function. Refuse one whose body a plain call does not run."""
+    """Call the application's function, and return its result.
+
+    Raises BadInput for an async function or a generator function, because a plain call does not run its body.
+    """
     check_callable("function", function)
     result = function(argument)
+
     if isinstance(result, CoroutineType):
-        result.close()
+        result.close()  # Prevents Python's warning that the coroutine was never awaited.
         raise BadInput("the function must not be async", remedy="define it with def")
+
+    # An ordinary function that returns a generator has run, and is accepted.
     is_generator = isinstance(result, GeneratorType) and inspect.isgeneratorfunction(function)
     if is_generator or isinstance(result, AsyncGeneratorType):
         raise BadInput("the function must not be a generator", remedy="return a list")
@@ -100,7 +111,7 @@ def call_async(function: Callable[[Any], Awaitable[T]], argument: object) -> Awa
 
 
 def sql_params(value: object) -> Params:
-    """The parameters of an SQL statement, by position or by name."""
+    """Return the checked parameters of an SQL statement: a dict if they are named, or else a tuple."""
     if isinstance(value, Mapping):
         return {text("a parameter's name", name): _sql_value(one) for name, one in value.items()}
     return tuple(map(_sql_value, items("params", value)))

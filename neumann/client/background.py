@@ -13,14 +13,19 @@ _DRAIN_S = 3.0
 
 
 class Background:
-    """The background tasks of one store, in all event loops that use it."""
+    """Tracks the background tasks of one store, so that its `close` can wait for them.
+
+    Event loops in several threads may use the store. Each method acts only on the tasks of the calling loop.
+    """
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
-        """Run `work` in the current event loop. A NeumannError is reported only to those who await the
-        task."""
+        """Run `work` as a task of the current event loop.
+
+        A NeumannError from it is reported only to those who await the task.
+        """
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finished)
@@ -35,6 +40,8 @@ class Background:
                 await asyncio.wait(tasks, timeout=deadline - loop.time())
         finally:
             self.cancel()
+
+        # Let the tasks that were just cancelled unwind.
         if tasks:
             await asyncio.wait(tasks)
 
@@ -44,9 +51,10 @@ class Background:
             task.cancel()
 
     def _of(self, loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
+        # Iterate over a copy, because other threads may change the set.
         return [task for task in self._tasks.copy() if task.get_loop() is loop and not task.done()]
 
     def _finished(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) and not isinstance(error, NeumannError):
-            raise error  # a bug: let the event loop log it
+            raise error  # This is a bug, so let the event loop log it.

@@ -20,6 +20,7 @@ from neumann.format.status import StatusView
 from neumann.progress import Progress
 
 AdminCall = Callable[[str, Mapping[str, object]], Coroutine[Any, Any, Mapping[str, Any]]]
+"""Runs an admin operation on the node, given its name and inputs, and returns the reply."""
 _FIRST_UPLOAD_S = 10.0
 
 
@@ -30,10 +31,14 @@ async def back_up(
     key_file: PathLike | None,
     progress: Progress | None,
 ) -> BackupResult:
-    """A cancelled backup leaves what a killed one does: files that the next backup reuses or removes.
-    `key_file` is None if there is none, and "" if the caller requested clear text."""
+    """Take a backup in a worker thread, which reaches the node through `operation`.
+
+    `key_file` is the encryption key. It is None if there is none, and "" if the caller requested clear text.
+
+    A cancelled backup leaves what a killed one does: files that the next backup reuses or removes.
+    """
     location = resolve(path_text(repository))
-    bridge = Bridge()
+    bridge = Bridge()  # Lets the worker thread run coroutines in this event loop.
     cluster = RemoteCluster(lambda name, inputs: bridge.wait(lambda: operation(name, inputs)))
 
     def work() -> BackupResult:
@@ -46,6 +51,7 @@ async def back_up(
                     if cluster.info().get("protect") == location:
                         bridge.wait(lambda: operation("archive_flush", {"timeout_s": _FIRST_UPLOAD_S}))
                 env, files = stack.enter_context(opened(location, key_path, may_be_new=True))
+
             if key_file is None:
                 status = StatusView.from_json(bridge.wait(lambda: operation("status", {})))
                 refuse_clear_text(files.files, files.backend, SNAPSHOTS, status)

@@ -17,7 +17,7 @@ from neumann.format.times import NS_PER_S
 
 T = TypeVar("T")
 POLL_S = 5.0
-"""The longest time for which a node holds a long poll."""
+"""The longest time for which a node holds a long poll, which is a request that waits for an event."""
 _DUE_MARGIN_NS = 100_000
 
 
@@ -26,22 +26,37 @@ def monotonic_s() -> float:
 
 
 class Context:
-    """Each transport has one. The simulation replaces its clocks and its entropy."""
+    """The state that a store's transactions, queues, locks and watches reach through its transport.
+
+    Each transport has one context, for all threads and event loops that use it. The simulation replaces its
+    clocks and its entropy.
+
+    Attributes:
+        timeout_s: The time limit of a call.
+        poll_s: The longest time for which this store lets a node hold a long poll.
+        encryption_key_file: The default key for `Store.backup`, or "".
+        starting_watches: `Watch.started` of each watch that does not know its starting index yet.
+        no_offers_until_s: Until this time, the node counts as too old to offer jobs (queues/offers.py).
+        warned_queues: The queues in which a job's `delay_s` has exceeded its `unique_s`.
+    """
 
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s
         self.poll_s = POLL_S
         self.encryption_key_file = ""
+
         self.entropy: Entropy = RealEntropy()
         self.monotonic_s: Callable[[], float] = monotonic_s
         self.wall_ns: Callable[[], int] = RealClock.wall_ns
+
         self.background = Background()
         self.row_turns = RowTurns()
         self.starting_watches: list[Callable[[], Awaitable[int]]] = []
-        self.no_offers_until_s = -math.inf  # Until then, the node counts as too old to offer jobs.
+        self.no_offers_until_s = -math.inf
         self.warnings = Warnings()
-        self.warned_queues: set[str] = set()  # Those whose `delay_s` has exceeded `unique_s`.
-        self._last_ns = 0
+        self.warned_queues: set[str] = set()
+
+        self._last_ns = 0  # The previous result of `now_ns`.
         self._in_use: WeakValueDictionary[object, Any] = WeakValueDictionary()
 
     async def await_watches(self) -> None:
@@ -50,7 +65,11 @@ class Context:
             await started()
 
     def share(self, name: Hashable, new: T) -> T:
-        """Return the object of this type and name that another task of this event loop uses, or `new`."""
+        """Return the object of this type and name that another task of this event loop uses, or `new`.
+
+        For example, concurrent updates of one row get the same mutex. An object is forgotten once nothing
+        refers to it.
+        """
         return cast("T", self._in_use.setdefault((asyncio.get_running_loop(), type(new), name), new))
 
     def jitter_s(self, longest_s: float) -> float:
@@ -60,7 +79,9 @@ class Context:
     def now_ns(self) -> int:
         """Return a strictly increasing wall time, so that the jobs of one store keep their order.
 
-        It does follow a large step back. Otherwise a clock that was once ahead would stop it."""
+        The exception is a step back of a second or more, which the result follows. Otherwise it would stand
+        still after the correction of a clock that was ahead.
+        """
         now_ns = self.wall_ns()
         if now_ns <= self._last_ns < now_ns + NS_PER_S:
             now_ns = self._last_ns + 1
@@ -68,8 +89,10 @@ class Context:
         return now_ns
 
     def due_by_ns(self) -> int:
-        """Return the latest time of a job that is due now.
+        """Return the time up to which jobs count as due: now, plus a small margin.
 
         On a stopped clock, as in an application's tests, `now_ns` puts each job a nanosecond further ahead,
-        and the node rounds times. The margin covers both, and is shorter than the claim of a job takes."""
+        and the node rounds times. The margin covers both, and is shorter than the time it takes to claim a
+        job.
+        """
         return self.now_ns() + _DUE_MARGIN_NS

@@ -1,4 +1,8 @@
-"""Warns when the function of a transaction calls its store directly, so that the call escapes the commit."""
+"""Warns when the function of a transaction calls its store directly, so that the call escapes the commit.
+
+The typical mistake is `db.put(...)` instead of `tx.put(...)`. A transaction runs its function inside a
+`FunctionRun`, and the store's methods look for one with `warn_in_transaction`.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +19,23 @@ _ESCAPED = (
     "use tx, tx.table or tx.queue, or move the call out of the function"
 )
 _LIBRARIES = ("neumann", "contextlib", "asyncio")
+"""The packages whose stack frames are skipped to find the application's call."""
 _runs: ContextVar[tuple[FunctionRun, ...]] = ContextVar("neumann.transactions", default=())
 enclosing_runs = _runs.get
-"""HOT PATH. It is empty outside transactions, and a cached get saves a Python call by testing it first."""
+"""Returns the runs that enclose the current code. The result is empty outside transactions.
+
+Hot path: a cached get tests this first, which saves it the Python call of `warn_in_transaction`.
+"""
 
 
 class FunctionRun:
-    """The block in which the function of a transaction runs.
+    """A context manager that marks one run of a transaction's function.
 
-    The tasks and threads that it starts inherit the context variable, so `owner` tells them apart."""
+    Attributes:
+        context: Identifies the store of the transaction.
+        owner: The thread and task that run the function, or None afterwards. Tasks and threads that the
+            function starts inherit the context variable, so this tells them apart.
+    """
 
     def __init__(self, context: Context) -> None:
         self.context = context
@@ -39,7 +51,10 @@ class FunctionRun:
 
 
 def warn_in_transaction(context: Context) -> None:
-    """Call it in each public method that uses the rows, jobs or locks of the store with this context."""
+    """Warn if the caller is inside a transaction of the store with this context, once per call site.
+
+    Call this in each public method that uses the store's rows, jobs or locks.
+    """
     for run in enclosing_runs():
         if run.context is context and run.owner == _thread_and_task():
             context.warnings.once(_ESCAPED, *_caller())

@@ -1,4 +1,11 @@
-"""`find` and `count` through a transport."""
+"""Implements `find` and `count`, which select rows by their fields, with an index in the node's memory.
+
+`build_search` turns the arguments into a `Search` (format/search.py), whose `Query` is a range of that index.
+`PageReader` fetches the range page by page, and `Find` applies the limit and decodes the rows.
+
+A node of release 0.5 cannot *coerce*, that is, convert stored values to the type of a model's field. If such
+a node rejects a request, it is sent again without coercion.
+"""
 
 from __future__ import annotations
 
@@ -38,13 +45,17 @@ def build_search(
     after: Row | str | None = None,
     field_of: Callable[[str], Field] = plain_field,
 ) -> Search:
-    """Check the arguments of `find`. All values are in their stored form."""
+    """Check the arguments of `find`, and build its search.
+
+    All values must be in their stored form. `field_of` describes the field with a given name.
+    """
     if not isinstance(where, Mapping | None):
         raise BadInput(f"where must map field names to values, but it is a {type(where).__name__}")
     if not isinstance(after, Row | str | None):
         raise BadInput(
             f"after must be a row or a cursor that find has returned, not a {type(after).__name__}"
         )
+
     search = make_search(
         text("table", table),
         {text("a field name", name): value for name, value in (where or {}).items()},
@@ -54,12 +65,14 @@ def build_search(
         reverse=bool(reverse),
         field_of=field_of,
     )
+
     if isinstance(after, Row):
         return search._replace(after=(text("the key of after", after.key), pack_value(after.value)))
     return search.resume(after or "")
 
 
 async def count(transport: Transport, search: Search, stale: bool = False) -> int:
+    """Return the number of rows that match the search."""
     try:
         return int(await _poll(transport, "count", search.query, search.last_params, bool(stale)))
     except BadInput as error:
@@ -71,15 +84,17 @@ async def count(transport: Transport, search: Search, stale: bool = False) -> in
 async def _poll(
     transport: Transport, method: str, query: Query, last_params: Sequence[object], *params: object
 ) -> Any:
-    """Repeat a request until its index is ready.
+    """Repeat a request until the node has built its index, and return the result.
 
-    The node reports progress as a result. After an error the transport would try the next node, which would
-    build the index too."""
+    The node reports its progress as a dict in place of the result, and not as an error. After an error the
+    transport would try the next node, which would build the index too.
+    """
     context = transport.context
     lifetime = transport.lifetime()
     deadline_s = context.monotonic_s() + context.timeout_s
-    since = None
+    since = None  # From the progress report: any state that includes this log index can serve the call.
     wait_s = 0.0  # The first request is not a long poll, so it takes the transport's short path.
+
     while True:
         try:
             result = await transport.request(method, (query, *params, since, wait_s, *last_params), wait_s)
@@ -91,6 +106,7 @@ async def _poll(
             ) from error
         if not isinstance(result, dict):
             return result
+
         wait_s = min(_POLL_S, context.poll_s, deadline_s - context.monotonic_s())
         if wait_s <= 0:
             raise not_ready(query, result["rows"])
@@ -99,7 +115,7 @@ async def _poll(
 
 
 class Find:
-    """The pages of one `find` outside a transaction."""
+    """Produces the decoded pages of one `find` outside a transaction, up to `limit` rows in all."""
 
     def __init__(self, transport: Transport, search: Search, limit: int | None, stale: bool = False) -> None:
         self._remaining = arguments.count("limit", limit)
@@ -125,7 +141,10 @@ class Find:
 class PageReader:
     """Reads the stored rows of a search, each at most once. It does not continue after `close`.
 
-    `unread` is the rest of the query, and `page_rows` the size of the next page."""
+    Attributes:
+        unread: The part of the query that no page has covered yet.
+        page_rows: The number of rows to request for the next page.
+    """
 
     def __init__(self, transport: Transport, search: Search, limit: int | None, stale: bool = False) -> None:
         self.search = search
@@ -152,18 +171,27 @@ class PageReader:
     def advance(
         self, rows: Sequence[StoredRow], cursor: bytes, types: bytes = b""
     ) -> tuple[list[StoredRow], Query]:
-        """Take the node's response for the next page, and return what `read` does."""
+        """Move past a page that the node has sent, and return its new rows and the query that they cover.
+
+        `cursor` is the position at which the page ends, and is empty for the last page. `types` lists the
+        types of the stored values, if the node has reported them.
+        """
         part = self.unread
         if types and not self.search.can_compare(types):
             self._transport.context.warnings.once(_INCOMPARABLE, part.fields[-1].names[0], part.table)
+
         new = [row for row in rows if row[0] not in self._seen]
         self.is_at_end = not cursor
         if not cursor:
             return new, part
+
         self.unread = part.after(cursor)
-        self.page_rows = min(4 * self.page_rows, PAGE_ROWS)  # Repeats or own writes may hide many rows.
-        self.search = self.search._replace(suspicions=())  # The loop itself may rewrite all the rows.
-        if self.search.order:  # A write can move a row ahead of the cursor.
+        # A small limit was not enough. Repeated rows or a transaction's own writes may hide many more.
+        self.page_rows = min(4 * self.page_rows, PAGE_ROWS)
+        # Have the node check for likely mistakes only on the first page, because the application's loop may
+        # itself rewrite all the rows.
+        self.search = self.search._replace(suspicions=())
+        if self.search.order:  # A write can move a row ahead of the cursor, where it is found again.
             self._seen.update(row[0] for row in new)
         return new, part.through(cursor)
 
@@ -172,6 +200,7 @@ class PageReader:
         return await _poll(self._transport, "find", self.unread, last_params, self.page_rows, self._stale)
 
     def _stop_coercing(self) -> None:
+        """Switch to a search that a node of release 0.5 can serve, and keep the position."""
         is_first_page = self.unread == self.search.query
         self.search = self.search.without_coercion()
         self.unread = self.search.query if is_first_page else self.unread.without_coercion()

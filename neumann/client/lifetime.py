@@ -1,7 +1,7 @@
-"""The time from the opening of a store to its `close`.
+"""Ends the calls in progress when a store is closed.
 
-A call that makes several requests keeps the lifetime in which it began. So it ends at `close`, even if a
-later call opens the store again.
+A *lifetime* is the time from the opening of a store to its `close`. A call that makes several requests keeps
+the lifetime in which it began. So it ends at `close`, even if a later call opens the store again.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from neumann.error_flags import UNUSABLE
 from neumann.errors import NeumannError, Unavailable
 
 _INTERRUPT_S = 1.0
+"""How long `close` waits for the blocks that it has cancelled."""
 
 
 def store_closed() -> Unavailable:
@@ -29,7 +30,11 @@ def store_closed() -> Unavailable:
 
 @contextmanager
 def keeping(raised: BaseException | None) -> Iterator[None]:
-    """Wrap the `close` that ends a `with` block, so that its error never replaces that of the block."""
+    """Wrap the `close` that ends a `with` block, so that its error never replaces that of the block.
+
+    `raised` is the block's exception, if any. A NeumannError from `close` is then logged, and added as a
+    note.
+    """
     try:
         yield
     except NeumannError as error:
@@ -40,7 +45,10 @@ def keeping(raised: BaseException | None) -> Iterator[None]:
 
 
 class Lifetime:
-    """Any thread may read its attributes.
+    """One period in which a store is open.
+
+    A call notices its end with `check` between two requests, or with `waiting` around a long wait. Any thread
+    may read the attributes.
 
     Attributes:
         has_ended: Whether `close` has begun.
@@ -52,7 +60,7 @@ class Lifetime:
         self.has_ended = False
         self.may_clean_up = True
         self.ended_by: asyncio.Task[Any] | None = None
-        self._waits: dict[_Wait, None] = {}  # A dict is ordered, which keeps a simulation repeatable.
+        self._waits: dict[_Wait, None] = {}  # An ordered set, which keeps a simulation repeatable.
 
     def check(self) -> None:
         """Raise Unavailable if the store was closed."""
@@ -61,14 +69,19 @@ class Lifetime:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Run a block that `close` cancels. It then raises Unavailable, so it must undo its writes."""
+        """Run a block that `close` may cancel, and turn that cancellation into Unavailable.
+
+        Unavailable promises that nothing was written, so a cancelled block must undo its writes.
+        """
         wait = _Wait()
         cancellations = wait.task.cancelling()
         self._waits[wait] = None
+
         try:
             self.check()
             yield
         except asyncio.CancelledError:
+            # If the task was also cancelled for another reason, that cancellation must propagate.
             if wait.is_interrupted and wait.task.cancelling() <= cancellations + 1:
                 raise store_closed() from None
             raise
@@ -80,9 +93,10 @@ class Lifetime:
         """Interrupt all waits, and give those of this event loop a few seconds to clean up."""
         self.ended_by = asyncio.current_task()
         self.has_ended = True
+
         interrupted = []
         for wait in self._waits.copy():
-            if wait.process != process_id():
+            if wait.process != process_id():  # It was inherited through a fork.
                 continue
             if wait.loop is asyncio.get_running_loop():
                 wait.interrupt()
@@ -90,6 +104,7 @@ class Lifetime:
             else:
                 with suppress(RuntimeError):  # That loop is closed, so its task never runs again.
                     wait.loop.call_soon_threadsafe(wait.interrupt)
+
         try:
             await asyncio.sleep(0)  # Calls that are already scheduled belong to this lifetime.
             if interrupted:
@@ -101,7 +116,7 @@ class Lifetime:
 
 
 class _Wait:
-    """A task inside `Lifetime.waiting`."""
+    """A task inside `Lifetime.waiting`. Its methods must be called in that task's event loop."""
 
     def __init__(self) -> None:
         task = asyncio.current_task()
@@ -113,11 +128,13 @@ class _Wait:
         self.is_interrupted = False
 
     def interrupt(self) -> None:
+        """Cancel the task once, unless it has already left the block."""
         if not self.finished.done() and not self.is_interrupted:
             self.is_interrupted = True
             self.task.cancel()
 
     def finish(self) -> None:
+        """Record that the task has left the block, and withdraw the cancellation by `interrupt`."""
         if self.is_interrupted:
             self.task.uncancel()
         self.finished.set_result(None)

@@ -1,4 +1,4 @@
-"""Waiting until acknowledged writes are in the repository or the archive."""
+"""Implements `Store.wait_protected`: waits until acknowledged writes are in the repository or the archive."""
 
 from __future__ import annotations
 
@@ -17,8 +17,12 @@ _RETRY_S = 0.05
 
 
 async def wait_protected(transport: Transport, timeout_s: float) -> None:
+    """Poll the leader until it reports no problem with the upload, or raise Unavailable at the timeout."""
+    # The first reply names the log index to wait for. Later requests repeat it, so that new writes do not
+    # prolong the wait.
     inputs: dict[str, object] = {}
     problem = "the leader has not confirmed the upload"
+
     with transport.lifetime().waiting(), suppress(TimeoutError):
         async with asyncio.timeout(seconds("timeout_s", timeout_s)):
             while True:
@@ -26,25 +30,27 @@ async def wait_protected(transport: Transport, timeout_s: float) -> None:
                     reply: WaitProtectedReply = await transport.request("op.wait_protected", (inputs,))
                 except (Unavailable, OutcomeUnknown) as error:
                     if not inputs and isinstance(error, Unavailable):
-                        raise  # as any call does, for example on a closed store
+                        raise  # Before the first reply, fail as any call does, such as on a closed store.
                     problem = error.message
                     await asyncio.sleep(_RETRY_S)
                     continue
                 except (BadInput, Forbidden) as error:
                     if isinstance(error, Forbidden) and "role" in error.detail:
-                        raise  # earlier releases send no detail
+                        raise  # A permission is missing. Earlier releases send no such detail.
                     raise RefusedByState(
                         f"the node is too old for wait_protected: {error.message}",
                         remedy="upgrade every node to release 0.4.0 or later",
                     ) from error
+
                 if not reply["problem"]:
                     return
-                if "remedy" in reply:
+                if "remedy" in reply:  # Waiting would not help.
                     raise Unavailable(
                         f"a restore of `latest` lacks the writes: {reply['problem']}", remedy=reply["remedy"]
                     )
                 inputs = {"index": reply["index"]}
                 problem = reply["problem"]
+
     raise Unavailable(
         f"the writes are not known to be in the repository after {timeout_s:g} s: {problem}",
         remedy="the upload continues: wait again, or see the problems in status()",

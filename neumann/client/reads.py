@@ -1,4 +1,7 @@
-"""Reading rows through a transport."""
+"""Reads rows through a transport: by key, or as a scan of a key range.
+
+Reads are linearizable by default. With `stale`, a node responds from its own state, which may lag behind.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,19 @@ PAGE_ROWS = 1000
 READY_ROW = "neumann", "ready"
 """The row that `wait_ready` reads. It is not cached, because that would hide a node that hangs."""
 NEXT = "\x01"
-"""A key with this suffix is the next possible key, because no key contains a NUL."""
+"""Appending this to a key gives the next possible key, because no key contains a NUL."""
 READS_AT_ONCE = 250
+"""The most rows that are requested concurrently."""
 _READY_POLL_S = 0.05
 
 
 class Page(NamedTuple):
-    """Each row is (key, packed value, revision, time_ns). `cursor` is where the next page begins, or ""."""
+    """The node's response to one scan request.
+
+    Attributes:
+        rows: The (key, packed value, revision, time_ns) of each row.
+        cursor: Where the next page begins, or "" after the last page.
+    """
 
     rows: Sequence[tuple[str, bytes, int, int]]
     cursor: str
@@ -37,10 +46,12 @@ async def get(transport: Transport, table: str, key: str, *, stale: bool = False
 
 
 async def get_many(transport: Transport, table: str, keys: Iterable[str], stale: bool) -> list[Row | None]:
+    """Read rows in concurrent chunks, and return the row or None for each key, in order."""
     table = text("table", table)
     addresses = [(table, text("a key", key)) for key in arguments.items("keys", keys)]
     lifetime = transport.lifetime()
     lifetime.check()
+
     rows = []
     for start in range(0, len(addresses), READS_AT_ONCE):
         some = addresses[start : start + READS_AT_ONCE]
@@ -67,7 +78,10 @@ async def read_page(
 
 
 class Scan:
-    """The pages of one scan. With a `lifetime`, it does not continue after `close`."""
+    """Reads a key range page by page. Each page is a consistent view, but the whole scan is not.
+
+    The arguments are those of `Store.scan`. With a `lifetime`, the scan does not continue after `close`.
+    """
 
     def __init__(
         self,
@@ -99,6 +113,7 @@ class Scan:
                 yield row
 
     async def next_page(self) -> Iterator[Row]:
+        """Fetch the next page, and narrow the range to what remains. Call this only until `is_done`."""
         if self._lifetime is not None:
             self._lifetime.check()
         page = await read_page(
@@ -111,6 +126,7 @@ class Scan:
             reverse=self._reverse,
             stale=self._stale,
         )
+
         if self._reverse:
             self._stop = page.cursor
         else:
@@ -118,6 +134,7 @@ class Scan:
         if self._remaining is not None:
             self._remaining -= len(page.rows)
         self.is_done = not page.cursor or self._remaining == 0
+
         return (
             Row(self._table, key, unpack_value(packed), revision, time_ns)
             for key, packed, revision, time_ns in page.rows
@@ -129,15 +146,16 @@ def scan_bounds(start: str, stop: str, after: str, reverse: bool) -> tuple[str, 
     start = text("start", start)
     stop = text("stop", stop)
     after = text("after", after)
+
     if not after:
         return start, stop
     if reverse:
-        return start, min(stop or after, after)
+        return start, min(stop or after, after)  # `stop` is exclusive, and "" means the end of the table.
     return max(start, after + NEXT), stop
 
 
 async def wait_ready(transport: Transport, wait_s: float) -> None:
-    """Wait until a linearizable read succeeds."""
+    """Wait until a linearizable read succeeds, or raise Unavailable after `wait_s`."""
     error: Unavailable | None = None
     with transport.lifetime().waiting(), suppress(TimeoutError):
         async with asyncio.timeout(arguments.seconds("wait_s", wait_s)):

@@ -1,4 +1,6 @@
-"""What `scan` and `find` return. Each wraps a generator, so nothing happens before the first row is taken.
+"""The iterators that `scan` and `find` return.
+
+Each wraps a generator, so nothing happens before the first row is taken.
 
 A bare generator would be true even without rows, so that `if db.find(...)` would always pass. Earlier
 releases returned one, so these classes keep its methods. They also pass `isinstance` as one, because
@@ -18,7 +20,7 @@ from neumann.format.search import Place, Search
 R = TypeVar("R")
 
 FoundPage = Iterable[tuple[Row, bytes]]
-"""Each row comes with its packed value, which the application cannot change."""
+"""The rows of a page, each with its packed value. Cursors use that, as the application cannot change it."""
 
 
 class Pages(Protocol):
@@ -33,7 +35,14 @@ class Pages(Protocol):
 
 
 class Bookmark:
-    """How far the application has read a `find`. `prepare` checks its arguments, and `begin` starts it."""
+    """Tracks how far the application has read a `find`, to compute its cursor.
+
+    The `find` starts lazily, in two steps: `prepare` checks its arguments and builds the search, and `begin`
+    creates the pages of that search.
+
+    Attributes:
+        place: The key and packed value of the last row that was produced, or None before the first.
+    """
 
     def __init__(self, prepare: Callable[[], Search], begin: Callable[[Search], Pages]) -> None:
         self.place: Place | None = None
@@ -42,11 +51,12 @@ class Bookmark:
         self._pages: Pages | None = None
 
     def pages(self) -> Pages:
+        """Start the `find`, and return its pages."""
         self._pages = self._begin(self._prepare())
         return self._pages
 
     def cursor_at(self, place: Place | None) -> str:
-        """Return the cursor that follows a row, or without one the cursor at which the `find` begins."""
+        """Return the cursor after the row at `place`. For None, return the one at which the `find` begins."""
         search = self._pages.search if self._pages else self._prepare()
         place = place or search.after
         return "" if place is None else search.cursor_at(place)
@@ -55,6 +65,7 @@ class Bookmark:
 class Rows(AsyncGenerator[R, None]):
     """The rows of a `scan`, for `async for`. A truth test raises TypeError, because it cannot wait."""
 
+    # `isinstance` falls back on `__class__`, so this passes for a generator.
     __class__ = AsyncGeneratorType  # type: ignore[assignment]
 
     def __init__(self, rows: AsyncGenerator[R, None]) -> None:
@@ -88,7 +99,7 @@ class SyncRows(Generator[R, None, None]):
 
     def __init__(self, rows: Iterator[R]) -> None:
         self._rows = rows
-        self._peeked: list[R] = []
+        self._peeked: list[R] = []  # The row that a truth test has read ahead, if any.
 
     def __next__(self) -> R:
         return self._peeked.pop() if self._peeked else next(self._rows)
@@ -131,6 +142,7 @@ class FoundRows(Rows[R]):
 
 
 async def _find(bookmark: Bookmark, convert: Callable[[Row], R]) -> AsyncGenerator[R, None]:
+    """Yield the converted rows of a `find`, and move the bookmark to each."""
     pages = bookmark.pages()
     while not pages.is_done:
         for row, packed in await pages.next_page():
@@ -140,6 +152,8 @@ async def _find(bookmark: Bookmark, convert: Callable[[Row], R]) -> AsyncGenerat
 
 
 class ScanPages(Protocol):
+    """The pages of one `scan`, in a store or in a transaction."""
+
     is_done: bool
 
     async def next_page(self) -> Iterator[Row]: ...
@@ -154,4 +168,5 @@ async def scanned(begin: Callable[[], ScanPages]) -> AsyncGenerator[Row, None]:
 
 
 def untyped(row: Row) -> Row:
+    """Return the row unchanged. This is the `convert` function for a table without a model."""
     return row

@@ -1,4 +1,9 @@
-"""`Store`: the API of `neumann.open` and `neumann.connect`. Its methods call a transport or a component."""
+"""Defines `Store`, the async API of `neumann.open` and `neumann.connect`.
+
+Its methods document the API, and delegate: to the `Transport`, which carries requests to the node, or to the
+module of a feature, such as reads.py, writes.py or transactions/. Each public method has a twin without
+`await` in sync/store.py.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +53,7 @@ class Store:
     The attribute `transport` is internal."""
 
     def __init__(self, transport: Transport, opened: OpenedTables | None = None) -> None:
-        self._opened = opened or OpenedTables()
+        self._opened = opened or OpenedTables()  # The models that `table` was given.
         self.transport = transport
 
     if not TYPE_CHECKING:  # A type checker should still reject a plain `with`.
@@ -115,7 +120,7 @@ class Store:
                 print(row.value, row.revision)
             ```
         """
-        if enclosing_runs():
+        if enclosing_runs():  # Hot path: outside a transaction, this test saves a Python call.
             warn_in_transaction(self.transport.context)
         table = text("table", table)
         key = text("key", key)
@@ -318,6 +323,8 @@ class Store:
         sql = text("sql", sql)
         params = arguments.sql_params(params)
         rows_max = arguments.count("rows_max", rows_max)
+
+        # Send the models of typed tables along, so that the node knows their fields even without rows.
         models = self._opened.fields_for(sql)
         defaults = {table: self._opened.unhandled_defaults(sql, table) for table in models}
         extended = extensions.as_params(
@@ -326,6 +333,7 @@ class Store:
         columns, rows, index, *more = await self.transport.request(
             "query", (sql, params, bool(stale), rows_max, *extended)
         )
+
         node_warnings = more[0] if more else ()  # A node of 0.7.0 or earlier sends none.
         for warning in self._opened.sql_warnings(sql, models, node_warnings):
             self.transport.context.warnings.once("%s", warning)
@@ -410,6 +418,7 @@ class Store:
         warn_in_transaction(self.transport.context)
         if expires_in is not None:
             return await self.batch([Put(table, key, value, if_absent, if_revision, expires_in)])
+
         wanted = condition(if_absent, if_revision)
         plain = command.put(table, key, command.pack_value(value), wanted)
         if wanted is None:  # One coroutine less speeds up thousands of concurrent puts.

@@ -1,4 +1,6 @@
-"""`Transport`: all that a store needs from its node.
+"""Defines `Transport`, the interface through which a store reaches its node.
+
+It has these implementations:
 
 client/rpc/transport.py  `RpcTransport` sends requests to a cluster
 embedded/shared.py       `SharedTransport` sends them to a node process, and caches rows
@@ -21,6 +23,8 @@ from neumann.format.find import Query
 
 Address = tuple[str, str]
 """The table and the key of a row."""
+
+# Parts of the error messages with which earlier releases reject a request that they do not understand.
 _REFUSALS_OF_OLD_NODES = (
     "is not a method of this server",
     "an unknown method",
@@ -31,12 +35,18 @@ _REFUSALS_OF_RELEASE_0_5 = (
     "the last params of find and count are stale, since and wait_s",
     "invalid params of view.find",
 )
+
 Range = tuple[str, str, str] | Query
 """The query of a `find`, or (table, start, stop). An empty `stop` is the end of the table."""
 
 
 class Scanned(NamedTuple):
-    """The ranges that a transaction has scanned, and an index from before its first scan."""
+    """The ranges that a transaction has scanned, which must be unchanged for it to commit.
+
+    Attributes:
+        since: A log index from before the first scan.
+        spans: The ranges.
+    """
 
     since: int
     spans: Sequence[Range]
@@ -55,7 +65,7 @@ class Transport(Protocol):
         return MISS
 
     async def read(self, table: str, key: str, stale: bool) -> Version:
-        """Return the current version of a row."""
+        """Return the current version of a row. With `stale`, the node's state may lag behind."""
 
     async def read_many(self, rows: Sequence[Address], stale: bool) -> list[Version]:
         """Read several rows concurrently."""
@@ -63,19 +73,25 @@ class Transport(Protocol):
         missing = [row for row, version in zip(rows, cached, strict=True) if version is MISS]
         if not missing:
             await asyncio.sleep(0)  # A task that polls cached rows must not starve the others.
+
         fetched = iter(await asyncio.gather(*(self.read(table, key, stale) for table, key in missing)))
         return [next(fetched) if version is MISS else version for version in cached]
 
     async def request(self, method: str, params: Sequence[Any], wait_s: float = 0.0) -> Any:
-        """Call a method of `Node.call`. It may be repeated, unless its name starts with `admin.`.
+        """Call a method of `Node.call`, and return its result.
 
-        A long poll passes `wait_s`: how long the node may hold it, at most `context.poll_s`."""
+        The transport may repeat the request, unless the method's name starts with `admin.`. A long poll
+        passes `wait_s`: how long the node may hold the request, at most `context.poll_s`.
+        """
 
     async def commit(self, plain: Command, scanned: Scanned | None = None) -> int:
         """Apply a command once, after the store's new watches have started, and return its index.
 
-        ConditionFailed means that a condition does not hold, or that a scanned range has changed. It is
-        final: no copy of the command was applied, or will be."""
+        `plain` is the command before it is encoded, without a session.
+
+        Raises ConditionFailed if a condition does not hold, or a scanned range has changed. That is final: no
+        copy of the command was applied, or will be.
+        """
 
     async def commit_urgently(self, plain: Command) -> int:
         """Send an idempotent command once, ahead of the store's other writes, and return its index."""
@@ -97,5 +113,9 @@ def is_from_old_node(error: NeumannError) -> bool:
 
 
 def is_from_release_0_5(error: NeumannError) -> bool:
-    """Return whether a node has `find`, but without coercion, suspicions or indexed views."""
+    """Return whether a node has `find`, but rejects a feature that was added after release 0.5.
+
+    Those are the coercion of values to a model's types, checks for likely mistakes (format/mistakes.py), and
+    `find` in a transaction's pinned view.
+    """
     return error.message.startswith(_REFUSALS_OF_RELEASE_0_5)

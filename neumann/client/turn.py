@@ -9,9 +9,11 @@ from neumann.errors import Unavailable
 
 
 class Turn:
-    """An asyncio lock whose waiters share an outage. Otherwise each would add `timeout_s` to the next's wait.
+    """An asyncio lock whose waiters fail together during an outage.
 
-    A task that has waited through a whole turn that ended in Unavailable raises that too."""
+    A *turn* is the time for which one task holds the lock. A task that has waited through a whole turn that
+    ended in Unavailable raises that too. Otherwise each waiter would add `timeout_s` to the next one's wait.
+    """
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -28,7 +30,7 @@ class Turn:
         self._count += 1
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        # Subclasses are raised without a wait, and a closed handle is no outage for the others.
+        # Subclasses of Unavailable are raised without a wait, and a closed handle is no outage for others.
         if type(error) is Unavailable and not error.detail.get(UNUSABLE):
             self._failed = self._count
             self._message = error.message

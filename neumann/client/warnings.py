@@ -6,7 +6,7 @@ import logging
 
 log = logging.getLogger("neumann.client")
 _SUBJECTS_MAX = 1000
-"""For each message. The names of tables and fields may be data, and so have no end."""
+"""The most warnings with one message. Names of tables and fields may come from data, and so be unlimited."""
 
 
 class Warnings:
@@ -16,8 +16,12 @@ class Warnings:
         self._logged: dict[str, dict[tuple[object, ...], object]] = {}
 
     def once(self, message: str, *subject: object) -> None:
-        """`subject` fills in the message, and names a place or a field. It must not have a row's values."""
+        """Log `message % subject`, unless that was logged before.
+
+        `subject` names a place in the code or a field. It must not contain a row's values.
+        """
         logged = self._logged.setdefault(message, {})
+        # `setdefault` tests and inserts in one step, so only one of several threads gets its own token back.
         call = object()
         if len(logged) < _SUBJECTS_MAX and logged.setdefault(subject, call) is call:
             log.warning(message, *subject)

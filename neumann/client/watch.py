@@ -1,4 +1,9 @@
-"""Watches: the changes to a table, in commit order."""
+"""Implements watches, which yield the changes to a table in commit order.
+
+A watch repeatedly asks the node for the changes after the last log index that it has seen. With `with_rows`,
+it also yields a *listing* of the current rows: at its start unless it resumes, and whenever the node no
+longer has the changes that it needs.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +62,12 @@ async def newest_index(transport: Transport) -> int:
 
 
 class Watch:
-    """One watch. `Store.watch` cannot await the index at which it starts, so the store's next writes do."""
+    """The state of one watch, whose `changes` one task iterates. The arguments are those of `Store.watch`.
+
+    Without `since`, a watch starts at the newest index, and must include the store's next write.
+    `Store.watch` is not async, and cannot wait for that index. So the watch registers in
+    `context.starting_watches`, and the store's next writes await `started`, possibly in other event loops.
+    """
 
     def __init__(
         self, transport: Transport, table: str, prefix: str, since: int | None, with_rows: bool
@@ -68,9 +78,10 @@ class Watch:
         self._start = arguments.count("since", since)
         self._is_resumed = since is not None
         self._with_rows = with_rows
-        self._shown: dict[str, int] = {}  # With `with_rows`, the revision of each row that the caller has.
+        self._shown: dict[str, int] = {}  # By key. It is filled only with `with_rows`.
         self._requests: dict[asyncio.AbstractEventLoop, asyncio.Task[int]] = {}
         self._lifetime: Lifetime | None = None
+
         if since is None:
             transport.context.starting_watches.append(self.started)
         with suppress(RuntimeError):  # No event loop runs yet.
@@ -82,6 +93,7 @@ class Watch:
         """Wait for the index at which the watch starts. After an error, the next call tries again."""
         if self._start is not None:
             return self._start
+
         request = self._request_start()
         await asyncio.wait([request])  # A cancellation leaves it running for the other callers.
         if request.cancelled():
@@ -93,12 +105,14 @@ class Watch:
         lifetime = self._lifetime or self._transport.lifetime()
         with lifetime.waiting():
             through = await self.started()
+
         must_list = self._with_rows and not self._is_resumed
         while True:
             if must_list:
                 must_list = False
                 async for change in self._listed(through, lifetime):
                     yield change
+
             try:
                 with lifetime.waiting():
                     page, through = await read_changes(
@@ -110,6 +124,7 @@ class Watch:
                 through = await newest_index(self._transport)
                 must_list = True
                 continue
+
             for change in self._decoded(page):
                 lifetime.check()
                 yield change
@@ -125,11 +140,12 @@ class Watch:
         index = await newest_index(self._transport)
         if self._start is None:
             self._start = index
-            with suppress(ValueError):  # Another thread was as fast.
+            with suppress(ValueError):  # Another thread has just removed it.
                 self._transport.context.starting_watches.remove(self.started)
         return self._start
 
     def _decoded(self, page: Sequence[PackedChange]) -> Iterator[Change]:
+        """Decode a page of changes. With `with_rows`, skip those that a listing has already covered."""
         for following, (key, packed, revision, time_ns) in enumerate(page, 1):
             if self._with_rows:
                 if revision <= self._shown.get(key, 0):
@@ -138,6 +154,8 @@ class Watch:
                     self._shown.pop(key, None)
                 else:
                     self._shown[key] = revision
+
+            # The changes of a batch share a revision. Resuming within a batch must repeat all of it.
             ends_batch = following == len(page) or page[following].revision > revision
             since = revision if ends_batch else revision - 1
             value = None if packed is None else command.unpack_value(packed)
@@ -148,7 +166,7 @@ class Watch:
 
         Only the last change has `index` as `since`, because an incomplete listing cannot be resumed."""
         gone = dict(self._shown)
-        last = None
+        last = None  # Each change is held back until it is known whether another one follows.
         async for row in reads.Scan(self._transport, self._table, prefix=self._prefix, lifetime=lifetime):
             gone.pop(row.key, None)
             if self._shown.get(row.key) != row.revision:
@@ -156,10 +174,12 @@ class Watch:
                 if last is not None:
                     yield last
                 last = Change(*row, is_delete=False, since=0)
+
         for key in gone:
             del self._shown[key]
             if last is not None:
                 yield last
             last = Change(self._table, key, None, index, 0, is_delete=True, since=0)
+
         if last is not None:
             yield last._replace(since=index)

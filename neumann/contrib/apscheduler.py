@@ -35,16 +35,20 @@ _WORK = frozenset({"func", "args", "kwargs", "trigger", "next_run_time"})
 class NeumannScheduler(BackgroundScheduler):  # type: ignore[misc]
     """A BackgroundScheduler that survives errors of its job store.
 
-    APScheduler's thread ends at one. Its process would go on leading, so no instance would run a job."""
+    APScheduler's own thread ends at such an error. Its process would remain the leader of the application's
+    instances, so none of them would run a job.
+    """
 
-    _retry_s = 0.0
+    _retry_s = 0.0  # After an error, no jobs are processed until this monotonic time.
 
     def _process_jobs(self) -> float | None:
+        """Start the due jobs, and return the seconds until the next wakeup."""
         if (left_s := self._retry_s - RealClock.monotonic_ns() / NS_PER_S) > 0:
-            return left_s  # a job whose run could not be recorded would run again at each wakeup
+            return left_s  # A job whose run could not be recorded would run again at each wakeup.
+
         try:
             wait_s: float | None = super()._process_jobs()
-        except JobLookupError:  # another process has removed a job that was due
+        except JobLookupError:  # Another process has removed a job that was due.
             return 0
         except NeumannError as error:
             wait_s = self.jobstore_retry_interval
@@ -54,7 +58,7 @@ class NeumannScheduler(BackgroundScheduler):  # type: ignore[misc]
 
 
 class _LoadedJob(Job):  # type: ignore[misc]
-    """`pickled` is its state as it was last read or written."""
+    """A job from the store. `pickled` is its state as it was last read or written."""
 
     pickled: bytes
 
@@ -80,6 +84,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         due = self._db.scan(self._table, start=key("due"), stop=prefix_end(key("due", now)))
         entries = {key("job", split_key(row.key)[2]): row.key for row in due}
         rows = self._db.get_many(self._table, entries)
+
         # Another process may have removed, paused or rescheduled a job since the scan.
         jobs = self._load_all(row for row in rows if row and row.value["due"] == entries[row.key])
         self._starting.set({job.id: job for job in jobs})
@@ -96,6 +101,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
 
     def get_all_jobs(self) -> list[Job]:
         rows = self._db.scan(self._table, prefix=key("job"))
+        # Sort by the next run time, with paused jobs last.
         return self._load_all(sorted(rows, key=lambda row: (not row.value["due"], row.value["due"])))
 
     def add_job(self, job: Job) -> None:
@@ -105,21 +111,24 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
             raise ConflictingIdError(job.id) from None
 
     def update_job(self, job: Job) -> None:
+        # The caller is either the scheduler, which records a run, or the application, which changes the job.
         records_run = self._starting.get({}).get(job.id) is job
         for row in self._attempts(job.id):
             if records_run and self._has_changed(job, row, {"next_run_time"}):
-                return  # another process has paused or rescheduled the job
+                return  # Another process has paused or rescheduled the job.
             with suppress(ConditionFailed):
                 self._write(job.id, row, _merged(job, row))
                 break
+
         if isinstance(job, _LoadedJob):
             job.pickled = pickle.dumps(job.__getstate__())
 
     def remove_job(self, job_id: str) -> None:
+        # The scheduler removes a job after starting its last run.
         finished = self._starting.get({}).pop(job_id, None)
         for row in self._attempts(job_id):
             if finished is not None and self._has_changed(finished, row, _WORK):
-                return None  # as if the job had been added again after its last run
+                return None  # Keep it, as if it had been added again after its last run.
             with suppress(ConditionFailed):
                 return self._write(job_id, row, None)
 
@@ -130,28 +139,32 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
                 self.remove_job(split_key(row.key)[1])
 
     def _end_wakeup(self) -> None:
-        """Clear the jobs in place, because the tasks of an AsyncIOScheduler have inherited them."""
+        """Forget the starting jobs, in place, because the tasks of an AsyncIOScheduler share that dict."""
         self._starting.get({}).clear()
 
     def _attempts(self, job_id: str) -> Iterator[Row]:
-        """The current row of a job, for each attempt at a conditional write."""
+        """Yield a job's current row for each attempt at a write. Raise JobLookupError if it is gone."""
         while row := self._db.get(self._table, key("job", job_id)):
             yield row
         raise JobLookupError(job_id)
 
     def _has_changed(self, job: _LoadedJob, row: Row, fields: Iterable[str]) -> bool:
-        """Whether one of these fields was changed in the store after the job was read."""
+        """Return whether one of these fields was changed in the store after the job was read."""
         if row.value["state"] == job.pickled:
             return False
-        if not self._load_all([row]):  # another release has replaced it
+        if not self._load_all([row]):  # Another release of the application has replaced it.
             return True
         return not _changes(job.pickled, row.value["state"]).keys().isdisjoint(fields)
 
     def _write(self, job_id: str, old: Row | None, state: dict[str, Any] | None) -> None:
-        """Replace the rows of a job, unless they have changed since `old` was read."""
+        """Replace the rows of a job, or delete them if `state` is None.
+
+        Raises ConditionFailed if they have changed since `old` was read. For a new job, `old` is None.
+        """
         table = self._table
         name = key("job", job_id)
         revision = old.revision if old else None
+
         operations: list[Operation] = [Delete(table, old.value["due"])] if old and old.value["due"] else []
         if state is None:
             operations.append(Delete(table, name, revision))
@@ -172,7 +185,11 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         return job
 
     def _load_all(self, rows: Iterable[Row]) -> list[Job]:
-        """Skip a job that cannot be loaded, but keep it: a worker of another release may be able to."""
+        """Return the jobs in these rows that can be loaded.
+
+        The others are logged and skipped, but stay stored: a worker of another release may be able to load
+        them.
+        """
         jobs = []
         for row in rows:
             job_id = split_key(row.key)[1]
@@ -193,7 +210,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
 
 
 def _merged(job: Job, row: Row) -> dict[str, Any]:
-    """The state in the row, with the changes to this job. A job that was not loaded replaces all of it."""
+    """Return the stored state with this job's changes. A job that was not loaded replaces all of it."""
     state: dict[str, Any] = job.__getstate__()
     if isinstance(job, _LoadedJob) and job.pickled != row.value["state"]:
         return {**pickle.loads(row.value["state"]), **_changes(job.pickled, pickle.dumps(state))}
@@ -201,7 +218,8 @@ def _merged(job: Job, row: Row) -> dict[str, Any]:
 
 
 def _changes(before: bytes, after: bytes) -> dict[str, Any]:
-    """The fields that differ between two pickled states. Triggers, and many arguments, do not define `==`."""
+    """Return the fields that differ between two pickled states, with their new values."""
     old = pickle.loads(before)
     new = pickle.loads(after)
+    # Compare pickles, because triggers and many arguments do not define `==`.
     return {name: value for name, value in new.items() if pickle.dumps(value) != pickle.dumps(old.get(name))}

@@ -1,4 +1,7 @@
-"""A cache backend for Django, which also holds sessions (docs/guides/frameworks.md)."""
+"""A cache backend for Django, which also holds sessions (docs/guides/frameworks.md).
+
+Each cache entry is one row, and its timeout is the row's expiry. Values other than integers are pickled.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ _ADDRESS = re.compile(r"[\w+.-]+://|unix:|[^/]*:\d+\s*(?:[,;/]|$)")
 _PER_CACHE = ("table", "shared", "wait_s", "timeout_s", "row_cache_bytes")
 """The options that do not configure the node."""
 _stores: dict[tuple[str, str], neumann.sync.Store] = {}
-"""Django creates a backend for each thread or request. They share a store, until the process ends."""
+"""The open stores, by location and options.
+
+Django creates a backend for each thread or request. These share a store, until the process ends.
+"""
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
@@ -38,9 +44,11 @@ _T = TypeVar("_T")
 def _following_a_restore(
     method: Callable[Concatenate[NeumannCache, _P], _T],
 ) -> Callable[Concatenate[NeumannCache, _P], _T]:
-    """A store refuses every call after a restore, and the application cannot reopen that of a cache.
+    """Decorate a cache method, so that it is retried once on a new store if the data was restored.
 
-    A directory is restored too, if the cache opens it before the application's `restore_if_missing`."""
+    A store refuses every call after a restore, and the application cannot reopen the store of a cache. This
+    also happens with a directory, if the cache opens it before the application's `restore_if_missing`.
+    """
 
     @wraps(method)
     def call(cache: NeumannCache, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -49,6 +57,7 @@ def _following_a_restore(
             return method(cache, *args, **kwargs)
         except WrongHistory as error:
             log.warning("the cache at %s connects again: %s", cache._location, error.message)
+
         # The old store is not closed, because other threads must get the same error from it.
         if _stores.get(cache._identity) is db:
             _stores.pop(cache._identity, None)
@@ -58,8 +67,11 @@ def _following_a_restore(
 
 
 class NeumannCache(BaseCache):  # type: ignore[misc]
-    """LOCATION is a directory, or `neumann://h1:7878,h2:7878`. OPTIONS has `table`, and the arguments of
-    `neumann.open` or `neumann.connect`."""
+    """A Django cache in a neumann store.
+
+    LOCATION is a directory, or `neumann://h1:7878,h2:7878`. OPTIONS has `table`, and the arguments of
+    `neumann.open` or `neumann.connect`.
+    """
 
     def __init__(self, location: object, params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -70,6 +82,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
 
     @property
     def _db(self) -> neumann.sync.Store:
+        """The store of this cache, which is opened on first use."""
         if (db := _stores.get(self._identity)) is None:
             if self._location.startswith(_CLUSTER):
                 opened = neumann.sync.connect(self._location.removeprefix(_CLUSTER), **self._options)
@@ -85,6 +98,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
         return default if row is None else _load(row.value)
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
+        # Consume `keys` outside the method that is retried, because it may be an iterator.
         names = {self.make_and_validate_key(key, version): key for key in keys}
         return self._get_named(names)
 
@@ -112,6 +126,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
         return False
 
     def delete(self, key: str, version: int | None = None) -> bool:
+        # A timeout of 0 deletes the row, and `touch` reports whether it existed.
         return self.touch(key, 0, version)
 
     @_following_a_restore
@@ -126,7 +141,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
         )
 
     async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
-        """Django's own is a get and a set, which loses increments and resets the expiry."""
+        """Increment atomically. Django's default, a get and a set, loses increments and resets the expiry."""
         return await sync_to_async(self.incr)(key, delta, version)
 
     @_following_a_restore
@@ -137,35 +152,47 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
     def _write(
         self, key: str, stored: Any, timeout: Any, *, if_absent: bool = False, if_revision: int | None = None
     ) -> None:
+        """Write an entry with Django's `timeout`: None never expires, and 0 or less expires immediately."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         if seconds is None or seconds > 0:
             expires_in = seconds and min(seconds, EXPIRES_S_MAX)
             self._db.batch([neumann.Put(self._table, key, stored, if_absent, if_revision, expires_in)])
-        elif if_absent:
+        elif if_absent:  # There is nothing to store, but `add` must still report whether the key was free.
             self._db.batch([neumann.Check(self._table, key, if_absent=True)])
         else:
             self._db.delete(self._table, key, if_revision=if_revision)
 
 
 def _checked(location: Any) -> str:
-    """Refuse the address of a server. As a directory, it would give each machine its own sessions."""
+    """Return LOCATION as a string, or raise ConfigError if it is invalid.
+
+    A server's address without `neumann://` is refused. Taken as a directory, it would give each machine its
+    own sessions.
+    """
     if hasattr(location, "__fspath__"):
         return path_text(location)
+
     if not isinstance(location, str) or not location.strip():
         problem = "is empty, or is not a single string or path"
     elif _ADDRESS.match(location.strip()) and not location.startswith(_CLUSTER):
         problem = f"is an address without {_CLUSTER}"
     else:
         return location
+
+    # The message does not quote the location, because a URL may contain a password.
     raise ConfigError(
-        f"the LOCATION of a NeumannCache in CACHES {problem}",  # not quoted: a URL may contain a password
+        f"the LOCATION of a NeumannCache in CACHES {problem}",
         remedy=f'write a cluster as "{_CLUSTER}h1:7878,h2:7878", and a directory as "./NAME"',
         detail={"key": "LOCATION"},
     )
 
 
 def _open(directory: str, own: dict[str, Any]) -> neumann.sync.Store:
-    """A directory has one node, which runs with the settings of the latest `open`."""
+    """Open the store in a directory, by default as a shared one.
+
+    A directory has one node, which runs with the settings of the latest `open`. So settings without `protect`
+    are refused if the running node has it.
+    """
     options = {"shared": True, **_node_options(directory), **own}
     has_settings = any(name not in _PER_CACHE for name in options)
     if has_settings and not options.get("protect") and _runs_protected(directory):
@@ -178,7 +205,7 @@ def _open(directory: str, own: dict[str, Any]) -> neumann.sync.Store:
 
 
 def _node_options(directory: str) -> dict[str, Any]:
-    """The node's options from all CACHES on this directory, so that the order of their use has no effect."""
+    """Merge the node's options from all CACHES on this directory, so the order of their use is irrelevant."""
     merged: dict[str, Any] = {}
     for cache in settings.CACHES.values() if settings.configured else ():
         location = cache.get("LOCATION")
@@ -195,6 +222,7 @@ def _node_options(directory: str) -> dict[str, Any]:
 
 
 def _runs_protected(directory: str) -> bool:
+    """Return whether the directory has a node with protection, which is running or about to restart."""
     if not (local.socket_address(directory) or local.will_restart(directory)):
         return False
     with neumann.sync.open(directory, wait_s=0) as db:
@@ -202,7 +230,7 @@ def _runs_protected(directory: str) -> bool:
 
 
 def _dump(value: Any) -> int | bytes:
-    """Integers stay readable for SQL and `increment`."""
+    """Pickle a value, except for a 64-bit integer, which stays readable for SQL and `increment`."""
     return value if type(value) is int and abs(value) < 2**63 else pickle.dumps(value)
 
 

@@ -115,6 +115,7 @@ def open(
 
 
 def _new_handle(opened: EmbeddedStore | SharedStore) -> Store:
+    """Return a sync handle of the store. Open a shared store now, and leave an in-process one for later."""
     handle = Store(opened, is_handle=True)
     if isinstance(opened, Client):
         try:
@@ -129,7 +130,10 @@ def _new_handle(opened: EmbeddedStore | SharedStore) -> Store:
 
 
 async def _attach_once(store: SharedStore) -> None:
-    """The node reads its certificates and token files again for each application that attaches."""
+    """Attach to the node process and detach again, to make it reload its certificates and token files.
+
+    The node reads them again for each application that attaches.
+    """
     async with store:
         pass
 

@@ -32,6 +32,7 @@ class SyncFoundRows(SyncRows[R]):
 
 
 def _find(bookmark: Bookmark, convert: Callable[[Row], R]) -> Generator[R, None, None]:
+    """Yield the converted rows of a `find`, and move the bookmark to each."""
     pages = bookmark.pages()
     while not pages.is_done:
         for row, packed in finish(pages.next_page()):

@@ -1,4 +1,9 @@
-"""The thread in which the async store behind a sync store runs."""
+"""Runs the async store behind a sync store, in a background thread with its own event loop.
+
+That store is either an `EmbeddedStore`, whose node runs in this process, or a `Client` of a cluster or of a
+shared store's node process. A fork does not copy the thread, so a thread that is not alive is the sign of a
+forked child.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +26,21 @@ if TYPE_CHECKING:
     from neumann.embedded.in_process import EmbeddedStore
 
 _inherited: list[tuple[LoopThread, object]] = []
-"""A forked child must not delete the event loops of its parent, or the stores that ran in them."""
+"""Keeps the parent's event loops and their stores referenced, because a forked child must not delete them."""
 
 
 class Runner:
-    """Opens an async store at its first call, and runs it until `close`. Several handles may share it.
+    """Opens an async store at its first call, and runs it until `close`.
+
+    Several handles (sync stores) may share a runner, and any thread may call it. A mutex guards the changes
+    of `thread` and `is_closed`.
 
     Attributes:
-        peek: `Transport.peek` for the application's threads.
-        link: The blocking connection, if the store has one.
+        peek: `Transport.peek` for the application's threads: reads a row if that needs no request.
+        link: The connection that those threads use directly, if the store has one.
         turns: Lets the threads update a row one after another.
         files: The identity of the data directory when the store was opened.
+        thread: The background thread. It is None before the store opens, and after `close`.
         is_forked: Whether the store was opened by a parent of this process.
     """
 
@@ -48,12 +57,16 @@ class Runner:
         self._opening = Mutex()
 
     def start(self, *, needs_leader: bool = True) -> LoopThread:
-        """Return the running thread. The first call opens the store. A forked child gets its own thread."""
+        """Return the running thread. The first call opens the store, and a forked child gets its own thread.
+
+        Without `needs_leader`, the client of a cluster does not wait for a leader when it opens.
+        """
         thread = self.thread
         if thread is not None and thread.is_alive:
             return thread
+
         if thread is None and self._data_dir:
-            sharing.close_unreferenced()
+            sharing.close_unreferenced()  # A store that the application has dropped may hold the directory.
         with self._opening:
             if self.is_closed:
                 raise store_closed()
@@ -61,6 +74,8 @@ class Runner:
                 return self._use(self._open(needs_leader))
             if self.thread.is_alive:
                 return self.thread
+
+            # This is the first call after a fork.
             _inherited.append((self.thread, self.store))
             self.is_forked = True
             self.turns = Turns()  # The parent's threads may hold the old ones.
@@ -68,27 +83,30 @@ class Runner:
 
     def close(self) -> None:
         """Close the store, and end its thread."""
-        # At exit, the upload precedes the handlers from before the `open`, and the closing follows them.
         at_exit.unregister(self._close_at_exit)
         atexit.unregister(self._upload_at_exit)
+
         with self._opening:
             thread = self.thread
             self.thread = None
             self.is_closed = True
             if self.link is not None:
                 self.link.close()
+
         if thread is None:
             return
         if not thread.is_alive:
             _inherited.append((thread, self.store))
             return
+
         try:
-            if isinstance(self.store, Client) or not self.is_forked:
+            if isinstance(self.store, Client) or not self.is_forked:  # An in-process node is the parent's.
                 thread.run(self.store.close())
         finally:
             thread.close()
 
     def _open(self, needs_leader: bool) -> LoopThread:
+        """Open the store in a new thread, and register what must happen when the program exits."""
         thread = LoopThread("neumann.sync")
         try:
             if needs_leader or type(self.store) is not Client:
@@ -96,8 +114,11 @@ class Runner:
         except BaseException:
             thread.close()
             raise
+
         if self._data_dir:
             self.files = sharing.file_ids(self._data_dir)
+
+        # The upload precedes the exit handlers from before this `open`, and the closing follows them.
         if isinstance(self.store, Client):  # It may serve peers or a port, even without a reference.
             at_exit.register(self._close_at_exit)
         else:
@@ -108,16 +129,20 @@ class Runner:
         exit_errors.attempt(self.store.transport.location, self.close)
 
     def _upload_at_exit(self) -> None:
-        """See at_exit.py. For a shared store, its attachment does this."""
+        """Do the last upload of an in-process store, before other exit handlers can delete its directory.
+
+        at_exit.py explains the order. For a shared store, embedded/attachment.py does this.
+        """
         store, thread = self.store, self.thread
         assert not isinstance(store, Client)
         if thread is not None and thread.is_alive and not self.is_forked:
             exit_errors.attempt(self._data_dir, lambda: thread.run(store.node.host.upload_before_exit()))
 
     def _use(self, thread: LoopThread) -> LoopThread:
+        """Make this the store's thread, and set up the fast paths that bypass its event loop."""
         if not isinstance(self.store, Client):
             self.peek = self.store.transport.peek_in_thread
-        elif can_block():
+        elif can_block():  # False under gevent and eventlet.
             self.peek = self.store.transport.peek
             self.link = BlockingLink(self.store.transport, thread)
         self.thread = thread

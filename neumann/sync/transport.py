@@ -29,6 +29,7 @@ _SLOW = ("query", "status")
 
 def finish(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that awaits only a BlockingTransport, and return its result."""
+    # The coroutine never suspends, so its first step runs it to the end.
     try:
         work.send(None)
     except StopIteration as end:
@@ -37,9 +38,15 @@ def finish(work: Coroutine[Any, Any, T]) -> T:
 
 
 class BlockingTransport(Transport):
-    """The transport of one sync handle, from its opening to its `close`.
+    """The transport of one handle (a sync store), from its opening to its `close`.
 
-    `inner` is the transport in the runner's event loop. `shared` counts the handles of that runner."""
+    Any of the application's threads may use it. If several handles can share the runner, `shared` counts
+    them.
+
+    Attributes:
+        runner: Owns the async store, and the background thread with its event loop.
+        inner: The transport of that async store. Its coroutines must run in that loop, by `run` or `wait`.
+    """
 
     def __init__(self, runner: Runner, shared: OpenStore | None = None) -> None:
         self.runner = runner
@@ -47,7 +54,8 @@ class BlockingTransport(Transport):
         self.context = self.inner.context
         self._shared = shared
         self._lifetime = Lifetime()
-        self._caller = Caller()
+        self._caller = Caller()  # Marks this handle's calls in the event loop, so that `close` ends them.
+
         # Decided once, because `isinstance` is slow for the subclass of a protocol.
         self._remote = self.inner if isinstance(self.inner, RpcTransport) else None
         self._local = None if isinstance(self.inner, RpcTransport) else self.inner
@@ -79,6 +87,7 @@ class BlockingTransport(Transport):
         version = self.peek(table, key, stale)
         if version is not MISS:
             return version
+
         self.start()
         link = self.runner.link
         if link is None or self._remote is None:
@@ -90,6 +99,7 @@ class BlockingTransport(Transport):
         cached = [self.peek(table, key, stale) for table, key in rows]
         if MISS not in cached:
             return cast("list[Version]", cached)
+
         missing = [row for row, version in zip(rows, cached, strict=True) if version is MISS]
         if len(missing) == 1:
             fetched = iter([await self.read(*missing[0], stale)])
@@ -100,7 +110,8 @@ class BlockingTransport(Transport):
     async def request(self, method: str, params: Sequence[Any], wait_s: float = 0.0) -> Any:
         self._lifetime.check()
         self.runner.start(needs_leader=method != "status")
-        if method.startswith("admin."):
+
+        if method.startswith("admin."):  # These have effects, so `wait` would report the wrong error.
             return self.run(self.inner.request(method, params))
         link = self.runner.link
         if link is None or wait_s or method in _SLOW:
@@ -111,14 +122,18 @@ class BlockingTransport(Transport):
         thread = self.start()
         if self.context.starting_watches:
             self.wait(self.context.await_watches())
+
         if (link := self.runner.link) is not None:
             return link.commit(plain, scanned, self.run)
+
+        # A node in this process can take a simple write without the cost of a task.
         if self._local is not None and scanned is None and not self.runner.is_forked:
-            is_alone = not thread.calls
+            is_alone = not thread.calls  # No other call is in flight.
             try:
                 return index_of(*thread.call(self._local.submit, command.encode(plain), is_alone))
             except NotLeader:  # Nothing was written, and the ordinary path waits for the next term.
                 pass
+
         return self.run(self.inner.commit(plain, scanned))
 
     async def commit_urgently(self, plain: command.Command) -> int:
@@ -137,16 +152,22 @@ class BlockingTransport(Transport):
         return self.runner.start()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine in the event loop. Ctrl-C cancels it. So does `close`, with OutcomeUnknown."""
+        """Run a coroutine in the event loop, and block until it returns.
+
+        Ctrl-C cancels the coroutine. So does `close`, and this call then raises OutcomeUnknown.
+        """
         try:
             thread = self.start()
         except BaseException:
-            work.close()
+            work.close()  # Prevents Python's warning that the coroutine was never awaited.
             raise
         return thread.run(work, self._caller)
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """Like `run`, for work that has no effect if it is cancelled. `close` ends it with Unavailable."""
+        """Run a coroutine that has no effect if it is cancelled.
+
+        Unlike `run`, this raises Unavailable if `close` ends the call.
+        """
         try:
             return self.run(work)
         except OutcomeUnknown:
@@ -159,9 +180,11 @@ class BlockingTransport(Transport):
         begin: Callable[[], Coroutine[Any, Any, T]],
         end: Callable[[BaseException | None], Coroutine[Any, Any, None]],
     ) -> Iterator[T]:
-        """Hold a lock or a job for a block. `end` gets the block's exception.
+        """Hold a lock or a job for a block: `begin` acquires it, and `end` releases it.
 
-        It also runs after `close`, if other handles keep the store open. It never runs in a forked child."""
+        `end` gets the block's exception, or None. It also runs after `close`, if other handles keep the store
+        open. It never runs in a forked child.
+        """
         self.start()
         process = process_id()
         try:

@@ -1,4 +1,4 @@
-"""Watches without asyncio. client/watch.py has the logic."""
+"""Wraps the async watch of client/watch.py, which runs in the store's event loop, as a blocking iterator."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class SyncWatch(Iterator[Change]):
         self._transport = transport
         self._changes = transport.wait(start())
         self._is_closed = False
-        self._waiting: asyncio.Task[Any] | None = None
+        self._waiting: asyncio.Task[Any] | None = None  # The task in `_next`. Only the event loop sets it.
 
     def __next__(self) -> Change:
         if self._is_closed or (change := self._transport.wait(self._next())) is None:
@@ -37,11 +37,13 @@ class SyncWatch(Iterator[Change]):
         """End the iteration without an error, also if it is waiting for a change."""
         self._is_closed = True
         if self._waiting is not None:
-            with suppress(Unavailable, OutcomeUnknown):  # closing the store has ended the wait
+            with suppress(Unavailable, OutcomeUnknown):  # Closing the store has already ended the wait.
                 self._transport.wait(self._interrupt())
 
     async def _next(self) -> Change | None:
-        self._waiting = asyncio.current_task()  # set first, so either `close` sees it or this sees the flag
+        """Wait for the next change. Return None if the watch is closed."""
+        # Set this before testing `_is_closed`, so that either `close` sees the task, or this sees the flag.
+        self._waiting = asyncio.current_task()
         try:
             return None if self._is_closed else await anext(self._changes, None)
         except asyncio.CancelledError:

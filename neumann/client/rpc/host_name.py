@@ -1,7 +1,8 @@
 """Decides which IP addresses a client dials for a host name. All its threads and event loops share this.
 
-A lookup is *late* if it takes longer than a dial may wait for it. An *answer* is a list of addresses, or the
-statement that the name has none. A failure of the name servers is not an answer.
+A *dial* is an attempt to connect to a node. A DNS lookup is *late* if it takes longer than a dial may wait
+for it. An *answer* is a list of addresses, or the statement that the name has none. A failure of the name
+servers is not an answer.
 
 1. Each dial waits for a lookup, because the node may have moved. It shares a running lookup unless that is
    late. A late lookup continues beside the new one: the name server may be slow, or a datagram may be lost.
@@ -31,25 +32,31 @@ _UNCHECKED_AGE_MAX_S = 60.0
 
 
 class HostName:
-    """Keeps the lookups of one name, and how the dials of its addresses have ended."""
+    """Keeps the lookups of one name, and how the dials of its addresses have ended.
+
+    `wait_s` is how long a dial may wait for a lookup. There is no lock, because a fork could inherit it held.
+    Instead, each change of the state is a single operation.
+    """
 
     def __init__(self, host: str, wait_s: float) -> None:
-        """`wait_s` is how long a dial may wait for a lookup."""
         self.host = host
         self._wait_s = wait_s
         # The lookups, oldest first, and whether each one followed a late one.
-        # A fork could inherit a lock held, so each change is one operation.
         self._lookups: dict[Lookup, bool] = {}
-        self._timed_out: list[str] = []  # The most recent one is last.
-        self._refused_ns: dict[str, int] = {}
+        self._timed_out: list[str] = []  # The IP addresses that timed out, with the most recent one last.
+        self._refused_ns: dict[str, int] = {}  # By IP address, the start of the first refused dial.
 
     # --- lookups ---------------------------------------------------------------------------------
 
     async def resolve(self, *, knows_cluster: bool) -> Lookup:
-        """Return the newest answer that the dial may use, or else its own failed or unfinished lookup."""
+        """Return the newest answer that the dial may use, or else its own failed or unfinished lookup.
+
+        `knows_cluster` is whether the client has had a response, and so would notice another cluster.
+        """
         own_lookup = self.start_lookup()
         await own_lookup.wait(min(self._wait_s, _BRIEF_WAIT_S) if self._is_slow() else self._wait_s)
 
+        # Rules 2 and 3 decide whether the answer of another lookup may be used.
         answer = next((lookup for lookup in self._newest_first() if lookup.has_answer), own_lookup)
         has_followed_late_lookup = self._lookups.get(answer, False)
         is_hard_to_replace = self._is_late(answer) or has_followed_late_lookup
@@ -97,7 +104,11 @@ class HostName:
         return list(reversed(self._lookups.copy()))
 
     def _prune(self) -> None:
-        """Forget all that precedes the newest answer, earlier failures, and what a child does not inherit."""
+        """Drop the lookups that no dial may use any more.
+
+        Those are all before the newest answer, failures before a newer result, and those of a parent process
+        that did not end in time (rule 4).
+        """
         has_newer_answer = False
         has_newer_result = False
         for lookup in self._newest_first():
@@ -131,5 +142,5 @@ class HostName:
         self._refused_ns.clear()
 
     def note_refusal(self, ip: str, dial_ns: int) -> int:
-        """Return the start of the first dial that this address has refused since `forget_refusals`."""
+        """Record a refusal, and return when the first dial refused by `ip` since `forget_refusals` began."""
         return self._refused_ns.setdefault(ip, dial_ns)

@@ -1,4 +1,4 @@
-"""One connection to a server."""
+"""One MessagePack-RPC connection to a node, on which many requests can be in flight."""
 
 from __future__ import annotations
 
@@ -14,11 +14,17 @@ from neumann.format.limits import RPC_MESSAGE_BYTES_MAX
 
 
 class Link(asyncio.Protocol):
-    """Sends requests, and resolves each one's future with its response. `transport` is None while down.
+    """Sends requests, and resolves each one's future with its response. It belongs to one event loop.
 
-    `leader` is the leader that the server reported, and `leads` whether that is the server itself.
-    `capabilities` are the extensions that it has announced. `is_http` is set if it responded in HTTP.
-    `ip` is what the name in `address` has resolved to, and is empty if there is no name.
+    A link neither retries nor connects again. If the connection is lost, pending calls get OutcomeUnknown.
+
+    Attributes:
+        ip: What the host name in `address` has resolved to. It is empty if there is no name.
+        transport: The connection, or None while it is down.
+        leader: The id of the leader that the node reported when it was greeted.
+        leads: Whether that is the node itself.
+        is_http: Whether the other end responded in HTTP, which means that the port is wrong.
+        capabilities: The protocol extensions that the node has announced.
     """
 
     def __init__(self, address: str = "", ip: str = "") -> None:
@@ -29,9 +35,10 @@ class Link(asyncio.Protocol):
         self.leader = ""
         self.is_http = False
         self.capabilities: Sequence[str] = ()
+
         self._unpacker = rpc.new_unpacker()
-        self._calls: dict[int, asyncio.Future[Any]] = {}
-        self._outbox: list[bytes] = []
+        self._calls: dict[int, asyncio.Future[Any]] = {}  # The calls that await a response, by id.
+        self._outbox: list[bytes] = []  # The encoded requests for the next `_flush`.
         self._next_id = 1
         self._is_retired = False
 
@@ -54,14 +61,15 @@ class Link(asyncio.Protocol):
             self._unpacker.feed(data)
             for _, call_id, error, result in self._unpacker:
                 future = self._calls.pop(call_id, None)
-                if future is None or future.done():
+                if future is None or future.done():  # The caller may have been cancelled.
                     continue
                 if error is None:
                     future.set_result(result)
                 else:
                     future.set_exception(rpc.error_from_wire(error))
+
             if self._is_retired:
-                self.retire()
+                self.retire()  # Closes the link if that was the last pending call.
         except (ValueError, TypeError, msgpack.UnpackException):
             self.is_http = data.startswith(b"HTTP/")
             self._fail(OutcomeUnknown("the server sent invalid MessagePack-RPC"))
@@ -74,6 +82,7 @@ class Link(asyncio.Protocol):
         if self.transport is None:
             future.set_exception(Unavailable("not connected"))
             return future
+
         call_id = self._next_id
         self._next_id = self._next_id + 1
         packed = rpc.pack((rpc.REQUEST, call_id, method, extensions.for_node(params, self.capabilities)))
@@ -82,6 +91,7 @@ class Link(asyncio.Protocol):
                 TooLarge(f"request of {len(packed)} bytes; the limit is {RPC_MESSAGE_BYTES_MAX}")
             )
             return future
+
         self._calls[call_id] = future
         if not self._outbox:
             loop.call_soon(self._flush)
@@ -102,4 +112,4 @@ class Link(asyncio.Protocol):
 
     def close(self) -> None:
         if self.transport is not None:
-            self.transport.abort()  # an orderly TLS shutdown waits for the server, and may outlive the loop
+            self.transport.abort()  # An orderly TLS shutdown waits for the server, and may outlive the loop.

@@ -1,4 +1,7 @@
-"""The client's side of a session (machine/sessions.py): serial numbers, and which are in flight.
+"""Numbers a client's writes, so that they can be retried safely.
+
+Each write carries a session id and a *serial* number, and the cluster applies each serial of a session only
+once (storage/machine/sessions.py).
 
 The cluster remembers only the outcomes of the last SESSION_SERIALS_MAX serials. `take` therefore waits while
 a new serial would evict one that may still be retried. It also limits the bytes in flight, so that the server
@@ -17,12 +20,15 @@ _BYTES_MAX = 16 * 1024 * 1024
 
 
 class Session:
-    """One open session of the cluster; `id` is the index that opened it."""
+    """Hands out the serials of one session to the tasks of one event loop.
+
+    `id` is the log index of the entry that opened the session.
+    """
 
     def __init__(self, session_id: int) -> None:
         self.id = session_id
         self._next = 1
-        self._open: dict[int, int] = {}  # serial -> bytes
+        self._open: dict[int, int] = {}  # The size of each command by its serial, oldest first.
         self._bytes = 0
         self._waiting: deque[asyncio.Future[None]] = deque()
 
@@ -34,8 +40,9 @@ class Session:
             try:
                 await turn
             except asyncio.CancelledError:
-                self._wake()  # this caller may have been the one to wake up
+                self._wake()  # This caller may just have been woken, so pass that on.
                 raise
+
         serial = self._next
         self._next = self._next + 1
         self._open[serial] = size
@@ -43,11 +50,12 @@ class Session:
         return serial
 
     def end(self, serial: int) -> None:
-        """The command with this serial will not be retried."""
+        """Release a serial, whose command will not be retried any more."""
         self._bytes -= self._open.pop(serial)
         self._wake()
 
     def _wake(self) -> None:
+        """Wake one waiter for each serial that is free. Each checks the capacity again."""
         free = SESSION_SERIALS_MAX - (self._next - next(iter(self._open), self._next))
         while self._waiting and free > 0:
             turn = self._waiting.popleft()
@@ -56,6 +64,7 @@ class Session:
                 free -= 1
 
     def _has_capacity(self, size: int) -> bool:
+        # A command above the byte limit may still be sent alone.
         if self._open and self._bytes + size > _BYTES_MAX:
             return False
         return self._next - next(iter(self._open), self._next) < SESSION_SERIALS_MAX
@@ -64,6 +73,6 @@ class Session:
 def bytes_in(plain: command.Command) -> int:
     """Return the size of a command's values."""
     *_, payload = plain
-    if isinstance(payload, list | tuple):
+    if isinstance(payload, list | tuple):  # The operations of a batch.
         return sum(len(packed) for _, _, _, _, packed in payload if packed is not None)
     return len(payload or b"")

@@ -14,21 +14,28 @@ from neumann.client.rpc.link import Link
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 
 _PROBE_S = 0.25
+"""How often the nodes are asked for their leader while a response is overdue."""
 _ATTEMPT_S = 2.0
-"""After this long the connection itself may be dead, although the leader is the same."""
+"""The time limit of a write. After it, the connection itself may be dead, although the leader is the same."""
 
 
 class UrgentContact(Contact):
-    """Sends idempotent commands without a session, whose window of open writes would hold them up."""
+    """A contact that sends idempotent commands, and looks for a new leader as soon as a response is late.
+
+    It uses no session, because a session's limit on writes in flight would hold these commands up.
+    """
 
     def __init__(self, cluster: Cluster, timeout_s: float) -> None:
         super().__init__(cluster, timeout_s)
-        self._probes: dict[str, asyncio.Task[None]] = {}
+        self._probes: dict[str, asyncio.Task[None]] = {}  # The latest probe of each address.
 
     async def write(self, raw: bytes) -> tuple[int, int]:
-        """Send a command once and return (index, outcome). The caller retries."""
+        """Send a command once, and return its index and outcome. The caller retries.
+
+        This gives up if a probe switches to another node, or if the response takes too long.
+        """
         link: Link | None = None
-        deadline = float("inf")
+        deadline = float("inf")  # `send` sets both once it is connected.
 
         async def send() -> tuple[int, int]:
             nonlocal link, deadline
@@ -60,22 +67,26 @@ class UrgentContact(Contact):
         super().close()
 
     def _probe_all(self) -> None:
+        """Start a probe of each known node that has none running."""
         for address in dict.fromkeys([*self._cluster.addresses, *self._cluster.members]):
             if address not in self._probes or self._probes[address].done():
                 self._probes[address] = self.loop.create_task(self._probe(address))
 
     async def _probe(self, address: str) -> None:
         """Switch to this node if it knows another leader. If it is a follower, it forwards writes."""
-        with suppress(NeumannError):  # from here, a member's address may lead to something else
+        with suppress(NeumannError):  # From this machine, a member's address may lead to something else.
             if (hello := await self._hello(address, [])) is None:
                 return
+
             link = hello.link
             current = self._link
             if not link.leader or (current and current.transport and current.leader == link.leader):
                 link.close()
                 return
+
             if current is not None:
                 self.leave(current)
             self._link = link
             self._search_s = self.loop.time() + _ATTEMPT_S
-            self._retired.append(link)  # so that it is closed even if a search in flight replaces it
+            # A search in flight may replace `_link`. This entry ensures that `close` still closes the link.
+            self._retired.append(link)
