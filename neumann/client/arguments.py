@@ -61,7 +61,7 @@ def items(name: str, value: object) -> list[Any]:
 def addresses(value: object) -> list[str]:
     """Return the node addresses in a list, or in a string that separates them with commas."""
     if not isinstance(value, str):
-        value = ",".join(text("an address", one) for one in items("addresses", value))
+        value = ",".join(text("an address", address) for address in items("addresses", value))
     return [part.strip() for part in value.split(",") if part.strip()]
 
 
@@ -113,7 +113,7 @@ def call_async(function: Callable[[Any], Awaitable[T]], argument: object) -> Awa
 def sql_params(value: object) -> Params:
     """Return the checked parameters of an SQL statement: a dict if they are named, or else a tuple."""
     if isinstance(value, Mapping):
-        return {text("a parameter's name", name): _sql_value(one) for name, one in value.items()}
+        return {text("a parameter's name", name): _sql_value(param) for name, param in value.items()}
     return tuple(map(_sql_value, items("params", value)))
 
 

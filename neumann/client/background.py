@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from neumann.errors import NeumannError
 
 _T = TypeVar("_T")
-_DRAIN_S = 3.0
+_DRAIN_TIMEOUT_S = 3.0
 
 
 class Background:
@@ -28,15 +28,15 @@ class Background:
         """
         task = asyncio.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._on_task_done)
         return task
 
     async def drain(self) -> None:
         """Give the tasks of the current event loop a few seconds to finish, then cancel them."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + _DRAIN_S
+        deadline = loop.time() + _DRAIN_TIMEOUT_S
         try:
-            while (tasks := self._of(loop)) and loop.time() < deadline:
+            while (tasks := self._pending_tasks(loop)) and loop.time() < deadline:
                 await asyncio.wait(tasks, timeout=deadline - loop.time())
         finally:
             self.cancel()
@@ -47,14 +47,14 @@ class Background:
 
     def cancel(self) -> None:
         """Cancel the tasks of the current event loop."""
-        for task in self._of(asyncio.get_running_loop()):
+        for task in self._pending_tasks(asyncio.get_running_loop()):
             task.cancel()
 
-    def _of(self, loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
+    def _pending_tasks(self, loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
         # Iterate over a copy, because other threads may change the set.
         return [task for task in self._tasks.copy() if task.get_loop() is loop and not task.done()]
 
-    def _finished(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) and not isinstance(error, NeumannError):
             raise error  # This is a bug, so let the event loop log it.

@@ -57,7 +57,7 @@ class Context:
         self.warned_queues: set[str] = set()
 
         self._last_ns = 0  # The previous result of `now_ns`.
-        self._in_use: WeakValueDictionary[object, Any] = WeakValueDictionary()
+        self._shared_objects: WeakValueDictionary[object, Any] = WeakValueDictionary()
 
     async def await_watches(self) -> None:
         """Wait until the new watches of this store have started, so that they include the next write."""
@@ -70,7 +70,7 @@ class Context:
         For example, concurrent updates of one row get the same mutex. An object is forgotten once nothing
         refers to it.
         """
-        return cast("T", self._in_use.setdefault((asyncio.get_running_loop(), type(new), name), new))
+        return cast("T", self._shared_objects.setdefault((asyncio.get_running_loop(), type(new), name), new))
 
     def jitter_s(self, longest_s: float) -> float:
         """Return a random pause below `longest_s`."""

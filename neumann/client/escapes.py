@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from neumann.client.context import Context
 from neumann.env.identity import thread_id
 
-_ESCAPED = (
+_ESCAPE_WARNING = (
     "%s:%s calls the store inside transact, but that call is not part of the transaction: its reads are not "
     "checked for conflicts, and its writes take effect at every run, even without a commit; "
     "use tx, tx.table or tx.queue, or move the call out of the function"
@@ -57,7 +57,7 @@ def warn_in_transaction(context: Context) -> None:
     """
     for run in enclosing_runs():
         if run.context is context and run.owner == _thread_and_task():
-            context.warnings.once(_ESCAPED, *_caller())
+            context.warnings.once(_ESCAPE_WARNING, *_application_call_site())
 
 
 def _thread_and_task() -> object:
@@ -67,7 +67,7 @@ def _thread_and_task() -> object:
         return thread_id(), None
 
 
-def _caller() -> tuple[str, int]:
+def _application_call_site() -> tuple[str, int]:
     """Return the file and the line of the innermost frame of the application."""
     frame = inspect.currentframe()
     assert frame is not None

@@ -127,13 +127,13 @@ class Find:
         return self._reader.search
 
     async def next_page(self) -> FoundPage:
-        rows, part = await self._reader.read()
+        rows, covered = await self._reader.read()
         if self._remaining is not None:
             rows = rows[: self._remaining]
             self._remaining -= len(rows)
         self.is_done = self._reader.is_at_end or self._remaining == 0
         return (
-            (Row(part.table, key, unpack_value(packed), revision, time_ns), packed)
+            (Row(covered.table, key, unpack_value(packed), revision, time_ns), packed)
             for key, packed, revision, time_ns in rows
         )
 
@@ -154,18 +154,18 @@ class PageReader:
         self._transport = transport
         self._stale = stale
         self._lifetime = transport.lifetime()
-        self._seen: set[str] = set()
+        self._seen_keys: set[str] = set()
 
     async def read(self) -> tuple[list[StoredRow], Query]:
         """Read the next rows from one consistent view. Also return the part of the query that they cover."""
         self._lifetime.check()
         try:
-            page = await self._request()
+            page = await self._request_page()
         except BadInput as error:
             if not is_from_release_0_5(error):
                 raise
             self._stop_coercing()
-            page = await self._request()
+            page = await self._request_page()
         return self.advance(*page)
 
     def advance(
@@ -176,26 +176,28 @@ class PageReader:
         `cursor` is the position at which the page ends, and is empty for the last page. `types` lists the
         types of the stored values, if the node has reported them.
         """
-        part = self.unread
+        requested = self.unread
         if types and not self.search.can_compare(types):
-            self._transport.context.warnings.once(_INCOMPARABLE, part.fields[-1].names[0], part.table)
+            self._transport.context.warnings.once(
+                _INCOMPARABLE, requested.fields[-1].names[0], requested.table
+            )
 
-        new = [row for row in rows if row[0] not in self._seen]
+        new_rows = [row for row in rows if row[0] not in self._seen_keys]
         self.is_at_end = not cursor
         if not cursor:
-            return new, part
+            return new_rows, requested
 
-        self.unread = part.after(cursor)
+        self.unread = requested.after(cursor)
         # A small limit was not enough. Repeated rows or a transaction's own writes may hide many more.
         self.page_rows = min(4 * self.page_rows, PAGE_ROWS)
         # Have the node check for likely mistakes only on the first page, because the application's loop may
         # itself rewrite all the rows.
         self.search = self.search._replace(suspicions=())
         if self.search.order:  # A write can move a row ahead of the cursor, where it is found again.
-            self._seen.update(row[0] for row in new)
-        return new, part.through(cursor)
+            self._seen_keys.update(row[0] for row in new_rows)
+        return new_rows, requested.through(cursor)
 
-    async def _request(self) -> Any:
+    async def _request_page(self) -> Any:
         last_params = self.search.last_params
         return await _poll(self._transport, "find", self.unread, last_params, self.page_rows, self._stale)
 

@@ -29,7 +29,7 @@ def store_closed() -> Unavailable:
 
 
 @contextmanager
-def keeping(raised: BaseException | None) -> Iterator[None]:
+def preserving_error(raised: BaseException | None) -> Iterator[None]:
     """Wrap the `close` that ends a `with` block, so that its error never replaces that of the block.
 
     `raised` is the block's exception, if any. A NeumannError from `close` is then logged, and added as a
@@ -74,7 +74,7 @@ class Lifetime:
         Unavailable promises that nothing was written, so a cancelled block must undo its writes.
         """
         wait = _Wait()
-        cancellations = wait.task.cancelling()
+        earlier_cancellations = wait.task.cancelling()
         self._waits[wait] = None
 
         try:
@@ -82,7 +82,7 @@ class Lifetime:
             yield
         except asyncio.CancelledError:
             # If the task was also cancelled for another reason, that cancellation must propagate.
-            if wait.is_interrupted and wait.task.cancelling() <= cancellations + 1:
+            if wait.is_interrupted and wait.task.cancelling() <= earlier_cancellations + 1:
                 raise store_closed() from None
             raise
         finally:

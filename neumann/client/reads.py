@@ -54,10 +54,10 @@ async def get_many(transport: Transport, table: str, keys: Iterable[str], stale:
 
     rows = []
     for start in range(0, len(addresses), READS_AT_ONCE):
-        some = addresses[start : start + READS_AT_ONCE]
-        versions = await transport.read_many(some, stale)
+        chunk = addresses[start : start + READS_AT_ONCE]
+        versions = await transport.read_many(chunk, stale)
         lifetime.check()
-        for (_, key), version in zip(some, versions, strict=True):
+        for (_, key), version in zip(chunk, versions, strict=True):
             rows.append(row_of(table, key, version))
     return rows
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from neumann.client import arguments, compaction, find, protection, reads, watch, writes
 from neumann.client.arguments import text
 from neumann.client.escapes import enclosing_runs, warn_in_transaction
-from neumann.client.lifetime import keeping
+from neumann.client.lifetime import preserving_error
 from neumann.client.locks import leading
 from neumann.client.locks.held import Held
 from neumann.client.locks.lock import hold
@@ -68,7 +68,7 @@ class Store:
             """Python calls `__enter__` only if this method exists too."""
 
     async def __aexit__(self, _kind: object = None, raised: BaseException | None = None, *_: object) -> None:
-        with keeping(raised):
+        with preserving_error(raised):
             await self.close()
 
     async def ready(self, wait_s: float = 30.0) -> None:
@@ -327,14 +327,16 @@ class Store:
         # Send the models of typed tables along, so that the node knows their fields even without rows.
         models = self._opened.fields_for(sql)
         defaults = {table: self._opened.unhandled_defaults(sql, table) for table in models}
-        extended = extensions.as_params(
+        extension_params = extensions.as_params(
             {extensions.TABLE_MODELS: models, extensions.QUERY_WARNINGS: defaults}
         )
-        columns, rows, index, *more = await self.transport.request(
-            "query", (sql, params, bool(stale), rows_max, *extended)
+        columns, rows, index, *optional_fields = await self.transport.request(
+            "query", (sql, params, bool(stale), rows_max, *extension_params)
         )
 
-        node_warnings = more[0] if more else ()  # A node of 0.7.0 or earlier sends none.
+        node_warnings = (
+            optional_fields[0] if optional_fields else ()
+        )  # A node of 0.7.0 or earlier sends none.
         for warning in self._opened.sql_warnings(sql, models, node_warnings):
             self.transport.context.warnings.once("%s", warning)
         return QueryResult(list(columns), list(rows), index)
@@ -419,9 +421,9 @@ class Store:
         if expires_in is not None:
             return await self.batch([Put(table, key, value, if_absent, if_revision, expires_in)])
 
-        wanted = condition(if_absent, if_revision)
-        plain = command.put(table, key, command.pack_value(value), wanted)
-        if wanted is None:  # One coroutine less speeds up thousands of concurrent puts.
+        precondition = condition(if_absent, if_revision)
+        plain = command.put(table, key, command.pack_value(value), precondition)
+        if precondition is None:  # One coroutine less speeds up thousands of concurrent puts.
             return await self.transport.commit(plain)
         return await writes.commit(self.transport, plain)
 

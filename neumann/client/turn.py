@@ -17,22 +17,22 @@ class Turn:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        self._count = self._failed = 0
+        self._current_turn = self._failed_turn = 0
         self._message = ""
         self._remedy = ""
 
     async def __aenter__(self) -> None:
-        count = self._count
+        turn_at_arrival = self._current_turn
         await self._lock.acquire()
-        if self._failed > count:
+        if self._failed_turn > turn_at_arrival:
             self._lock.release()
             raise Unavailable(self._message, remedy=self._remedy)
-        self._count += 1
+        self._current_turn += 1
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         # Subclasses of Unavailable are raised without a wait, and a closed handle is no outage for others.
         if type(error) is Unavailable and not error.detail.get(UNUSABLE):
-            self._failed = self._count
+            self._failed_turn = self._current_turn
             self._message = error.message
             self._remedy = error.remedy
         self._lock.release()

@@ -22,6 +22,6 @@ class Warnings:
         """
         logged = self._logged.setdefault(message, {})
         # `setdefault` tests and inserts in one step, so only one of several threads gets its own token back.
-        call = object()
-        if len(logged) < _SUBJECTS_MAX and logged.setdefault(subject, call) is call:
+        token = object()
+        if len(logged) < _SUBJECTS_MAX and logged.setdefault(subject, token) is token:
             log.warning(message, *subject)

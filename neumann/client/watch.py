@@ -75,11 +75,11 @@ class Watch:
         self._transport = transport
         self._table = arguments.text("table", table)
         self._prefix = arguments.text("prefix", prefix)
-        self._start = arguments.count("since", since)
+        self._start_index = arguments.count("since", since)
         self._is_resumed = since is not None
         self._with_rows = with_rows
-        self._shown: dict[str, int] = {}  # By key. It is filled only with `with_rows`.
-        self._requests: dict[asyncio.AbstractEventLoop, asyncio.Task[int]] = {}
+        self._yielded_revisions: dict[str, int] = {}  # By key. It is filled only with `with_rows`.
+        self._start_requests: dict[asyncio.AbstractEventLoop, asyncio.Task[int]] = {}
         self._lifetime: Lifetime | None = None
 
         if since is None:
@@ -91,8 +91,8 @@ class Watch:
 
     async def started(self) -> int:
         """Wait for the index at which the watch starts. After an error, the next call tries again."""
-        if self._start is not None:
-            return self._start
+        if self._start_index is not None:
+            return self._start_index
 
         request = self._request_start()
         await asyncio.wait([request])  # A cancellation leaves it running for the other callers.
@@ -110,7 +110,7 @@ class Watch:
         while True:
             if must_list:
                 must_list = False
-                async for change in self._listed(through, lifetime):
+                async for change in self._list_rows(through, lifetime):
                     yield change
 
             try:
@@ -125,61 +125,61 @@ class Watch:
                 must_list = True
                 continue
 
-            for change in self._decoded(page):
+            for change in self._decode_page(page):
                 lifetime.check()
                 yield change
 
     def _request_start(self) -> asyncio.Task[int]:
         """Return the request that is in flight in this event loop, or a new one."""
         loop = asyncio.get_running_loop()
-        if loop not in self._requests or self._requests[loop].done():
-            self._requests[loop] = self._transport.context.background.spawn(self._fetch_start())
-        return self._requests[loop]
+        if loop not in self._start_requests or self._start_requests[loop].done():
+            self._start_requests[loop] = self._transport.context.background.spawn(self._fetch_start())
+        return self._start_requests[loop]
 
     async def _fetch_start(self) -> int:
         index = await newest_index(self._transport)
-        if self._start is None:
-            self._start = index
+        if self._start_index is None:
+            self._start_index = index
             with suppress(ValueError):  # Another thread has just removed it.
                 self._transport.context.starting_watches.remove(self.started)
-        return self._start
+        return self._start_index
 
-    def _decoded(self, page: Sequence[PackedChange]) -> Iterator[Change]:
+    def _decode_page(self, page: Sequence[PackedChange]) -> Iterator[Change]:
         """Decode a page of changes. With `with_rows`, skip those that a listing has already covered."""
-        for following, (key, packed, revision, time_ns) in enumerate(page, 1):
+        for next_position, (key, packed, revision, time_ns) in enumerate(page, 1):
             if self._with_rows:
-                if revision <= self._shown.get(key, 0):
+                if revision <= self._yielded_revisions.get(key, 0):
                     continue
                 if packed is None:
-                    self._shown.pop(key, None)
+                    self._yielded_revisions.pop(key, None)
                 else:
-                    self._shown[key] = revision
+                    self._yielded_revisions[key] = revision
 
             # The changes of a batch share a revision. Resuming within a batch must repeat all of it.
-            ends_batch = following == len(page) or page[following].revision > revision
+            ends_batch = next_position == len(page) or page[next_position].revision > revision
             since = revision if ends_batch else revision - 1
             value = None if packed is None else command.unpack_value(packed)
             yield Change(self._table, key, value, revision, time_ns, packed is None, since)
 
-    async def _listed(self, index: int, lifetime: Lifetime) -> AsyncIterator[Change]:
+    async def _list_rows(self, index: int, lifetime: Lifetime) -> AsyncIterator[Change]:
         """Yield a put for each current row that the caller lacks, and a delete for each that is gone.
 
         Only the last change has `index` as `since`, because an incomplete listing cannot be resumed."""
-        gone = dict(self._shown)
-        last = None  # Each change is held back until it is known whether another one follows.
+        gone = dict(self._yielded_revisions)
+        pending = None  # Each change is held back until it is known whether another one follows.
         async for row in reads.Scan(self._transport, self._table, prefix=self._prefix, lifetime=lifetime):
             gone.pop(row.key, None)
-            if self._shown.get(row.key) != row.revision:
-                self._shown[row.key] = row.revision
-                if last is not None:
-                    yield last
-                last = Change(*row, is_delete=False, since=0)
+            if self._yielded_revisions.get(row.key) != row.revision:
+                self._yielded_revisions[row.key] = row.revision
+                if pending is not None:
+                    yield pending
+                pending = Change(*row, is_delete=False, since=0)
 
         for key in gone:
-            del self._shown[key]
-            if last is not None:
-                yield last
-            last = Change(self._table, key, None, index, 0, is_delete=True, since=0)
+            del self._yielded_revisions[key]
+            if pending is not None:
+                yield pending
+            pending = Change(self._table, key, None, index, 0, is_delete=True, since=0)
 
-        if last is not None:
-            yield last._replace(since=index)
+        if pending is not None:
+            yield pending._replace(since=index)

@@ -28,7 +28,7 @@ from neumann.errors import ConditionFailed, NeumannError
 from neumann.format.command import prefix_end
 from neumann.format.times import NS_PER_S
 
-_WORK = frozenset({"func", "args", "kwargs", "trigger", "next_run_time"})
+_WORK_FIELDS = frozenset({"func", "args", "kwargs", "trigger", "next_run_time"})
 """The fields that say what a job runs, and when."""
 
 
@@ -39,11 +39,11 @@ class NeumannScheduler(BackgroundScheduler):  # type: ignore[misc]
     instances, so none of them would run a job.
     """
 
-    _retry_s = 0.0  # After an error, no jobs are processed until this monotonic time.
+    _retry_at_s = 0.0  # After an error, no jobs are processed until this monotonic time.
 
     def _process_jobs(self) -> float | None:
         """Start the due jobs, and return the seconds until the next wakeup."""
-        if (left_s := self._retry_s - RealClock.monotonic_ns() / NS_PER_S) > 0:
+        if (left_s := self._retry_at_s - RealClock.monotonic_ns() / NS_PER_S) > 0:
             return left_s  # A job whose run could not be recorded would run again at each wakeup.
 
         try:
@@ -53,7 +53,7 @@ class NeumannScheduler(BackgroundScheduler):  # type: ignore[misc]
         except NeumannError as error:
             wait_s = self.jobstore_retry_interval
             self._logger.warning("Error in the job store, retrying in %g s: %s", wait_s, error)
-            self._retry_s = RealClock.monotonic_ns() / NS_PER_S + self.jobstore_retry_interval
+            self._retry_at_s = RealClock.monotonic_ns() / NS_PER_S + self.jobstore_retry_interval
         return wait_s
 
 
@@ -82,11 +82,11 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
 
     def get_due_jobs(self, now: datetime) -> list[Job]:
         due = self._db.scan(self._table, start=key("due"), stop=prefix_end(key("due", now)))
-        entries = {key("job", split_key(row.key)[2]): row.key for row in due}
-        rows = self._db.get_many(self._table, entries)
+        due_key_by_job = {key("job", split_key(row.key)[2]): row.key for row in due}
+        rows = self._db.get_many(self._table, due_key_by_job)
 
         # Another process may have removed, paused or rescheduled a job since the scan.
-        jobs = self._load_all(row for row in rows if row and row.value["due"] == entries[row.key])
+        jobs = self._load_all(row for row in rows if row and row.value["due"] == due_key_by_job[row.key])
         self._starting.set({job.id: job for job in jobs})
         return jobs
 
@@ -113,11 +113,11 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
     def update_job(self, job: Job) -> None:
         # The caller is either the scheduler, which records a run, or the application, which changes the job.
         records_run = self._starting.get({}).get(job.id) is job
-        for row in self._attempts(job.id):
+        for row in self._row_per_attempt(job.id):
             if records_run and self._has_changed(job, row, {"next_run_time"}):
                 return  # Another process has paused or rescheduled the job.
             with suppress(ConditionFailed):
-                self._write(job.id, row, _merged(job, row))
+                self._write(job.id, row, _merged_state(job, row))
                 break
 
         if isinstance(job, _LoadedJob):
@@ -126,8 +126,8 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
     def remove_job(self, job_id: str) -> None:
         # The scheduler removes a job after starting its last run.
         finished = self._starting.get({}).pop(job_id, None)
-        for row in self._attempts(job_id):
-            if finished is not None and self._has_changed(finished, row, _WORK):
+        for row in self._row_per_attempt(job_id):
+            if finished is not None and self._has_changed(finished, row, _WORK_FIELDS):
                 return None  # Keep it, as if it had been added again after its last run.
             with suppress(ConditionFailed):
                 return self._write(job_id, row, None)
@@ -142,7 +142,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         """Forget the starting jobs, in place, because the tasks of an AsyncIOScheduler share that dict."""
         self._starting.get({}).clear()
 
-    def _attempts(self, job_id: str) -> Iterator[Row]:
+    def _row_per_attempt(self, job_id: str) -> Iterator[Row]:
         """Yield a job's current row for each attempt at a write. Raise JobLookupError if it is gone."""
         while row := self._db.get(self._table, key("job", job_id)):
             yield row
@@ -154,7 +154,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
             return False
         if not self._load_all([row]):  # Another release of the application has replaced it.
             return True
-        return not _changes(job.pickled, row.value["state"]).keys().isdisjoint(fields)
+        return not _changed_fields(job.pickled, row.value["state"]).keys().isdisjoint(fields)
 
     def _write(self, job_id: str, old: Row | None, state: dict[str, Any] | None) -> None:
         """Replace the rows of a job, or delete them if `state` is None.
@@ -162,16 +162,16 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         Raises ConditionFailed if they have changed since `old` was read. For a new job, `old` is None.
         """
         table = self._table
-        name = key("job", job_id)
+        job_key = key("job", job_id)
         revision = old.revision if old else None
 
         operations: list[Operation] = [Delete(table, old.value["due"])] if old and old.value["due"] else []
         if state is None:
-            operations.append(Delete(table, name, revision))
+            operations.append(Delete(table, job_key, revision))
         else:
             due = key("due", state["next_run_time"], job_id) if state["next_run_time"] else ""
             value = {"due": due, "state": pickle.dumps(state)}
-            operations.append(Put(table, name, value, if_absent=old is None, if_revision=revision))
+            operations.append(Put(table, job_key, value, if_absent=old is None, if_revision=revision))
             if due:
                 operations.append(Put(table, due, {}))
         self._db.batch(operations)
@@ -209,15 +209,15 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         return f"<{type(self).__name__} (table={self._table})>"
 
 
-def _merged(job: Job, row: Row) -> dict[str, Any]:
+def _merged_state(job: Job, row: Row) -> dict[str, Any]:
     """Return the stored state with this job's changes. A job that was not loaded replaces all of it."""
     state: dict[str, Any] = job.__getstate__()
     if isinstance(job, _LoadedJob) and job.pickled != row.value["state"]:
-        return {**pickle.loads(row.value["state"]), **_changes(job.pickled, pickle.dumps(state))}
+        return {**pickle.loads(row.value["state"]), **_changed_fields(job.pickled, pickle.dumps(state))}
     return state
 
 
-def _changes(before: bytes, after: bytes) -> dict[str, Any]:
+def _changed_fields(before: bytes, after: bytes) -> dict[str, Any]:
     """Return the fields that differ between two pickled states, with their new values."""
     old = pickle.loads(before)
     new = pickle.loads(after)

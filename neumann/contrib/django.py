@@ -27,10 +27,10 @@ from neumann.format.command import EXPIRES_S_MAX
 
 log = logging.getLogger(__name__)
 
-_CLUSTER = "neumann://"
+_CLUSTER_SCHEME = "neumann://"
 _ADDRESS = re.compile(r"[\w+.-]+://|unix:|[^/]*:\d+\s*(?:[,;/]|$)")
 """How the LOCATION of other backends begins: with a scheme, or with `host:port`."""
-_PER_CACHE = ("table", "shared", "wait_s", "timeout_s", "row_cache_bytes")
+_PER_CACHE_OPTIONS = ("table", "shared", "wait_s", "timeout_s", "row_cache_bytes")
 """The options that do not configure the node."""
 _stores: dict[tuple[str, str], neumann.sync.Store] = {}
 """The open stores, by location and options.
@@ -41,7 +41,7 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 
-def _following_a_restore(
+def _reconnect_after_restore(
     method: Callable[Concatenate[NeumannCache, _P], _T],
 ) -> Callable[Concatenate[NeumannCache, _P], _T]:
     """Decorate a cache method, so that it is retried once on a new store if the data was restored.
@@ -75,7 +75,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
 
     def __init__(self, location: object, params: dict[str, Any]) -> None:
         super().__init__(params)
-        self._location = _checked(location)
+        self._location = _checked_location(location)
         self._options = dict(params.get("OPTIONS", {}))
         self._table = self._options.pop("table", "django_cache")
         self._identity = self._location, repr(sorted(self._options.items()))
@@ -84,27 +84,31 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
     def _db(self) -> neumann.sync.Store:
         """The store of this cache, which is opened on first use."""
         if (db := _stores.get(self._identity)) is None:
-            if self._location.startswith(_CLUSTER):
-                opened = neumann.sync.connect(self._location.removeprefix(_CLUSTER), **self._options)
+            if self._location.startswith(_CLUSTER_SCHEME):
+                opened = neumann.sync.connect(self._location.removeprefix(_CLUSTER_SCHEME), **self._options)
             else:
-                opened = _open(self._location, self._options)
+                opened = _open_directory(self._location, self._options)
             if (db := _stores.setdefault(self._identity, opened)) is not opened:  # another thread was faster
                 opened.close()
         return db
 
-    @_following_a_restore
+    @_reconnect_after_restore
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
         row = self._db.get(self._table, self.make_and_validate_key(key, version))
         return default if row is None else _load(row.value)
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         # Consume `keys` outside the method that is retried, because it may be an iterator.
-        names = {self.make_and_validate_key(key, version): key for key in keys}
-        return self._get_named(names)
+        keys_by_row = {self.make_and_validate_key(key, version): key for key in keys}
+        return self._get_rows(keys_by_row)
 
-    @_following_a_restore
-    def _get_named(self, names: dict[str, str]) -> dict[str, Any]:
-        return {names[row.key]: _load(row.value) for row in self._db.get_many(self._table, names) if row}
+    @_reconnect_after_restore
+    def _get_rows(self, keys_by_row: dict[str, str]) -> dict[str, Any]:
+        return {
+            keys_by_row[row.key]: _load(row.value)
+            for row in self._db.get_many(self._table, keys_by_row)
+            if row
+        }
 
     def set(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         self._write(self.make_and_validate_key(key, version), _dump(value), timeout)
@@ -116,7 +120,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
             return False
         return True
 
-    @_following_a_restore
+    @_reconnect_after_restore
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         key = self.make_and_validate_key(key, version)
         while row := self._db.get(self._table, key):
@@ -129,7 +133,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
         # A timeout of 0 deletes the row, and `touch` reports whether it existed.
         return self.touch(key, 0, version)
 
-    @_following_a_restore
+    @_reconnect_after_restore
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> Any:
         def add(stored: Any) -> Any:
             if stored is None:
@@ -144,11 +148,11 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
         """Increment atomically. Django's default, a get and a set, loses increments and resets the expiry."""
         return await sync_to_async(self.incr)(key, delta, version)
 
-    @_following_a_restore
+    @_reconnect_after_restore
     def clear(self) -> None:
         self._db.delete_all(self._table)
 
-    @_following_a_restore
+    @_reconnect_after_restore
     def _write(
         self, key: str, stored: Any, timeout: Any, *, if_absent: bool = False, if_revision: int | None = None
     ) -> None:
@@ -163,7 +167,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
             self._db.delete(self._table, key, if_revision=if_revision)
 
 
-def _checked(location: Any) -> str:
+def _checked_location(location: Any) -> str:
     """Return LOCATION as a string, or raise ConfigError if it is invalid.
 
     A server's address without `neumann://` is refused. Taken as a directory, it would give each machine its
@@ -174,27 +178,27 @@ def _checked(location: Any) -> str:
 
     if not isinstance(location, str) or not location.strip():
         problem = "is empty, or is not a single string or path"
-    elif _ADDRESS.match(location.strip()) and not location.startswith(_CLUSTER):
-        problem = f"is an address without {_CLUSTER}"
+    elif _ADDRESS.match(location.strip()) and not location.startswith(_CLUSTER_SCHEME):
+        problem = f"is an address without {_CLUSTER_SCHEME}"
     else:
         return location
 
     # The message does not quote the location, because a URL may contain a password.
     raise ConfigError(
         f"the LOCATION of a NeumannCache in CACHES {problem}",
-        remedy=f'write a cluster as "{_CLUSTER}h1:7878,h2:7878", and a directory as "./NAME"',
+        remedy=f'write a cluster as "{_CLUSTER_SCHEME}h1:7878,h2:7878", and a directory as "./NAME"',
         detail={"key": "LOCATION"},
     )
 
 
-def _open(directory: str, own: dict[str, Any]) -> neumann.sync.Store:
+def _open_directory(directory: str, cache_options: dict[str, Any]) -> neumann.sync.Store:
     """Open the store in a directory, by default as a shared one.
 
     A directory has one node, which runs with the settings of the latest `open`. So settings without `protect`
     are refused if the running node has it.
     """
-    options = {"shared": True, **_node_options(directory), **own}
-    has_settings = any(name not in _PER_CACHE for name in options)
+    options = {"shared": True, **_node_options(directory), **cache_options}
+    has_settings = any(name not in _PER_CACHE_OPTIONS for name in options)
     if has_settings and not options.get("protect") and _runs_protected(directory):
         raise ConfigError(
             f"the OPTIONS of this cache would end the protection of {directory}",
@@ -212,7 +216,7 @@ def _node_options(directory: str) -> dict[str, Any]:
         if not location or posixpath.realpath(str(location)) != posixpath.realpath(directory):
             continue
         for name, value in cache.get("OPTIONS", {}).items():
-            if name not in _PER_CACHE and str(merged.setdefault(name, value)) != str(value):
+            if name not in _PER_CACHE_OPTIONS and str(merged.setdefault(name, value)) != str(value):
                 raise ConfigError(
                     f"two CACHES in {directory} have different values for {name}",
                     remedy="set it in only one of them, or give each its own LOCATION",

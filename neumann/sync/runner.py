@@ -71,7 +71,7 @@ class Runner:
             if self.is_closed:
                 raise store_closed()
             if self.thread is None:
-                return self._use(self._open(needs_leader))
+                return self._install_thread(self._open(needs_leader))
             if self.thread.is_alive:
                 return self.thread
 
@@ -79,7 +79,7 @@ class Runner:
             _inherited.append((self.thread, self.store))
             self.is_forked = True
             self.turns = Turns()  # The parent's threads may hold the old ones.
-            return self._use(LoopThread("neumann.sync"))
+            return self._install_thread(LoopThread("neumann.sync"))
 
     def close(self) -> None:
         """Close the store, and end its thread."""
@@ -138,7 +138,7 @@ class Runner:
         if thread is not None and thread.is_alive and not self.is_forked:
             exit_errors.attempt(self._data_dir, lambda: thread.run(store.node.host.upload_before_exit()))
 
-    def _use(self, thread: LoopThread) -> LoopThread:
+    def _install_thread(self, thread: LoopThread) -> LoopThread:
         """Make this the store's thread, and set up the fast paths that bypass its event loop."""
         if not isinstance(self.store, Client):
             self.peek = self.store.transport.peek_in_thread

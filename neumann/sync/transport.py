@@ -23,7 +23,7 @@ from neumann.storage.machine.outcome import index_of
 from neumann.sync.runner import Runner
 
 T = TypeVar("T")
-_SLOW = ("query", "status")
+_SLOW_METHODS = ("query", "status")
 """The blocking connection would give up on these requests after one short attempt."""
 
 
@@ -92,8 +92,8 @@ class BlockingTransport(Transport):
         link = self.runner.link
         if link is None or self._remote is None:
             return self.wait(self.inner.read(table, key, stale))
-        keep = self._remote.row_cache().expect(table, key, stale)
-        return keep(link.request("get", (table, key, stale), self.wait))
+        cache_response = self._remote.row_cache().expect(table, key, stale)
+        return cache_response(link.request("get", (table, key, stale), self.wait))
 
     async def read_many(self, rows: Sequence[Address], stale: bool) -> list[Version]:
         cached = [self.peek(table, key, stale) for table, key in rows]
@@ -114,7 +114,7 @@ class BlockingTransport(Transport):
         if method.startswith("admin."):  # These have effects, so `wait` would report the wrong error.
             return self.run(self.inner.request(method, params))
         link = self.runner.link
-        if link is None or wait_s or method in _SLOW:
+        if link is None or wait_s or method in _SLOW_METHODS:
             return self.wait(self.inner.request(method, params, wait_s))
         return link.request(method, params, self.wait)
 

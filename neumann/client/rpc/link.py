@@ -47,9 +47,9 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
-        self._fail(OutcomeUnknown("the connection was lost before the response arrived"))
+        self._fail_pending_calls(OutcomeUnknown("the connection was lost before the response arrived"))
 
-    def _fail(self, error: NeumannError) -> None:
+    def _fail_pending_calls(self, error: NeumannError) -> None:
         calls = self._calls
         self._calls = {}
         for future in calls.values():
@@ -72,7 +72,7 @@ class Link(asyncio.Protocol):
                 self.retire()  # Closes the link if that was the last pending call.
         except (ValueError, TypeError, msgpack.UnpackException):
             self.is_http = data.startswith(b"HTTP/")
-            self._fail(OutcomeUnknown("the server sent invalid MessagePack-RPC"))
+            self._fail_pending_calls(OutcomeUnknown("the server sent invalid MessagePack-RPC"))
             self.close()
 
     def call(self, method: str, params: Sequence[object]) -> asyncio.Future[Any]:

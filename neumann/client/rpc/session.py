@@ -27,47 +27,47 @@ class Session:
 
     def __init__(self, session_id: int) -> None:
         self.id = session_id
-        self._next = 1
-        self._open: dict[int, int] = {}  # The size of each command by its serial, oldest first.
-        self._bytes = 0
+        self._next_serial = 1
+        self._in_flight: dict[int, int] = {}  # The size of each command by its serial, oldest first.
+        self._bytes_in_flight = 0
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def take(self, size: int = 0) -> int:
         """Wait for the next serial, for a command of about `size` bytes. It is in flight until `end`."""
         while not self._has_capacity(size):
-            turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting.append(turn)
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiting.append(waiter)
             try:
-                await turn
+                await waiter
             except asyncio.CancelledError:
                 self._wake()  # This caller may just have been woken, so pass that on.
                 raise
 
-        serial = self._next
-        self._next = self._next + 1
-        self._open[serial] = size
-        self._bytes += size
+        serial = self._next_serial
+        self._next_serial = self._next_serial + 1
+        self._in_flight[serial] = size
+        self._bytes_in_flight += size
         return serial
 
     def end(self, serial: int) -> None:
         """Release a serial, whose command will not be retried any more."""
-        self._bytes -= self._open.pop(serial)
+        self._bytes_in_flight -= self._in_flight.pop(serial)
         self._wake()
 
     def _wake(self) -> None:
         """Wake one waiter for each serial that is free. Each checks the capacity again."""
-        free = SESSION_SERIALS_MAX - (self._next - next(iter(self._open), self._next))
+        free = SESSION_SERIALS_MAX - (self._next_serial - next(iter(self._in_flight), self._next_serial))
         while self._waiting and free > 0:
-            turn = self._waiting.popleft()
-            if not turn.done():
-                turn.set_result(None)
+            waiter = self._waiting.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
                 free -= 1
 
     def _has_capacity(self, size: int) -> bool:
         # A command above the byte limit may still be sent alone.
-        if self._open and self._bytes + size > _BYTES_MAX:
+        if self._in_flight and self._bytes_in_flight + size > _BYTES_MAX:
             return False
-        return self._next - next(iter(self._open), self._next) < SESSION_SERIALS_MAX
+        return self._next_serial - next(iter(self._in_flight), self._next_serial) < SESSION_SERIALS_MAX
 
 
 def bytes_in(plain: command.Command) -> int:

@@ -87,6 +87,6 @@ class UrgentContact(Contact):
             if current is not None:
                 self.leave(current)
             self._link = link
-            self._search_s = self.loop.time() + _ATTEMPT_S
+            self._next_search_s = self.loop.time() + _ATTEMPT_S
             # A search in flight may replace `_link`. This entry ensures that `close` still closes the link.
             self._retired.append(link)
