@@ -39,21 +39,27 @@ async def back_up(
     """
     location = resolve(path_text(repository))
     bridge = Bridge()  # Lets the worker thread run coroutines in this event loop.
-    cluster = RemoteCluster(lambda name, inputs: bridge.wait(lambda: operation(name, inputs)))
+
+    def call_node(operation_name: str, inputs: Mapping[str, object]) -> Mapping[str, Any]:
+        return bridge.wait(lambda: operation(operation_name, inputs))
+
+    cluster = RemoteCluster(call_node)
 
     def work() -> BackupResult:
         key_path = absolute_path(key_file) if key_file else ""
         with ExitStack() as stack:
             try:
                 env, files = stack.enter_context(opened(location, key_path))
-            except NotFound:  # a new store creates its `protect` directory with its first upload
-                with suppress(NeumannError):  # the second attempt reports a directory that is still missing
+            except NotFound:
+                # A new store creates its `protect` directory with its first upload, so wait for that.
+                # If the directory is still missing afterwards, the second attempt reports it.
+                with suppress(NeumannError):
                     if cluster.info().get("protect") == location:
-                        bridge.wait(lambda: operation("archive_flush", {"timeout_s": _FIRST_UPLOAD_S}))
+                        call_node("archive_flush", {"timeout_s": _FIRST_UPLOAD_S})
                 env, files = stack.enter_context(opened(location, key_path, may_be_new=True))
 
             if key_file is None:
-                status = StatusView.from_json(bridge.wait(lambda: operation("status", {})))
+                status = StatusView.from_json(call_node("status", {}))
                 refuse_clear_text(files.files, files.backend, SNAPSHOTS, status)
             return take_backup(files, cluster, env.clock, name=name, progress=progress)
 

@@ -70,7 +70,8 @@ class Context:
         For example, concurrent updates of one row get the same mutex. An object is forgotten once nothing
         refers to it.
         """
-        return cast("T", self._shared_objects.setdefault((asyncio.get_running_loop(), type(new), name), new))
+        key = asyncio.get_running_loop(), type(new), name
+        return cast("T", self._shared_objects.setdefault(key, new))
 
     def jitter_s(self, longest_s: float) -> float:
         """Return a random pause below `longest_s`."""

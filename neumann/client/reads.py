@@ -161,7 +161,7 @@ async def wait_ready(transport: Transport, wait_s: float) -> None:
         async with asyncio.timeout(arguments.seconds("wait_s", wait_s)):
             while True:
                 try:
-                    await transport.read(*READY_ROW, False)
+                    await transport.read(*READY_ROW, stale=False)
                     return
                 except Unavailable as caught:
                     error = caught

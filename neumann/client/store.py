@@ -444,7 +444,8 @@ class Store:
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
         warn_in_transaction(self.transport.context)
-        return await writes.commit(self.transport, command.delete(table, key, condition(False, if_revision)))
+        precondition = condition(if_absent=False, if_revision=if_revision)
+        return await writes.commit(self.transport, command.delete(table, key, precondition))
 
     async def batch(self, operations: Iterable[Operation]) -> int:
         """Apply several operations atomically. Their conditions refer to the state before the batch.

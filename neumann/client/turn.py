@@ -17,7 +17,9 @@ class Turn:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        self._current_turn = self._failed_turn = 0
+        self._current_turn = 0
+        # The number and the error of the last turn that ended in Unavailable.
+        self._failed_turn = 0
         self._message = ""
         self._remedy = ""
 

@@ -82,11 +82,12 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
 
     def get_due_jobs(self, now: datetime) -> list[Job]:
         due = self._db.scan(self._table, start=key("due"), stop=prefix_end(key("due", now)))
-        due_key_by_job = {key("job", split_key(row.key)[2]): row.key for row in due}
+        due_key_by_job = {key("job", _job_id(row)): row.key for row in due}
         rows = self._db.get_many(self._table, due_key_by_job)
 
         # Another process may have removed, paused or rescheduled a job since the scan.
-        jobs = self._load_all(row for row in rows if row and row.value["due"] == due_key_by_job[row.key])
+        still_due = (row for row in rows if row and row.value["due"] == due_key_by_job[row.key])
+        jobs = self._load_all(still_due)
         self._starting.set({job.id: job for job in jobs})
         return jobs
 
@@ -94,7 +95,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         self._end_wakeup()
         for row in self._db.scan(self._table, prefix=key("due"), limit=len(self._unloadable) + 1):
             # A job that cannot be loaded stays due, and would wake the scheduler without a pause.
-            if row.revision > self._unloadable.get(split_key(row.key)[2], 0):
+            if row.revision > self._unloadable.get(_job_id(row), 0):
                 run_time: datetime = split_key(row.key)[1]
                 return run_time
         return None
@@ -136,7 +137,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         self._end_wakeup()
         for row in self._db.scan(self._table, prefix=key("job")):
             with suppress(JobLookupError):
-                self.remove_job(split_key(row.key)[1])
+                self.remove_job(_job_id(row))
 
     def _end_wakeup(self) -> None:
         """Forget the starting jobs, in place, because the tasks of an AsyncIOScheduler share that dict."""
@@ -192,7 +193,7 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         """
         jobs = []
         for row in rows:
-            job_id = split_key(row.key)[1]
+            job_id = _job_id(row)
             try:
                 jobs.append(self._load(row))
             except Exception:
@@ -207,6 +208,12 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} (table={self._table})>"
+
+
+def _job_id(row: Row) -> str:
+    """Return the job's id, with which the keys of both of its rows end."""
+    job_id: str = split_key(row.key)[-1]
+    return job_id
 
 
 def _merged_state(job: Job, row: Row) -> dict[str, Any]:

@@ -83,13 +83,17 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
     @property
     def _db(self) -> neumann.sync.Store:
         """The store of this cache, which is opened on first use."""
-        if (db := _stores.get(self._identity)) is None:
-            if self._location.startswith(_CLUSTER_SCHEME):
-                opened = neumann.sync.connect(self._location.removeprefix(_CLUSTER_SCHEME), **self._options)
-            else:
-                opened = _open_directory(self._location, self._options)
-            if (db := _stores.setdefault(self._identity, opened)) is not opened:  # another thread was faster
-                opened.close()
+        if (db := _stores.get(self._identity)) is not None:
+            return db
+
+        if self._location.startswith(_CLUSTER_SCHEME):
+            opened = neumann.sync.connect(self._location.removeprefix(_CLUSTER_SCHEME), **self._options)
+        else:
+            opened = _open_directory(self._location, self._options)
+
+        db = _stores.setdefault(self._identity, opened)
+        if db is not opened:  # Another thread was faster.
+            opened.close()
         return db
 
     @_reconnect_after_restore
@@ -159,7 +163,7 @@ class NeumannCache(BaseCache):  # type: ignore[misc]
         """Write an entry with Django's `timeout`: None never expires, and 0 or less expires immediately."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         if seconds is None or seconds > 0:
-            expires_in = seconds and min(seconds, EXPIRES_S_MAX)
+            expires_in = None if seconds is None else min(seconds, EXPIRES_S_MAX)
             self._db.batch([neumann.Put(self._table, key, stored, if_absent, if_revision, expires_in)])
         elif if_absent:  # There is nothing to store, but `add` must still report whether the key was free.
             self._db.batch([neumann.Check(self._table, key, if_absent=True)])

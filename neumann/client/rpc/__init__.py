@@ -2,6 +2,8 @@
 
 transport.py  `RpcTransport`, which limits and retries requests
 contact.py    finds the leader, for one event loop
+dialer.py     connects to one node, and greets it
+cluster.py    what all connections of a client know about its cluster
 host_name.py  the IP addresses of a name, and the order in which they are dialled
 session.py    makes retried writes idempotent
 link.py       one connection

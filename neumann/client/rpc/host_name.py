@@ -54,7 +54,8 @@ class HostName:
         `knows_cluster` is whether the client has had a response, and so would notice another cluster.
         """
         own_lookup = self.start_lookup()
-        await own_lookup.wait(min(self._wait_s, _BRIEF_WAIT_S) if self._is_slow() else self._wait_s)
+        wait_s = min(self._wait_s, _BRIEF_WAIT_S) if self._is_slow() else self._wait_s
+        await own_lookup.wait(wait_s)
 
         # Rules 2 and 3 decide whether the answer of another lookup may be used.
         answer = next((lookup for lookup in self._newest_first() if lookup.has_answer), own_lookup)

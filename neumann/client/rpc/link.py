@@ -84,7 +84,7 @@ class Link(asyncio.Protocol):
             return future
 
         call_id = self._next_id
-        self._next_id = self._next_id + 1
+        self._next_id += 1
         packed = rpc.pack((rpc.REQUEST, call_id, method, extensions.for_node(params, self.capabilities)))
         if len(packed) > RPC_MESSAGE_BYTES_MAX:
             future.set_exception(

@@ -44,7 +44,7 @@ class Session:
                 raise
 
         serial = self._next_serial
-        self._next_serial = self._next_serial + 1
+        self._next_serial += 1
         self._in_flight[serial] = size
         self._bytes_in_flight += size
         return serial
@@ -56,7 +56,8 @@ class Session:
 
     def _wake(self) -> None:
         """Wake one waiter for each serial that is free. Each checks the capacity again."""
-        free = SESSION_SERIALS_MAX - (self._next_serial - next(iter(self._in_flight), self._next_serial))
+        oldest = next(iter(self._in_flight), self._next_serial)
+        free = SESSION_SERIALS_MAX - (self._next_serial - oldest)
         while self._waiting and free > 0:
             waiter = self._waiting.popleft()
             if not waiter.done():
@@ -67,7 +68,8 @@ class Session:
         # A command above the byte limit may still be sent alone.
         if self._in_flight and self._bytes_in_flight + size > _BYTES_MAX:
             return False
-        return self._next_serial - next(iter(self._in_flight), self._next_serial) < SESSION_SERIALS_MAX
+        oldest = next(iter(self._in_flight), self._next_serial)
+        return self._next_serial - oldest < SESSION_SERIALS_MAX
 
 
 def bytes_in(plain: command.Command) -> int:

@@ -51,7 +51,8 @@ class UrgentContact(Contact):
                 if sending.done():
                     return sending.result()
                 if self._link is not link or self.loop.time() > deadline:
-                    raise (OutcomeUnknown if link else Unavailable)("the leader did not respond")
+                    error_class = OutcomeUnknown if link else Unavailable  # Without a link, nothing was sent.
+                    raise error_class("the leader did not respond")
                 self._probe_all()
         except NeumannError as error:
             if link is not None and error.code in ("unavailable", "not_leader", "outcome_unknown"):
@@ -80,7 +81,8 @@ class UrgentContact(Contact):
 
             link = hello.link
             current = self._link
-            if not link.leader or (current and current.transport and current.leader == link.leader):
+            is_same_leader = current and current.transport and current.leader == link.leader
+            if not link.leader or is_same_leader:
                 link.close()
                 return
 
