@@ -11,7 +11,8 @@ import uvloop
 
 from neumann.cli.certificates import create_certificates
 from neumann.cli.http_client import Endpoint
-from neumann.client.rpc.contact import Cluster, Contact
+from neumann.client.rpc.cluster import Cluster
+from neumann.client.rpc.contact import Contact
 from neumann.config import split_address
 from neumann.env.blocking_connection import BlockingConnection
 from neumann.env.net import PatientNet

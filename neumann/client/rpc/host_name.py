@@ -8,7 +8,7 @@ servers is not an answer.
    late. A late lookup continues beside the new one: the name server may be slow, or a datagram may be lost.
    After a late lookup, dials wait only briefly, until a lookup ends in time again.
 2. The dial then uses the newest answer, even if it comes from an earlier lookup. If another cluster refuses
-   the client there, that is final only once a lookup confirms the address (`Contact._hello_by_name`).
+   the client there, that is final only once a lookup confirms the address (`Dialer._hello_by_name`).
 3. Until its first response, a client would accept any cluster that has taken over an address. So it uses an
    earlier answer for at most a minute, and only if that lookup was late or followed a late one. Dials
    miss such answers, and would probably miss the next one too.

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from neumann.client.rpc.contact import Cluster, Contact
+from neumann.client.rpc.cluster import Cluster
+from neumann.client.rpc.contact import Contact
 from neumann.client.rpc.link import Link
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 
@@ -76,7 +77,7 @@ class UrgentContact(Contact):
     async def _probe(self, address: str) -> None:
         """Switch to this node if it knows another leader. If it is a follower, it forwards writes."""
         with suppress(NeumannError):  # From this machine, a member's address may lead to something else.
-            if (hello := await self._hello(address, [])) is None:
+            if (hello := await self._dialer.hello(address, [])) is None:
                 return
 
             link = hello.link

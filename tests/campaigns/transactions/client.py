@@ -9,7 +9,8 @@ from contextlib import suppress
 from typing import Any
 
 from neumann.client.client import Client
-from neumann.client.rpc.contact import Contact, Hello, Reason
+from neumann.client.rpc.contact import Contact
+from neumann.client.rpc.dialer import Dialer, Hello, Reason
 from neumann.client.rpc.urgent import UrgentContact
 from neumann.errors import NeumannError, OutcomeUnknown, Unavailable
 from neumann.format.extensions import ONE_OF
@@ -86,9 +87,15 @@ class _Link:
 class _Contact(Contact):
     def __init__(self, client: SimClient) -> None:
         super().__init__(client.transport.cluster, client.transport.context.timeout_s)
+        self._dialer = _Dialer(client, self)
+
+
+class _Dialer(Dialer):
+    def __init__(self, client: SimClient, contact: Contact) -> None:
+        super().__init__(client.transport.cluster, client.transport.context.timeout_s, contact.check_open)
         self._client = client
 
-    async def _hello(self, address: str, reasons: list[Reason]) -> Any:
+    async def hello(self, address: str, reasons: list[Reason]) -> Any:
         try:
             hello = await self._client.net.call(address, "hello", [*self._cluster.greeting()], self._dial_s)
         except (Unavailable, OutcomeUnknown) as error:

@@ -6,7 +6,8 @@ import os
 import pytest
 import uvloop
 
-from neumann.client.rpc.contact import Cluster, Contact
+from neumann.client.rpc.cluster import Cluster
+from neumann.client.rpc.contact import Contact
 from neumann.env import local
 
 

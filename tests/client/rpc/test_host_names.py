@@ -11,9 +11,9 @@ import threading
 import pytest
 
 import neumann.sync
-from neumann.client.rpc import contact as contact_module
-from neumann.client.rpc import host_name
-from neumann.client.rpc.contact import Cluster, Contact
+from neumann.client.rpc import dialer, host_name
+from neumann.client.rpc.cluster import Cluster
+from neumann.client.rpc.contact import Contact
 from neumann.errors import Unavailable
 from tests.support import cluster as processes
 from tests.support.nodes import config_of, one_node
@@ -38,7 +38,7 @@ def answers(monkeypatch):
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     monkeypatch.setattr(host_name, "_BRIEF_WAIT_S", 0.0)
-    monkeypatch.setattr(contact_module, "_DIAL_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(dialer, "_DIAL_TIMEOUT_S", 60.0)
     yield pending
     running = lookups()
     for _ in running:
