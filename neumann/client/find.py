@@ -188,7 +188,7 @@ class PageReader:
             return new_rows, requested
 
         self.unread = requested.after(cursor)
-        # A small limit was not enough. Repeated rows or a transaction's own writes may hide many more.
+        # Request larger pages, because repeated rows or a transaction's own writes may hide many rows.
         self.page_rows = min(4 * self.page_rows, PAGE_ROWS)
         # Have the node check for likely mistakes only on the first page, because the application's loop may
         # itself rewrite all the rows.

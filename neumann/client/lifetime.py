@@ -32,8 +32,8 @@ def store_closed() -> Unavailable:
 def preserving_error(raised: BaseException | None) -> Iterator[None]:
     """Wrap the `close` that ends a `with` block, so that its error never replaces that of the block.
 
-    `raised` is the block's exception, if any. A NeumannError from `close` is then logged, and added as a
-    note.
+    `raised` is the block's exception. If there is one, a NeumannError from `close` is logged, and added to it
+    as a note.
     """
     try:
         yield

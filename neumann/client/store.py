@@ -334,9 +334,8 @@ class Store:
             "query", (sql, params, bool(stale), rows_max, *extension_params)
         )
 
-        node_warnings = (
-            optional_fields[0] if optional_fields else ()
-        )  # A node of 0.7.0 or earlier sends none.
+        # A node of 0.7.0 or earlier sends no warnings.
+        node_warnings = optional_fields[0] if optional_fields else ()
         for warning in self._opened.sql_warnings(sql, models, node_warnings):
             self.transport.context.warnings.once("%s", warning)
         return QueryResult(list(columns), list(rows), index)

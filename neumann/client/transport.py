@@ -116,6 +116,6 @@ def is_from_release_0_5(error: NeumannError) -> bool:
     """Return whether a node has `find`, but rejects a feature that was added after release 0.5.
 
     Those are the coercion of values to a model's types, checks for likely mistakes (format/mistakes.py), and
-    `find` in a transaction's pinned view.
+    the use of an index in a transaction's pinned view.
     """
     return error.message.startswith(_REFUSALS_OF_RELEASE_0_5)
