@@ -1,4 +1,10 @@
-"""The replica's log as the archiver sees it. A leader fetches missing segments from other members."""
+"""Presents a replica's log to the archiver (backup/archive/archiver.py).
+
+A leader's log may lack entries that the archive still needs. The leader then searches the other members with
+the RPC `segment.find`. Both sides of that call are here: `ReplicaLog.search_peers` and `find_segment`.
+
+R6 and R16 are rules in docs/internals/architecture.md.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +39,11 @@ _FIND_TIMEOUT_S = 5.0
 
 
 class ReplicaLog:
-    """Implements `ArchivedLog` of backup/archive/archiver.py."""
+    """Implements the archiver's protocol `ArchivedLog`, which documents most of these methods.
+
+    Use it on the event loop. `protector()` returns the implementation of `[backup] protect`, or None until
+    that has started.
+    """
 
     def __init__(
         self,
@@ -79,7 +89,7 @@ class ReplicaLog:
         return self._context.wal.base.index + 1
 
     def archivable_index(self) -> int:
-        """The last entry that may leave this machine."""
+        """Return the last index that may leave this machine: it is committed, and synced to this disk."""
         return min(self._context.raft.commit_index, self._context.wal.synced.point.index)  # R6, R16
 
     def sealed_segments(self, after_index: int) -> Sequence[SegmentInfo]:
@@ -106,7 +116,7 @@ class ReplicaLog:
         return self._lag.entries_after(after_index)
 
     def last_write_index(self) -> int:
-        """The last client entry that this node has applied."""
+        """Return the index of the last client entry that this node has applied."""
         return self._lag.last_write_index
 
     async def search_peers(self, first_index: int, last_index: int) -> PeerSearch:
@@ -123,6 +133,7 @@ class ReplicaLog:
         replies = await asyncio.gather(*(_request_segment(context, peer, first_index) for peer in peers))
         silent = [p.node_id for p, a in zip(peers, replies, strict=True) if a is None and p.role == VOTER]
         offers = [(p, *a) for p, a in zip(peers, replies, strict=True) if a]
+
         for peer, name, size, begin, end in offers:
             if begin <= first_index:
                 path = f"{context.paths.scratch}/{name}"
@@ -131,8 +142,10 @@ class ReplicaLog:
                 await fetch_segment(context.env.net, peer.address, disk, io_thread, path, name, size)
                 await io_thread.run(partial(_check_segment, context, path, name, end))
                 return PeerSearch(path, name, end)
+
         if silent:
             return PeerSearch(silent=tuple(silent))
+        # Entries are lost only up to the earliest segment that a peer still has.
         return PeerSearch(gone_through=min([last_index, *(begin - 1 for _, _, _, begin, _ in offers)]))
 
     def force_snapshot(self) -> None:
@@ -150,28 +163,33 @@ class ReplicaLog:
 
 
 def read_part(context: Context, after: LogPoint, last_index: int) -> tuple[bytes, Sequence[Frame]]:
-    """(segment header, frames) of a part with these entries. Verifies every byte; run it in an I/O thread."""
+    """Return the segment header and the frames of a part with the entries in (`after`, `last_index`].
+
+    This verifies every byte, so run it in an I/O thread.
+    """
     own = context.identity
     header = SegmentHeader(own.cluster_id, own.timeline, after.index + 1, after.term, after.chain)
     return encode_header(header), context.wal.read_frames(after.index, last_index)
 
 
 def find_segment(context: Context, cluster_id: bytes, timeline: str, index: int) -> list[object]:
-    """Reply to a leader that looks for entry `index`: [name, bytes, first index, last index] of the first
-    sealed and committed segment that ends at `index` or later, or [].
+    """Reply to a leader that looks for entry `index`.
 
-    Raises WrongHistory for the leader of another cluster or timeline.
+    The reply is [name, bytes, first index, last index] of the first sealed and committed segment that ends at
+    `index` or later, or [] if there is none. Raises WrongHistory for the leader of another cluster or
+    timeline.
     """
     own = context.identity
     if (own.cluster_id, str(own.timeline)) != (cluster_id, timeline):
         raise WrongHistory(f"this node is of cluster {own.cluster_id.hex()} timeline {own.timeline}")
+
     for segment in sealed_segments(context, index - 1):
         return [segment.name, segment.bytes, segment.first_index, segment.last_index]
     return []
 
 
 def sealed_segments(context: Context, after_index: int) -> Sequence[SegmentInfo]:
-    """Sealed segments that end after `after_index`, and are committed and durable to their last entry."""
+    """Return the sealed segments that end after `after_index`, and are fully committed and durable."""
     through = min(context.raft.commit_index, context.raft.durable_index)
     return [
         s for s in context.wal.segments(after_index) if s.sealed and after_index < s.last_index <= through
@@ -181,13 +199,14 @@ def sealed_segments(context: Context, after_index: int) -> Sequence[SegmentInfo]
 async def _request_segment(
     context: Context, peer: Member, first: int
 ) -> tuple[str, int, int, int] | tuple[()] | None:
-    """(name, bytes, first index, last index) of a segment, () if the peer has none, None if it is silent."""
+    """Call `find_segment` on a peer. Return its segment, () if it has none, or None if it is silent."""
     own = context.identity
     params: list[object] = [own.cluster_id, str(own.timeline), first]
     try:
         reply = await context.env.net.call(peer.address, "segment.find", params, _FIND_TIMEOUT_S)
     except (Unavailable, OutcomeUnknown):
         return None
+
     match reply:
         case (str() as name, int() as size, int() as begin, int() as end) if names.parse_segment(name) == (
             own.timeline,

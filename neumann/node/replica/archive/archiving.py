@@ -1,10 +1,17 @@
-"""The leader's side of the archive: it runs the archiver, and refuses writes if that is too far behind.
+"""Runs the archiver on the leader, and archives the end of the log when a node stops.
 
-A clean shutdown archives the committed tail in two steps, within `SHUTDOWN_S` in all. `flush` runs while the
-node still leads, and seals the open segment. `finish` runs when the node acknowledges nothing more. It covers
-writes that arrived in between, and nodes that stop together, where no quorum is left to commit a seal.
-An embedded job without a volume may get `OVERTIME_S` more between the two, once its log is uploaded.
-A single node may also wait for a merge there (lifecycle/overdue_merge.py).
+While the node leads, `LeaderArchiving` keeps the archiver's task running, and refuses writes if the archive
+is too far behind.
+
+A clean shutdown archives the *tail*, the committed entries that the archive still lacks. It takes two steps,
+within `SHUTDOWN_S` in all:
+
+1. `flush` runs while the node still leads, and seals the open segment.
+2. `finish` runs when the node acknowledges nothing more. It covers writes that arrived in between, and nodes
+   that stop together, where no quorum is left to commit a seal.
+
+Between the two, an embedded job without a volume may get `OVERTIME_S` more, once its log is uploaded (see
+`Protector.needs_overtime`). A single node may also wait for a merge there (lifecycle/overdue_merge.py).
 
 `upload_before_exit` takes both steps while the node keeps serving. An application requests it when it begins
 to exit, because its exit handlers may delete the data directory before the store is closed.
@@ -27,18 +34,25 @@ from neumann.node.replica.context import Context
 
 _GATE_INTERVAL_NS = 100_000_000
 SHUTDOWN_S = 8.0
-"""Container runtimes kill a process 10 s after SIGTERM."""
+"""The time for archiving at a shutdown. Container runtimes kill a process 10 s after SIGTERM."""
 OVERTIME_S = 20.0
-"""A kill during this time loses no write, and the next run repeats the work."""
+"""Extra time for unfinished backup work. A kill in it loses no write, and the next run repeats the work."""
 _FINISH_S = 2.0
 """The part of SHUTDOWN_S that `flush` leaves to `finish`."""
 _SETTLE_S = 2.0
 """How long `flush` waits for a sole voter that has just started to become the leader."""
+
 _log = logging.getLogger("neumann.replica.archiving")
 
 
 class _ExitUpload(NamedTuple):
-    """A successful `upload_before_exit`: the last client write that it covers, and its deadline."""
+    """The record of a successful `upload_before_exit`.
+
+    Attributes:
+        write_index: The last client write that the upload covers.
+        deadline_s: The upload's deadline, in the event loop's time.
+        is_exiting: Returns whether the exit that requested the upload is still in progress.
+    """
 
     write_index: int
     deadline_s: float
@@ -46,28 +60,39 @@ class _ExitUpload(NamedTuple):
 
 
 class LeaderArchiving:
-    """Runs the archiver while this node leads, and refuses writes beyond the limits in [wal] (R1)."""
+    """Runs the archiver while this node leads, and refuses writes beyond the limits in [wal].
+
+    Use it on the event loop. The limits bound what the loss of all disks can cost (R1 in
+    docs/internals/architecture.md).
+    """
 
     def __init__(self, context: Context, log: ReplicaLog) -> None:
         self.archiver = Archiver(context.env, context.paths, log)
         self._context = context
         self._log = log
         self._clock = context.env.clock
+
         self._task: asyncio.Task[None] | None = None
-        self._ending: list[asyncio.Task[None]] = []  # cancelled, and still waiting for a killed command
+        self._ending: list[asyncio.Task[None]] = []
+        """Cancelled tasks of the archiver that may still wait for their killed command."""
         self._breaking: asyncio.Task[None] | None = None
         """The task that records a gap in the archive; see `break_if_due`."""
         self._is_closed = False
+
         self._refusal: NeumannError | None = None
         """The cached result of `gate`, computed at `_judged_ns`."""
         self._judged_ns = -_GATE_INTERVAL_NS
+
         self._deadline_s: float | None = None
         """The event loop's time by which the shutdown must end, or None before a shutdown."""
         self._has_seen_leader = False
         self._led_while_stopping = False
         self._waiting_exits = 0
+        """The number of calls of `upload_before_exit` in progress."""
         self._exit_upload: _ExitUpload | None = None
         self._command_tail = CommandTail(context, log, self.archiver, self._wait)
+
+    # --- Running the archiver --------------------------------------------------------------------
 
     def update(self) -> None:
         """Start, wake or stop the archiver, after a change of the role or a new sealed segment."""
@@ -76,6 +101,7 @@ class LeaderArchiving:
         self._led_while_stopping |= self.is_stopping and raft.role == "leader"
         if self._is_closed:
             return
+
         if self._context.leads and not self._is_left_out():
             if self._task is None or self._task.done():
                 self._task = asyncio.get_running_loop().create_task(self.archiver.run())
@@ -86,15 +112,21 @@ class LeaderArchiving:
             self._task = None
 
     def _is_left_out(self) -> bool:
-        """Whether this timeline was fenced before any of it was archived, and so must stay out of the
-        archive. For example, a trial restore may still have production's `archive_command`, and would add its
-        abandoned timeline to production's archive."""
+        """Return whether this timeline was fenced before any of it was archived.
+
+        It must then stay out of the archive. For example, a trial restore may still have production's
+        `archive_command`, and would add its abandoned timeline to production's archive.
+        """
         through, history = self._log.archiving().through, self._log.history()
         return self._context.state.ended is not None and through <= history.base.index
 
+    # --- Limiting the archive's lag --------------------------------------------------------------
+
     def gate(self) -> NeumannError | None:
-        """Why client writes are refused because of the archive's lag, or None. Measured ten times a
-        second."""
+        """Return the error for client writes if the archive is too far behind, or else None.
+
+        The lag is measured at most ten times a second.
+        """
         now_ns = self._clock.monotonic_ns()
         if now_ns - self._judged_ns >= _GATE_INTERVAL_NS:
             self._judged_ns = now_ns
@@ -105,28 +137,36 @@ class LeaderArchiving:
         own = self._context.config.wal
         if not self._log.archiving().on or not (own.archive_backlog_bytes_max or own.archive_lag_max_s):
             return None
+
         lag = self.archiver.lag()
         why = self.archiver.status.last_error or "archive_command has not ended yet"
         if 0 < own.archive_lag_max_s < lag.seconds:
             text = f"the archive is {lag.seconds:.1f} s behind, above the {own.archive_lag_max_s:g} s allowed"
             return BackPressure(f"{text}: {why}", remedy="writes resume automatically when it catches up")
+
+        # With "break", `break_if_due` gives up the backlog, and writes continue.
         if own.archive_backlog_action == "break" or not (text := self._excess_backlog()):
             return None
         return BackPressure(f"{text}: {why}", remedy="writes resume automatically when it catches up")
 
     def _excess_backlog(self) -> str:
+        """Describe the backlog if it exceeds `archive_backlog_bytes_max`. Otherwise return ""."""
         limit = self._context.config.wal.archive_backlog_bytes_max
         if not (limit and self._log.archiving().on and (size := self.archiver.lag().bytes) > limit):
             return ""
         return f"{size} bytes of log wait for the archive, above archive_backlog_bytes_max {limit}"
 
     def break_if_due(self) -> None:
-        """With `archive_backlog_action = "break"`, give up an excessive backlog, and record the gap. A leader
-        calls this at each tick. It is not part of `gate`, which status and metrics call too."""
+        """With `archive_backlog_action = "break"`, give up an excessive backlog, and record the gap.
+
+        A leader calls this at each tick. It is not part of `gate`, which status and metrics call too.
+        """
         if self._context.config.wal.archive_backlog_action != "break" or self._context.write_gate():
             return
         if (self._breaking is None or self._breaking.done()) and (reason := self._excess_backlog()):
             self._breaking = asyncio.get_running_loop().create_task(self.archiver.give_up_waiting(reason))
+
+    # --- Shutdown and exit -----------------------------------------------------------------------
 
     @property
     def is_active(self) -> bool:
@@ -158,20 +198,23 @@ class LeaderArchiving:
         return done if done is not None and done.is_exiting() else None
 
     def _is_uploaded_for_exit(self) -> bool:
+        """Return whether the current exit has uploaded the log, and no write was applied since."""
         done = self._upload_of_this_exit()
         return done is not None and done.write_index == self._log.last_write_index()
 
     def _tail_uploader(self) -> TailUploader | None:
-        """The uploader of the present settings; None if protection has not started yet."""
+        """Return the uploader for the current settings, or None if protection has not started yet."""
         return self._command_tail if self._log.settings().command else self._log.protector()
 
     async def flush(self) -> None:
-        """The first step of a clean shutdown; see the module. Later calls do nothing."""
+        """Begin a clean shutdown: set its deadline, and seal and archive the log. Later calls do nothing."""
         if self.is_stopping:
             return
+
         now_s = asyncio.get_running_loop().time()
         self._deadline_s = now_s + SHUTDOWN_S
         self.update()
+
         if self._exit_upload is not None and self._is_uploaded_for_exit():
             # One exit must not wait twice for a slow backup, or for a repository that hangs.
             self._deadline_s = max(self._exit_upload.deadline_s, now_s + _FINISH_S)
@@ -179,21 +222,28 @@ class LeaderArchiving:
             self._deadline_s = await self._flush(self._deadline_s)
 
     async def _flush(self, deadline_s: float) -> float:
-        """Take the first step, and return the deadline of the second, which overtime postpones."""
+        """Wait until the log is archived, an attempt fails, or only _FINISH_S is left before `deadline_s`.
+
+        Returns the deadline for the last upload: `deadline_s`, or a new one after overtime.
+        """
         context = self._context
         if context.has_ended or self._is_closed or not self.is_active:
             return deadline_s
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline_s - _FINISH_S):
                 async with asyncio.timeout(_SETTLE_S):  # a node that has just started is about to lead
                     alone = (context.identity.node_id,)
                     await context.wait_until(lambda: context.leads or context.raft.voters != alone)
+
                 self.archiver.retry()
                 if not await self._wait(lambda: self.archiver.has_history):
                     return deadline_s
                 if (uploader := self._tail_uploader()) is not None:
                     await uploader.flush()
                 return deadline_s
+
+        # Only a timeout leads here.
         if (protector := self._log.protector()) is None or not protector.needs_overtime():
             return deadline_s
         with contextlib.suppress(TimeoutError):
@@ -201,14 +251,16 @@ class LeaderArchiving:
         return asyncio.get_running_loop().time() + _FINISH_S
 
     async def upload_before_exit(self, is_exiting: Callable[[], bool]) -> None:
-        """Archive what a shutdown would, within its limits, and keep serving. The result counts for as long
-        as `is_exiting()`, which ends if another application opens the store.
+        """Archive what a shutdown would, within the same time limits, and keep serving.
 
-        Raises Unavailable if the archive may lack a write from before this call."""
+        The upload counts for as long as `is_exiting()` is true, which ends if another application opens the
+        store. Raises Unavailable if the archive may lack a write from before this call.
+        """
         if self._is_uploaded_for_exit():
             return
         if self._log.settings().destination and not (self.is_active and self._has_seen_leader):
             return  # This node can archive nothing, so its directory may still have the only copy.
+
         written = self._log.last_write_index()
         self._waiting_exits += 1
         try:
@@ -226,6 +278,7 @@ class LeaderArchiving:
             ) from error
         finally:
             self._waiting_exits -= 1
+
         self._exit_upload = _ExitUpload(written, deadline_s, is_exiting)
 
     def _cause_of_delay(self, index: int) -> str:
@@ -239,7 +292,7 @@ class LeaderArchiving:
         self._deadline_s += waited_s
 
     async def _wait(self, holds: Callable[[], bool]) -> bool:
-        """Wait until `holds()` is true. False if an attempt to archive fails, or this node does not lead."""
+        """Wait for `holds()`. Return False if an attempt to archive fails, or this node does not lead."""
         failures = self.archiver.status.failures
         before = failures.total()
 
@@ -250,20 +303,23 @@ class LeaderArchiving:
         return not has_failed()
 
     def is_last_resort(self) -> bool:
-        """Whether this stopping node may have committed entries that no other node will archive."""
+        """Return whether this stopping node may have committed entries that no other node will archive."""
         if not self.is_stopping or not self._has_seen_leader or not self.is_active:
             return False
         return self._led_while_stopping or not self._has_other_leader()
 
     def _has_other_leader(self) -> bool:
+        """Return whether another node leads, and was heard from within half an election timeout."""
         context, leader = self._context, self._context.raft.leader
         if leader in ("", context.identity.node_id):
             return False
         return context.silent_ns(leader) <= context.config.raft.election_timeout_ms * 1_000_000 // 2
 
     async def finish(self) -> None:
-        """The second step of a clean shutdown; see the module. A failure is only logged, because the
-        entries are still in this node's log."""
+        """Complete a clean shutdown: archive what `flush` has left.
+
+        A failure is only logged, because the entries are still in this node's log.
+        """
         assert self._deadline_s is not None
         context, archiver = self._context, self.archiver
         through = self._log.archivable_index()
@@ -271,11 +327,13 @@ class LeaderArchiving:
         has_tail = self._log.client_entries(after) or self._log.sealed_segments(after)
         if not (self._log.archiving().on and (has_tail or self._log.settings().repository)):
             return
+
         try:
             async with asyncio.timeout_at(self._deadline_s):
                 if (uploader := self._tail_uploader()) is not None:
                     await uploader.finish(context, through)
         except (NeumannError, OSError) as error:
+            # An exiting application may delete the directory, and with it a write after its upload.
             has_written_at_exit = self._upload_of_this_exit() is not None and not self._is_uploaded_for_exit()
             _log.log(
                 logging.ERROR if has_written_at_exit else logging.WARNING,

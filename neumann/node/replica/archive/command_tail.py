@@ -1,4 +1,9 @@
-"""Archives the end of the log with `archive_command`, which otherwise gets only sealed segments."""
+"""Archives the end of the log with `archive_command`, at a shutdown or before an application exits.
+
+The command normally gets only sealed segments. So `flush` first tries to seal the open segment. `finish` then
+passes the remaining segments to the command, and the committed frames of an open one as a part file.
+archiving.py calls both, and limits their time.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +21,11 @@ from neumann.storage.wal.verify import verify_segment
 
 
 class CommandTail:
-    """The `TailUploader` of `archive_command`. `wait` waits for a condition, and returns False if an attempt
-    to archive fails first, or if this node does not lead."""
+    """The `TailUploader` (protector.py) for `archive_command`. Use it on the event loop.
+
+    The argument `wait` is a function that waits for a condition. It returns False if an attempt to archive
+    fails first, or if this node does not lead.
+    """
 
     def __init__(
         self,
@@ -37,7 +45,8 @@ class CommandTail:
         if self._log.client_entries(self._log.archiving().through) and self._context.state.pause is None:
             index = self._log.seal()
             await self._wait(lambda: self._log.archiving().through >= index)
-        else:  # `close` would kill a running command, and `cp` would leave half a file
+        else:
+            # Let a running command end. The shutdown would kill it, and `cp` would leave half a file.
             await self._wait(lambda: not self._log.sealed_segments(self._log.archiving().through))
 
     async def finish(self, replica: Context, through: int) -> None:
@@ -47,6 +56,7 @@ class CommandTail:
             raise Unavailable(self._archiver.status.last_error)
         if after < replica.wal.base.index:
             raise Unavailable(f"this node's log begins after index {after + 1}")
+
         for segment in replica.wal.segments(after):
             if segment.last_index <= after or segment.first_index > through:
                 continue
@@ -63,8 +73,7 @@ class CommandTail:
                     replica.env.disk.unlink(path)
 
     async def upload_before_exit(self, replica: Context, through: int) -> None:
-        """A leader's archiver gets one more attempt at the sealed segments. Writes remain after those if no
-        seal could be committed, as during a pause or without a quorum."""
+        """Archive the log through index `through` while the replica keeps running."""
         archiver = self._archiver
 
         def is_archived() -> bool:
@@ -73,9 +82,12 @@ class CommandTail:
         def is_idle() -> bool:
             return archiver.has_history and not self._log.sealed_segments(archiver.pushed_through)
 
+        # A leader's archiver gets one more attempt at the sealed segments.
         archiver.retry()
         if not await self._wait(lambda: is_archived() or is_idle()) and replica.leads:
             raise Unavailable(archiver.status.last_error)
+
+        # Writes remain after those if no seal could be committed, as during a pause or without a quorum.
         async with self._pushing_tail:  # Concurrent calls would use the same scratch file.
             if not is_archived():
                 await self.finish(replica, self._log.archivable_index())

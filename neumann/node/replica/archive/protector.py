@@ -1,4 +1,8 @@
-"""What a replica needs from `[backup] protect`, and the part of it that `archive_command` provides too."""
+"""Declares the interfaces through which a replica uses its repository or archive.
+
+`Protector` is what a replica needs from `[backup] protect`, the automatic backups and archiving of
+node/protection/. `TailUploader` is the subset that `archive_command` provides too (command_tail.py).
+"""
 
 from __future__ import annotations
 
@@ -21,40 +25,50 @@ class TailUploader(Protocol):
         ...
 
     async def upload_before_exit(self, replica: Context, through: int) -> None:
-        """Like `finish`, for a replica that keeps running. `through` is its last client write."""
+        """Upload like `finish`, for a replica that keeps running. `through` is its last client write."""
         ...
 
 
 class Protector(TailUploader, Protocol):
     """`[backup] protect` as a replica sees it. The package `protection` implements it."""
 
-    async def upload(self, path: str, name: str) -> None: ...
+    async def upload(self, path: str, name: str) -> None:
+        """Copy the file at `path` to the repository's WAL archive, under `name`."""
+        ...
 
     def status(self) -> ProtectionStatus | None:
-        """The current status, on a leader with `protect`."""
+        """Return the current status, on a leader with `protect`."""
         ...
 
     def backup_setup(self) -> BackupSetup:
-        """How this node would archive as the leader, with or without `protect`."""
+        """Return how this node would archive as the leader, with or without `protect`."""
         ...
 
     async def refresh(self, index: int = 0) -> None:
-        """Bring the status up to date, if that takes no more than a short time. `index` is the one that the
-        caller is about to wait for."""
+        """Bring the status up to date, if that takes no more than a short time.
+
+        `index` is the log index whose protection the caller is about to wait for.
+        """
         ...
 
     def unprotected(self, index: int) -> str:
-        """Why a restore of `latest` is not known to reach this index, or ""."""
+        """Return why a restore of `latest` is not known to reach this index, or ""."""
         ...
 
     def is_in_conflict(self) -> bool:
-        """Whether the last check found a conflict that only an operator can resolve. For example, a second
-        restore has started a rival timeline, so that a restore of `latest` would lack this node's writes."""
+        """Return whether the last check found a conflict that only an operator can resolve.
+
+        For example, a second restore has started another timeline, so that a restore of `latest` would lack
+        this node's writes.
+        """
         ...
 
     async def look_for_conflict(self) -> Problem | None:
-        """Start checking the repository for rival timelines. If a conflict is already known, wait briefly for
-        the result, and return the conflict if it still exists."""
+        """Start checking the repository for conflicting timelines.
+
+        If a conflict is already known, wait briefly for the result, and return the conflict if it still
+        exists.
+        """
         ...
 
     async def refresh_copy(self) -> None:
@@ -66,13 +80,16 @@ class Protector(TailUploader, Protocol):
         ...
 
     def request_backup(self) -> bool:
-        """Start a backup. False unless this node leads and has `protect`."""
+        """Start a backup. Return False unless this node leads and has `protect`."""
         ...
 
     def needs_overtime(self) -> bool:
-        """Whether the shutdown should wait up to OVERTIME_S longer. That is so if the log is uploaded, but
-        the first look for rivals, backup, verification or expiry after an automatic restore is unfinished.
-        A short job without a volume restarts that work in every run, and might never complete it."""
+        """Return whether the shutdown should wait up to `archiving.OVERTIME_S` longer.
+
+        It should if the log is uploaded, but work that follows an automatic restore is unfinished: the first
+        check for conflicts, backup, verification or expiry. A short job without a volume restarts that work
+        in every run, and might never complete it.
+        """
         ...
 
     async def close(self) -> None:

@@ -1,7 +1,11 @@
-"""The ranges that a transaction has read, and whether anything was written to them since.
+"""Checks whether anything was written to the ranges of rows that a transaction has read.
 
-The leader decides that before it frames the commit, so the log holds an ordinary batch. A doubt counts as a
-conflict: missing history, or a write in flight whose conditions may still fail. No check uses an index.
+The leader checks that before it puts the commit into a frame, so the log holds an ordinary batch. It compares
+the ranges with the applied frames in `RecentChanges`, and with the writes in flight. No check uses an index
+of `find`.
+
+A doubt counts as a conflict: frames that are no longer kept, or a write in flight whose conditions may still
+fail. All checks run on the event loop, and share a `Budget` so that they do not block it.
 """
 
 from __future__ import annotations
@@ -22,12 +26,19 @@ _WORK_PER_FRAME = 64
 
 
 class Ranges:
-    """Each of the `spans` is (table, start, stop), or the query of a `find`. The caller read them at index
-    `since` or later. `since` advances over history that does not touch them."""
+    """The ranges that one transaction has read, and how far they have been checked.
+
+    Attributes:
+        spans: The ranges. Each is (table, start, stop), or the query of a `find`.
+        since: The caller has read the ranges at this log index or later. It advances over the entries that do
+            not write to them.
+    """
 
     def __init__(self, since: int, spans: Sequence[Any]) -> None:
         self.since = since
         self.spans = spans
+
+        # For each sort order, merge the ranges into one ascending list: [start, end, start, end, ...].
         self._bounds: dict[Order, list[bytes]] = {}
         for order, low, high in sorted(map(_parse, spans), key=lambda span: span[1]):
             if low >= high:
@@ -44,17 +55,20 @@ class Ranges:
     def advance(self, changes: RecentChanges, budget: Budget | None = None) -> bool:
         """Check the applied entries after `since`, until the budget is spent.
 
-        Return False at a conflict, or if some entries are no longer kept."""
+        Returns False at a conflict, or if some of these entries are no longer kept.
+        """
         if not self._bounds:
             return True
         if self.since < changes.begin:
             return False
+
         for last_index, writes in changes.writes_after(self.since):
             before = writes.decoded_bytes
             is_written = self.are_written_by(writes)
             if budget is not None:
                 search = min(len(self.spans), writes.frame_bytes)  # The shorter side limits a search.
                 budget.spend(writes.decoded_bytes - before + _WORK_PER_FRAME + search)
+
             if is_written:
                 return False
             self.since = last_index
@@ -63,12 +77,14 @@ class Ranges:
         return True
 
     async def catch_up(self, changes: RecentChanges, budget: Budget) -> bool:
-        """`advance` over all applied entries, in steps that do not hold the event loop for long.
+        """Run `advance` over all applied entries, in steps that do not hold the event loop for long.
 
-        Entries that are applied meanwhile are checked as they come, outside the budget. Otherwise a busy
-        writer would stay ahead of the check until the history is gone."""
+        Entries that are applied in the meantime are checked as they come, outside the budget. Otherwise a
+        busy writer would stay ahead of the check until the frames that it needs are gone.
+        """
         backlog_end = changes.applied
         if self._bounds and self.since < backlog_end:
+            # `self` works through the backlog, while this copy follows the entries after it.
             arrivals = copy(self)
             arrivals.since = backlog_end
             while self.since < backlog_end:
@@ -77,7 +93,7 @@ class Ranges:
                     arrivals.advance(changes)  # It stops before a conflict, which the last step reports.
                 if not self.advance(changes, budget):
                     return False
-                if not budget.is_spent:
+                if not budget.is_spent:  # `advance` has reached the last applied entry.
                     return True
             self.since = max(self.since, arrivals.since)
         return self.advance(changes)
@@ -91,6 +107,7 @@ class Budget:
         self.is_spent = False
 
     def spend(self, work: int) -> None:
+        """Deduct `work`. A spent budget is renewed in the next iteration of the event loop."""
         self._left -= work
         if self._left <= 0 and not self.is_spent:
             self.is_spent = True
@@ -102,13 +119,16 @@ class Budget:
 
 
 class RangedCommand(bytes):
-    """An encoded command that the proposer refuses if its ranges were written. As bytes, it takes the same
-    queue and the same short path as any other."""
+    """An encoded command that the proposer refuses if its ranges were written to.
+
+    It subclasses bytes, so that it takes the same queue and the same fast path as any other command.
+    """
 
     ranges: Ranges
 
 
 def _parse(span: object) -> tuple[Order, bytes, bytes]:
+    """Return the sort order of a range, and its start and end in that order."""
     match span:
         case (str() as table, str() as start, str() as stop):
             return None, *address_range(table, start, stop)

@@ -1,10 +1,14 @@
-"""Recent changes, for clients that watch a table.
+"""Keeps the recently applied frames in memory, and serves their changes to watchers.
 
-A replica keeps the newest frames that it has applied, up to a size limit. It decodes them only when a client
-watches, once for all watchers. A watcher polls for the changes after the last index that it has seen, so it
-has no state here and a slow one harms no other: it gets Compacted when the frames that it needs are gone.
+A *watcher* is a client that follows the changes to a table. It polls with `read` for the changes after the
+last index that it has seen, and calls `wait` if there are none. It has no state here between polls, so a slow
+watcher harms no other: it gets Compacted when the frames that it needs are gone.
 
-watch_history.py restores the frames after a restart.
+A replica keeps the newest frames up to a size limit. It decodes their changes only when a client watches,
+once for all watchers. *Skipped* entries had no effect, for example because a condition failed, and yield no
+change.
+
+ranges.py checks transactions against the same frames. watch_history.py restores them after a restart.
 """
 
 from __future__ import annotations
@@ -30,10 +34,14 @@ _PAGE_BYTES = 1024 * 1024
 _LOOK_MAX, _LOOK_FRAMES_MAX = 5000, 1000
 """How many entries and frames one `read` looks at, so that a lagging watcher does not block the event
 loop."""
+
 _FRAME_BYTES = 500
 """What a frame takes in memory besides its data."""
 _TRIM_BYTES = 128 * 1024
+"""How far below the size limit `_trim` aims at most, so that it need not run for each frame."""
 _REMEMBERED_MAX = 50_000
+"""How many decoded changes are cached."""
+
 _TURN_S, _TURN_S_MAX, _TURNS_AT_ONCE = 0.005, 0.5, 128
 """Pacing of responses, so that watchers of a busy table get larger pages: the interval between responses, the
 longest delay, and the burst allowed after a quiet time."""
@@ -51,45 +59,59 @@ class PackedChange(NamedTuple):
 
 
 class Page(NamedTuple):
-    """Changes in their order, and the index up to which these are all. Many watchers may get the same one."""
+    """Changes in log order, complete up to the index `through`. Many watchers may share one page."""
 
     changes: Sequence[PackedChange]
     through: int
 
 
 class RecentChanges:
-    """The data frames in (`begin`, `applied`].
+    """The data frames with the entries in (`begin`, `applied`]. Use it on the event loop.
 
-    After `known_after` it is known which entries had no effect. After a restart that may be before `begin`,
-    until `prepend` has supplied the frames in between."""
+    Attributes:
+        begin: The index after which changes can be read.
+        applied: The last index of the newest added frame, and initially `begin`.
+        known_after: The index after which it is known which entries were skipped. After a restart it may be
+            less than `begin`, until `prepend` has supplied the frames in between.
+    """
 
     def __init__(self, begin: int, bytes_max: int) -> None:
         self.applied = self.begin = self.known_after = begin
-        self._skipped = bytearray()  # see format.node_files.Skipped.flags
+        self._skipped = bytearray()  # One flag for each entry after `known_after`; see `skipped_flags`.
         self._bytes_max = bytes_max
         self._bytes = 0
+
+        # Parallel lists, oldest first: each frame with the indexes of its skipped entries, and its last
+        # index.
         self._frames: list[tuple[Frame, Sequence[int]]] = []
         self._last_indexes: list[int] = []
+
+        # Caches of decoded frames, by the frame's last index.
         self._taken_apart: dict[int, dict[str, list[PackedChange]]] = {}
         self._remembered = 0
         self._writes: dict[int, AppliedWrites] = {}
+
         self._waiting = Watchers()
         self._looked_through = begin
+        """The index up to which the frames were matched with the waiting watchers."""
         self._looks_soon = False
         self._last_turn_s = -math.inf
         self._last_read: tuple[object, Page] = None, Page((), begin)
+        """The last request that `read` collected a page for, and that page."""
 
     def add(self, frame: Frame, skipped: Sequence[int]) -> None:
-        """A data frame was applied; `skipped` entries had no effect."""
+        """Keep a data frame that was just applied. `skipped` has the indexes of its skipped entries."""
         self._frames.append((frame, skipped))
         self.applied = frame.header.last_index
         self._last_indexes.append(self.applied)
         self._bytes += bytes_in_memory(frame.header)
+
         if skipped:
             flags, first = self._skipped, self.known_after + 1
             flags += bytes(self.applied - self.known_after - len(flags))
             for index in skipped:
                 flags[index - first] = 1
+
         if self._bytes > self._bytes_max:
             self._trim()
         if self._waiting and not self._looks_soon:
@@ -97,17 +119,18 @@ class RecentChanges:
             asyncio.get_running_loop().call_soon(self._look)
 
     def skipped_flags(self) -> bytes:
-        """Which entries after `known_after` had no effect."""
+        """Return a byte for each entry after `known_after`: 1 if skipped. Trailing zeros may be missing."""
         return bytes(self._skipped)
 
     def resume(self, known_after: int, flags: bytes) -> None:
-        """Take over what an earlier run knew about the entries up to `begin`. Call it before `add`."""
+        """Adopt an earlier run's `skipped_flags` for the entries up to `begin`. Call it before `add`."""
         self.known_after, self._skipped = known_after, bytearray(flags)
 
     def prepend(self, frames: Sequence[Frame]) -> None:
         """Add frames after `known_after` that end at `begin`, unless newer ones have filled the memory."""
         if frames[-1].header.last_index != self.begin:
             return
+
         older: list[tuple[Frame, Sequence[int]]] = []
         for frame in frames:
             if frame.header.kind is Kind.DATA:
@@ -115,6 +138,7 @@ class RecentChanges:
                 flags = self._skipped[indexes.start - self.known_after - 1 : indexes[-1] - self.known_after]
                 older.append((frame, tuple(compress(indexes, flags))))
                 self._bytes += bytes_in_memory(frame.header)
+
         self._frames[:0] = older
         self._last_indexes[:0] = [frame.header.last_index for frame, _ in older]
         self.begin = frames[0].header.first_index - 1
@@ -135,8 +159,11 @@ class RecentChanges:
         self._last_read = None, Page((), self.applied)
 
     def read(self, table: str, prefix: str, after: int) -> Page:
-        """The changes after that index. The page ends below `applied` if there is more to look at. Compacted
-        if some of them are no longer kept."""
+        """Return the changes after index `after` to the rows of `table` whose keys start with `prefix`.
+
+        The page ends before `applied` if more frames remain to be read. Raises Compacted if some of the
+        changes are no longer kept.
+        """
         if after < self.begin:
             kept_after = self.known_after if after < self.known_after else self.begin
             raise Compacted(
@@ -146,13 +173,14 @@ class RecentChanges:
             )
         if after >= self.applied:  # a watcher that has the last page must not displace it from the cache
             return Page([], after)
+
         request = table, prefix, after, self.applied
         if request != self._last_read[0]:
             self._last_read = request, self._collect(table, prefix, after)
         return self._last_read[1]
 
     def writes_after(self, after: int) -> Iterator[tuple[int, AppliedWrites]]:
-        """The last index and the writes of each kept frame that ends after that index."""
+        """Yield the last index and the writes of each kept frame that ends after index `after`."""
         for position in range(bisect_right(self._last_indexes, after), len(self._frames)):
             last_index = self._last_indexes[position]
             if last_index not in self._writes:
@@ -163,24 +191,30 @@ class RecentChanges:
         first = bisect_right(self._last_indexes, after)
         if first == len(self._frames):  # only markers lie between the last data frame and the restart
             return Page([], self.applied)
+
         end = min(first + _LOOK_FRAMES_MAX, bisect_left(self._last_indexes, after + _LOOK_MAX) + 1)
         last_indexes, known = self._last_indexes[first:end], self._taken_apart.get
-        changes = [  # HOT: this runs for each frame and each page
+        changes = [  # This runs for each frame of each page, so a cache hit avoids the method call.
             change
             for position, index in enumerate(last_indexes, first)
             for change in (known(index) or self._changes_of(position)).get(table, ())
         ]
+
+        # The first frame may also have entries that the watcher has already seen.
         if changes and (prefix or changes[0].revision <= after):
             changes = [one for one in changes if one.revision > after and one.key.startswith(prefix)]
         return _page(changes, last_indexes[-1])
 
     async def turn(self) -> None:
-        """Wait until the next watcher may have its reply."""
+        """Delay a watcher's response until its turn, so that watchers of a busy table get larger pages."""
         now_s = asyncio.get_running_loop().time()
+        # A turn may lie in the past, which allows a burst after a quiet time.
         earliest_s = now_s - _TURN_S * _TURNS_AT_ONCE
         self._last_turn_s = min(max(earliest_s, self._last_turn_s + _TURN_S), now_s + _TURN_S_MAX)
+
         wait_s = self._last_turn_s - now_s
         if wait_s > _GROUP_S:
+            # Round the turn down to a multiple of _GROUP_S, where it coincides with others.
             wait_s -= self._last_turn_s % _GROUP_S
         if wait_s > 0:
             await asyncio.sleep(wait_s)
@@ -188,10 +222,14 @@ class RecentChanges:
     async def wait(
         self, table: str, prefix: str, after: int, wait_s: float, woken: asyncio.Future[None] | None = None
     ) -> int:
-        """Wait until such a row may have changed, for so long. The caller has read up to `after`; returns the
-        index up to which there is nothing more for it. The caller can end the wait early through `woken`."""
+        """Wait up to `wait_s` until a row of `table` with this key prefix may have changed.
+
+        The caller has read up to index `after`, and can end the wait early by resolving `woken`. Returns the
+        index up to which there is no further change for the caller.
+        """
         if not self._waiting:
             self._looked_through = self.applied
+
         waiting = Watcher(table, prefix, woken or asyncio.get_running_loop().create_future())
         self._waiting.add(waiting)
         try:
@@ -201,7 +239,7 @@ class RecentChanges:
             self._waiting.discard(waiting)
 
     def _look(self) -> None:
-        """Wake those for whom there is something in the frames that came since the last look."""
+        """Wake the watchers whose rows were written by the frames added since the last call."""
         self._looks_soon = False
         first = bisect_right(self._last_indexes, self._looked_through)
         for position in range(first, len(self._frames) if self._waiting else 0):
@@ -214,7 +252,7 @@ class RecentChanges:
         self._looked_through = self.applied
 
     def _changes_of(self, position: int) -> dict[str, list[PackedChange]]:
-        """The changes in one frame, by table. The newest results are remembered: all watchers want them."""
+        """Return the changes in `_frames[position]` by table. They are cached, as all watchers need them."""
         frame, skipped = self._frames[position]
         changes = self._taken_apart.get(frame.header.last_index)
         if changes is None:
@@ -224,6 +262,7 @@ class RecentChanges:
             for (row, _), version in written.all.items():
                 table, key = split_row_key(row)
                 changes.setdefault(table, []).append(PackedChange(key, *version))
+
             self._taken_apart[frame.header.last_index] = changes
             self._remembered += len(written.all)
             while self._remembered > _REMEMBERED_MAX and len(self._taken_apart) > 1:
@@ -234,8 +273,9 @@ class RecentChanges:
         self._remembered -= sum(map(len, self._taken_apart.pop(last_index, {}).values()))
 
     def _trim(self) -> None:
-        """Forget the oldest frames, many at a time, after those who wait have been notified of them."""
+        """Drop the oldest frames, many at a time, after waking the watchers that they concern."""
         self._look()
+
         count, kept_bytes = 0, self._bytes_max - min(_TRIM_BYTES, self._bytes_max // 8)
         while count < len(self._frames) - 1 and self._bytes > kept_bytes:
             frame, _ = self._frames[count]
@@ -243,6 +283,7 @@ class RecentChanges:
             self._forget(frame.header.last_index)
             self._writes.pop(frame.header.last_index, None)
             count += 1
+
         if count:
             self.begin = self._last_indexes[count - 1]
             del self._skipped[: self.begin - self.known_after]
@@ -251,15 +292,16 @@ class RecentChanges:
 
 
 def bytes_in_memory(header: FrameHeader) -> int:
-    """What a frame counts against `[limits] watch_bytes_max`."""
+    """Return the size with which a frame counts against `[limits] watch_bytes_max`."""
     return header.body_bytes + _FRAME_BYTES
 
 
 def _page(changes: list[PackedChange], through: int) -> Page:
-    """As many of these changes as fit in a page, only complete entries."""
+    """Build a page from as many of these changes as fit, without splitting those of one entry."""
     values = filter(None, map(attrgetter("value"), changes))
     if len(changes) <= PAGE_CHANGES and sum(map(len, values)) < _PAGE_BYTES:
         return Page(changes, through)
+
     size = 0
     for position, change in enumerate(changes):
         is_full = position >= PAGE_CHANGES or size >= _PAGE_BYTES
@@ -270,8 +312,11 @@ def _page(changes: list[PackedChange], through: int) -> Page:
 
 
 class _Written(dict[str, Version]):
-    """Stands in for a memtable, and remembers every write in its order. If one batch writes a row twice,
-    only the later write counts."""
+    """Stands in for the memtable that `derive_rows` fills, and records every write in order.
+
+    `all` is keyed by (row address, revision). So if one batch writes a row twice, only the later write
+    counts.
+    """
 
     def __init__(self) -> None:
         super().__init__()

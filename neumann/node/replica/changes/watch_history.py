@@ -1,9 +1,12 @@
-"""Keeps the history of watches across a restart.
+"""Lets watchers resume after a restart of the node, by refilling `RecentChanges` from the log.
 
 A start replays only the log after the newest snapshot. Earlier frames are still in the log, but the log does
-not record which entries had no effect: failed conditions, duplicate writes, writes during a pause. So at each
-snapshot that is saved in `raft/skipped`, a local file outside the layout digest. Where the file does not
-cover the log, watchers get Compacted. The frames themselves are read when the first watcher needs them.
+not record which entries were *skipped*, that is, had no effect: failed conditions, duplicate writes, writes
+during a pause. So each snapshot saves that in `raft/skipped`. This file is local, and not part of the layout
+digest that members compare.
+
+The frames themselves are read when the first watcher needs them. Where the file does not cover the log,
+watchers get Compacted.
 """
 
 from __future__ import annotations
@@ -30,7 +33,11 @@ log = logging.getLogger("neumann.replica.watch_history")
 def read_skipped(
     disk: Disk, paths: Paths, manifest: Manifest, headers: Sequence[FrameHeader], bytes_max: int
 ) -> Skipped:
-    """What is known about the newest `bytes_max` of the log up to the manifest. It may be nothing."""
+    """Read which entries were skipped in the newest `bytes_max` of the log up to the manifest.
+
+    `headers` are those of the log's frames, oldest first. The result covers no entry if the file is missing
+    or corrupt, or does not match the manifest.
+    """
     end = after = manifest.point.index
     try:
         saved = decode_skipped(read_file(disk, paths.skipped), paths.skipped)
@@ -39,9 +46,12 @@ def read_skipped(
     except Corrupt as error:
         log.warning("watches cannot resume before index %d: %s", end, error.message)
         return Skipped("", end, end, b"")
+
     # Committed entries never change within a timeline, so a file that is ahead of the manifest is valid too.
     if saved.timeline != str(manifest.history.timeline) or not saved.after <= end <= saved.through:
         return Skipped("", end, end, b"")
+
+    # Extend the range backwards by whole frames, as far as the file and `bytes_max` allow.
     for header in reversed(headers):
         if header.first_index <= saved.after or bytes_max <= 0:
             break
@@ -52,18 +62,24 @@ def read_skipped(
 
 
 class WatchHistory:
-    """Saves what `changes` knows about skipped entries, and reads the frames from before the start into
-    it."""
+    """Saves the skipped entries of `changes`, and loads the frames from before the start into it.
+
+    Use it on the event loop. The disk is accessed in I/O threads.
+    """
 
     def __init__(self, context: Context, repair: Repair, changes: RecentChanges, saved: Skipped) -> None:
         self._context = context
         self._repair = repair
         self._changes = changes
         self._loading: asyncio.Future[None] | None = None
+        """Resolves when the read in progress ends. Concurrent calls of `load` share it."""
         changes.resume(saved.after, saved.flags)
 
     def save(self, index: int) -> None:
-        """A snapshot marker was applied. The I/O thread writes the file before that snapshot's manifest."""
+        """Save the skipped entries up to the snapshot marker at `index`, which was just applied.
+
+        The I/O thread writes the file before that snapshot's manifest.
+        """
         context, changes = self._context, self._changes
         skipped = Skipped(str(context.identity.timeline), changes.known_after, index, changes.skipped_flags())
 
@@ -83,6 +99,7 @@ class WatchHistory:
         changes, wal = self._changes, self._context.wal
         if not max(changes.known_after, wal.base.index) <= since < changes.begin:
             return
+
         if self._loading is None:
             self._loading = asyncio.get_running_loop().create_future()
             read = partial(wal.read_frames, max(changes.known_after, wal.base.index), changes.begin)
@@ -93,6 +110,7 @@ class WatchHistory:
         assert self._loading is not None
         loading, self._loading = self._loading, None
         loading.set_result(None)
+
         if error is None:
             self._changes.prepend(frames)
         elif isinstance(error, NeumannError | OSError):  # this watcher gets Compacted; the next one retries

@@ -1,4 +1,7 @@
-"""The watchers that wait for a change, by table and prefix, so that a write visits only those it concerns."""
+"""Indexes waiting watchers by table and key prefix, so that a write visits only those that it concerns.
+
+`RecentChanges` (recent_changes.py) adds and wakes them, on the event loop.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,13 @@ from itertools import count
 
 @dataclass(slots=True, eq=False)
 class Watcher:
-    """A watcher that has seen all of its changes. When another one is applied, `before` becomes an index up
-    to which there is still none, and the watcher is woken."""
+    """A caller that has seen all changes to the keys with `prefix` in `table`, and waits for the next.
+
+    Attributes:
+        woken: The future that the caller waits for.
+        before: None until a matching change is applied. Then an index before that change, up to which the
+            watcher has missed nothing.
+    """
 
     table: str
     prefix: str
@@ -25,10 +33,11 @@ class Watcher:
 
 
 class Watchers:
-    """The waiting watchers. They are returned in the order of their arrival, and take their turns in it."""
+    """The set of waiting watchers. They are returned, and therefore served, in the order of arrival."""
 
     def __init__(self) -> None:
         self._arrivals: dict[Watcher, int] = {}
+        """The sequence number of each watcher."""
         self._numbers = count()
         self._by_table: dict[str, dict[int, dict[str, set[Watcher]]]] = {}
         """By table, length of the prefix, and prefix: a key needs one lookup for each length."""
@@ -48,9 +57,11 @@ class Watchers:
         """Remove a watcher if it is present, and with it every container that becomes empty."""
         if self._arrivals.pop(watcher, None) is None:
             return
+
         by_length = self._by_table[watcher.table]
         by_prefix = by_length[len(watcher.prefix)]
         by_prefix[watcher.prefix].remove(watcher)
+
         if not by_prefix[watcher.prefix]:
             del by_prefix[watcher.prefix]
         if not by_prefix:
@@ -59,9 +70,10 @@ class Watchers:
             del self._by_table[watcher.table]
 
     def matching(self, table: str, keys: Iterable[str]) -> list[Watcher]:
-        """The watchers of any of these rows."""
+        """Return the watchers of `table` whose prefix matches any of the `keys`."""
         if table not in self._by_table:
             return []
+
         written = list(keys)
         matches: list[Watcher] = []
         for length, by_prefix in self._by_table[table].items():

@@ -1,4 +1,11 @@
-"""What a frame writes, sorted once so that the checks of all transactions can search it (ranges.py)."""
+"""Sorts the writes of a frame once, so that the conflict checks of all transactions can search them.
+
+ranges.py asks whether a write falls into a range that a transaction has read. A range belongs to an `Order`,
+in which each written row has a *position*, a byte string to sort by. For a range of keys, that is the row's
+*address*: table + NUL + key. For a `find`, it is made of the queried fields and the key.
+
+`AppliedWrites` answers for an applied frame, and `ProposedWrites` for commands that are still in flight.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +27,15 @@ Bounds = Sequence[bytes]
 """The start, end, start, ... of disjoint ranges in one order, ascending."""
 
 _ORDERS_MAX = 8
+"""In how many orders the writes of an applied frame are cached."""
 
 
 class AppliedWrites:
-    """The writes of an applied frame. No reader saw a value that the same frame replaced, so those are left
-    out. `decoded_bytes` measures the work that was done so far."""
+    """The writes of an applied frame, decoded and sorted on demand.
+
+    A value that the same frame has replaced is omitted, because no reader saw it. `decoded_bytes` measures
+    the work that was done so far.
+    """
 
     __slots__ = ("_frame", "_skipped", "_sorted", "decoded_bytes")
 
@@ -40,6 +51,7 @@ class AppliedWrites:
 
     def touch(self, order: Order, bounds: Bounds) -> bool:
         """Return whether one of the writes is within the bounds."""
+        # Avoid sorting by the fields of a table to which the frame has not written at all.
         is_new = order not in self._sorted
         if is_new and order is not None and not self.touch(None, address_range(order[0], "", "")):
             return False
@@ -59,6 +71,7 @@ class AppliedWrites:
         return self._sorted[order]
 
     def _decode(self) -> Iterable[tuple[str, bytes | None]]:
+        """Return the address and the packed value of each written row. The value of a delete is None."""
         rows: dict[str, Version] = {}
         derive_rows(self._frame.header, decode_body(self._frame.body), frozenset(self._skipped), rows)
         self.decoded_bytes += self.frame_bytes
@@ -73,16 +86,19 @@ class ProposedWrites:
     def __init__(self, commands: list[Command]) -> None:
         self.commands = commands
         self._sorted: dict[Order, tuple[int, list[bytes]]] = {}
+        """For each order: how many of the commands are sorted in so far, and their positions."""
 
     def touch(self, order: Order, bounds: Bounds) -> bool:
         """Return whether one of the writes is within the bounds."""
         known, positions = self._sorted.get(order, (0, []))
+        # A command, like an operation of a batch, is [code, table, key, ..., value] (format/command.py).
         rows = (
             (row_key(operation[1], operation[2]), operation[-1])
             for command in self.commands[known:]
             for operation in (command[6] if command[0] == BATCH else (command,))
             if operation[0] != CHECK
         )
+
         for position in sorted(_positions(order, rows)):
             positions.insert(bisect_right(positions, position), position)
         self._sorted[order] = len(self.commands), positions
@@ -118,8 +134,10 @@ class _PackedList:
 
 
 def _positions(order: Order, rows: Iterable[tuple[str, bytes | None]]) -> list[bytes]:
+    """Return the unsorted positions of the (address, packed value) pairs that `order` covers."""
     if order is None:
         return [row.encode() for row, _ in rows]
+
     table, fields = order
     prefix = row_key(table, "")
     return [
@@ -130,11 +148,14 @@ def _positions(order: Order, rows: Iterable[tuple[str, bytes | None]]) -> list[b
 
 
 def _intersect(positions: list[bytes] | _PackedList, bounds: Bounds) -> bool:
-    """Each side skips ahead to the other, so the shorter one limits the number of steps."""
+    """Return whether one of the sorted `positions` is within the bounds.
+
+    Each side skips ahead to the other, so the shorter one limits the number of steps.
+    """
     number = 0
     while number < len(positions):
         passed = bisect_right(bounds, positions[number])
-        if passed % 2:
+        if passed % 2:  # The last bound at or before this position is the start of a range.
             return True
         if passed == len(bounds):
             break

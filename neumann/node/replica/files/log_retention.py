@@ -1,4 +1,15 @@
-"""Drops the log that no snapshot, archive, watch or follower needs any more."""
+"""Drops the log segments that no snapshot, archive, watch or follower needs any more.
+
+storage/wal/retention.py computes how much can be dropped. This module collects what must be kept:
+
+- The log after the newest published snapshot, and unarchived log while archiving is on (R7 in
+  docs/internals/architecture.md).
+- The last `retain_entries` entries, for followers, up to `retain_bytes_max`.
+- The log after a snapshot that a peer is fetching, up to the same size. Otherwise the peer would have to
+  fetch the next snapshot, and so on.
+- The log that watches need to resume after a restart.
+- At times the whole log; see `_is_kept`.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +26,11 @@ from neumann.storage.wal.segment import SegmentInfo
 
 
 class LogRetention:
-    """Drops the part of one replica's log that is no longer needed (R7). wal/retention.py decides how much.
+    """Drops the start of one replica's log. Use it on the event loop.
 
-    It keeps the log during a pause of writes, because an operator may be copying it. A leader with an
-    archive_command also keeps it until the entry that switches archiving on is applied. That entry names the
-    point where this log begins.
-
-    Watches need the log after `watched_after()` to resume after a restart. An operator who lowers
-    `retain_entries` asks for a short log, and that takes precedence.
-
-    A peer that fetches a snapshot needs the log after it, or it would have to fetch the next one, and so on.
-    That log is kept up to `retain_bytes_max`.
+    Args:
+        watched_after: Returns the index after which watches need the log.
+        archiving_start_index: The entry after the opened manifest that switches archiving on, or 0.
     """
 
     def __init__(
@@ -45,7 +50,7 @@ class LogRetention:
         self._drop_through(self._droppable_through(self._context.config.wal.retain_entries))
 
     def spare(self) -> list[SegmentInfo]:
-        """The segments that only `retain_entries` keeps, oldest first."""
+        """Return the segments that only `retain_entries` keeps, oldest first."""
         if self._context.state.applied.index < self._archiving_start_index:
             return []  # After a restart, archiving appears to be off until that entry is applied again.
         through = self._droppable_through(retain_entries=0)
@@ -59,13 +64,17 @@ class LogRetention:
         return sum(segment.bytes for segment in segments)
 
     def _droppable_through(self, retain_entries: int) -> int:
+        """Return the index through which the log can be dropped, given this value of `retain_entries`."""
         if self._is_kept():
             return 0
+
         segments, limits = self._context.wal.segments(), self._context.config.wal
         last_index = self._context.raft.last.index
         after_transfers = [last_index - index for index in self._snapshots.pruner.indexes_in_transfer()]
         wanted = max([retain_entries, *after_transfers])
         keep = min(wanted, entries_within(segments, limits.retain_bytes_max))
+
+        # An operator who lowers `retain_entries` asks for a short log, which takes precedence over watches.
         is_shortened = self._context.config.wal.retain_entries < WalConfig().retain_entries
         watched = None if is_shortened else self._watched_after()
         return retain(segments, *self._needs(), retain_entries=keep, pinned_index=watched)
@@ -79,28 +88,37 @@ class LogRetention:
     def drop_segment(self, name: str) -> bool:
         """Drop the log up to the end of a corrupt segment of which no member has a good copy.
 
-        Followers may still need it, but can't get it any more. False if a snapshot or the archive needs it.
+        Followers may still need it, but can't get it any more. Returns False if the segment must stay, as
+        when a snapshot or the archive needs it.
         """
         wal, parsed = self._context.wal, names.parse_segment(name)
         following = wal.next_segment_index(parsed[1]) if parsed else None
         if following is None or following - 1 > unneeded_through(*self._needs()) or self._is_kept():
             return False
+
         self._unlink(wal.drop_all_through(following - 1))
         return True
 
     def _is_kept(self) -> bool:
+        """Return whether no log at all may be dropped now.
+
+        During a pause of writes, an operator may be copying the log. And a leader that is configured to
+        archive keeps it until the entry that switches archiving on is applied, because that entry names the
+        point where this log begins.
+        """
         context, state = self._context, self._context.state
         is_off = not state.archiving.on and not is_held(self._snapshots.manifest.history, state.archiving)
         begins = is_off and context.leads and context.config.archives
         return state.pause is not None or begins
 
     def _needs(self) -> tuple[int, int | None]:
-        """(index of the newest published snapshot, last archived index or None if archiving is off)."""
+        """Return the newest published snapshot's index, and the last archived one (None if not archiving)."""
         snapshots, archiving = self._snapshots, self._context.state.archiving
         snapshot_index = min(snapshots.finished_manifest.point.index, snapshots.published_index)
         return snapshot_index, archiving.through if archiving.on else None
 
     def _unlink(self, dropped: Drop) -> None:
+        """Tell the Raft core where the log begins now, and delete the files in the log's I/O thread."""
         context = self._context
         context.raft.compact_to(context.wal.base)
         context.io_threads.wal.submit(dropped.run, lambda _, error: context.fail(error) if error else None)

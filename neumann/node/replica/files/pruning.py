@@ -1,4 +1,11 @@
-"""Prunes published snapshots after each publication, and tracks which of them are in use."""
+"""Removes old published snapshots after each publication, and tracks which of them are being read.
+
+storage/snapshot/prune.py applies the policy, the `keep_*` settings of [snapshot]. When disk space is short,
+snapshots that the policy keeps may be removed early; those are called *spare*. Readers are protected:
+
+- A snapshot that this node has pinned, or that is in transfer to a peer, is not removed.
+- A snapshot that was read recently is not spare, but the policy may remove it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +28,11 @@ _IN_TRANSFER_NS = 60 * 1_000_000_000
 
 
 class Pruner:
-    """`apply_policy` and `spare` block on the disk. They run in the I/O thread that publishes."""
+    """Prunes the published snapshots of one replica.
+
+    `apply_policy` and `spare` block on the disk, and run in the I/O thread that publishes. Readers are
+    recorded on the event loop, which replaces the shared collections instead of changing them.
+    """
 
     def __init__(self, context: Context, manifest: Manifest) -> None:
         self._context = context
@@ -29,6 +40,8 @@ class Pruner:
         self._paths = context.paths
         self._clock = context.env.clock
         self._ages = prune.Ages(manifest.time_ns, self._clock.elapsed_ns())
+
+        # All three are by snapshot id.
         self._used_until_ns: dict[str, int] = {}
         self._sent_until_ns: dict[str, int] = {}
         self._pins: Counter[str] = Counter()
@@ -44,10 +57,14 @@ class Pruner:
             self._pins = self._pins - pin
 
     def note_use(self, snapshot_id: str, *, is_transfer: bool = False) -> None:
-        """A peer or a client reads this snapshot, so `spare` must omit it. During a transfer to a peer, so
-        must `apply_policy`: on a slow link, each snapshot could expire before it has arrived."""
+        """Record that a peer or a client reads this snapshot, so that `spare` omits it.
+
+        During a transfer to a peer, `apply_policy` keeps it too. Otherwise, on a slow link, each snapshot
+        could expire before it has arrived.
+        """
         if names.parse_snapshot(snapshot_id) is None:
             return  # the read is refused
+
         now_ns = self._clock.elapsed_ns()
         # A new dictionary, because the I/O thread may be iterating over the old one.
         self._used_until_ns = _unexpired(self._used_until_ns, now_ns) | {snapshot_id: now_ns + _IN_USE_NS}
@@ -56,12 +73,12 @@ class Pruner:
             self._sent_until_ns = sent | {snapshot_id: now_ns + _IN_TRANSFER_NS}
 
     def indexes_in_transfer(self) -> list[int]:
-        """The last index of each snapshot that a peer is fetching or installing."""
+        """Return the last index of each snapshot that a peer is fetching or installing."""
         sent = _unexpired(self._sent_until_ns, self._clock.elapsed_ns())
         return [index for index, _ in filter(None, map(names.parse_snapshot, sent))]
 
     def in_use(self) -> set[str]:
-        """The ids of the snapshots that this node, a peer or a client is reading."""
+        """Return the ids of the snapshots that this node, a peer or a client is reading."""
         return {*_unexpired(self._used_until_ns, self._clock.elapsed_ns()), *self._pins}
 
     def apply_policy(self, new_id: str) -> None:
@@ -75,8 +92,11 @@ class Pruner:
             log.info("pruned the published snapshot %s", snapshot_id)
 
     def spare(self, published: Manifest | None) -> list[prune.SpareSnapshot]:
-        """The snapshots that may go early. `published` is this node's newest one, which stays even if a user
-        has put one with a higher index beside it."""
+        """Return the snapshots that may be removed early to free disk space.
+
+        `published` is this node's newest snapshot. It is kept even if a user has put one with a higher index
+        beside it.
+        """
         kept = self.in_use() | ({published.snapshot_id} if published else set())
         now_ns = self._clock.elapsed_ns()
         return prune.spare(self._disk, self._paths, self._policy(), self._ages, now_ns, kept)

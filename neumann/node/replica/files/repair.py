@@ -1,4 +1,15 @@
-"""Replaces corrupt tables and segments with copies from other members, where these files are identical."""
+"""Replaces corrupt table files and log segments with copies from other members, where they are identical.
+
+Code that finds corruption (a read, a merge, the scrub) calls `repair_file`, and continues if that returns
+True. `read_with_repair` and `submit` wrap a read in such a retry. A repair takes these steps:
+
+1. Fetch the file into scratch/ and check it completely, trying one peer after another.
+2. Put the copy in place of the corrupt file with a durable rename.
+3. For a table file of the store, link the published snapshots to the copy, and reopen it.
+
+If no member has a good copy, nothing changes, the corruption is not served, and the next read or scrub tries
+again. corrupt_files.py decides about files that no member has and this node does not need.
+"""
 
 from __future__ import annotations
 
@@ -35,18 +46,12 @@ T = TypeVar("T")
 
 
 class Repair:
-    """Fetches good copies of corrupt files from `peers`, which are addresses.
+    """Fetches good copies of corrupt table files from `peers`, which are addresses.
 
-    - A copy is checked completely, in scratch/, before a durable rename puts it in place of the corrupt
-      file. Then published snapshots are linked to it, and open tables read from it.
-    - Code that finds corruption (a read, a merge, the scrub) calls `repair_file`, and continues if it returns
-    True.
-    - One repair runs for each file at a time, with one line in the log.
-    - If no member has a good copy, nothing changes, the corruption is not served, and the next read or scrub
-      tries again. replica/files/scrub.py decides about files that no member has and this node does not need.
+    Use it on the event loop. Callers that report the same file share one repair, with one line in the log.
 
     This class is enough to open a node, when nothing reads its tables yet. It repairs no segments, because it
-    can't know which ones are final: see ReplicaRepair.
+    can't know which ones are *final*, that is, sealed and fully committed. `ReplicaRepair` adds those.
     """
 
     segments: SealedSegments | None = None
@@ -57,41 +62,47 @@ class Repair:
         self._paths = paths
         self._metrics = metrics
         self._peers = peers
+
         self._running: dict[str, asyncio.Task[RepairResult]] = {}
+        """The repairs in progress, by path."""
         self.unrepaired: set[str] = set()
         """Paths of the files that were corrupt when they were last read. Some may have been dropped since."""
         self.on_unrepaired: Callable[[], None] = lambda: None
+        """Called when a path is added to `unrepaired`."""
         self._waiting: set[asyncio.Task[bool]] = set()
+        """The tasks in which calls of `submit` wait for a repair."""
         self._stopped = False
 
     def _addresses(self) -> Sequence[str]:
         return self._peers
 
     def _reopen(self, digest: bytes) -> None:
-        """Read from the new file of this table: the old one was replaced."""
+        """Switch the readers of a table file to its replacement. While a node opens, there are none."""
 
     async def repair_file(self, error: Corrupt) -> bool:
-        """Repair the file that the error names in its detail. True if a good copy has replaced it."""
+        """Repair the file at `error.detail["path"]`. Return whether a good copy has replaced it."""
         return await self.attempt(error) is RepairResult.REPAIRED
 
     async def attempt(self, error: Corrupt) -> RepairResult:
-        """The same with the full result. Raises Unavailable if the node stops first."""
+        """Repair like `repair_file`, with the full result. Raises Unavailable if the node stops first."""
         file = _corrupt_file(self._paths, error)
         if file is None or self._stopped or not self._is_needed(file):
             return RepairResult.LATER
+
         task = self._running.get(file.path)
         if task is None:
             repairing = self._repair_file(file, error.message)
             task = self._running[file.path] = asyncio.get_running_loop().create_task(repairing)
             task.add_done_callback(lambda _: self._running.pop(file.path, None))
+
+        # Unlike a plain await, this does not cancel the shared task if one caller is cancelled.
         await asyncio.wait([task])
         if task.cancelled():
             raise _stopping()
         return task.result()
 
     async def read_with_repair(self, read: Callable[[], Awaitable[T]]) -> T:
-        """Return what `read` returns. If it finds corruption, repair that and read again, once per
-        file."""
+        """Return the result of `read`. If it finds corruption, repair that and read again, once per file."""
         repaired: set[object] = set()
         while True:
             try:
@@ -107,18 +118,21 @@ class Repair:
                 ) from error
 
     def submit(self, io_thread: IoThread, work: Callable[[], Any], done: DoneCallback) -> None:
-        """`io_thread.submit(work, done)`. If `work` finds corruption, repair that and submit again, once
-        for each file.
+        """Call `io_thread.submit(work, done)`, and repair the corruption that `work` finds.
 
-        `done` is called exactly once, even if the repair fails or the node stops.
+        After a repair, `work` is submitted again, once for each file. `done` is called exactly once, even if
+        the repair fails or the node stops.
         """
         self._submit(io_thread, work, done, ())
 
     def _submit(
         self, io_thread: IoThread, work: Callable[[], Any], done: DoneCallback, paths: tuple[object, ...]
     ) -> None:
-        """`paths` were repaired already. The two callbacks must not form a reference cycle, which would keep
-        the rows of each read in memory until the garbage collector runs."""
+        """Make one attempt for `submit`, without repairing any of `paths` a second time.
+
+        The two callbacks must not form a reference cycle, which would keep the rows of each read in memory
+        until the garbage collector runs.
+        """
 
         def ended(result: Any, error: BaseException | None) -> None:
             if isinstance(error, Corrupt) and not self._stopped and error.detail.get("path") not in paths:
@@ -152,6 +166,7 @@ class Repair:
         self._io_thread.close()
 
     async def _repair_file(self, file: _CorruptFile, what: str) -> RepairResult:
+        """Try each peer until one supplies a good copy, and record the outcome."""
         outcome, why = RepairResult.NOT_FOUND, []
         for address in self._addresses():
             try:
@@ -163,10 +178,12 @@ class Repair:
                 if not isinstance(error, NotFound):
                     outcome = RepairResult.LATER
                 continue
+
             self._metrics.count_corruption(file.kind, "repaired")
             self.unrepaired.discard(file.path)
             log.error("repaired %s with the copy from %s: %s", file.path, address, what)
             return RepairResult.REPAIRED
+
         self._metrics.count_corruption(file.kind, "unrepaired")
         if file.path not in self.unrepaired:
             self.unrepaired.add(file.path)
@@ -175,26 +192,25 @@ class Repair:
         return outcome
 
     async def _fetch(self, file: _CorruptFile, address: str) -> None:
-        """Fetch and check a copy from this peer, and replace the file with it.
-
-        First it requests one byte, with a short timeout: a read, a flush or an apply may wait for this
-        repair, so an unreachable peer must not delay it for long.
-        """
+        """Fetch and check a copy from the peer at `address`, and replace the file with it."""
         disk, directory = self._env.disk, f"{self._paths.scratch}/repair"
+        # Request one byte first, with a short timeout. A read, a flush or an apply may wait for this repair,
+        # so an unreachable peer must not delay it for long.
         await self._env.net.call(address, file.method, [*file.params, 0, 1], _REACH_TIMEOUT_S)
+
         await self._io_thread.run(partial(disk.make_dirs, directory))
         name = posixpath.basename(file.path)
         verify = partial(_check_table if file.kind == "table" else self._check_segment, disk, name)
         part = Part(file.method, file.params, None, f"{directory}/{name}", verify)
         async for _ in fetch_part(self._env.net, address, disk, self._io_thread, part):
             pass
+
         replace = partial(self._replace, part.path, file.path)
         if file.kind == "table" or self.segments is None:
             await self._io_thread.run(replace)
         elif self._is_needed(file):
-            await self.segments.io_thread.run(
-                replace
-            )  # if the segment is dropped now, this I/O thread unlinks it later
+            # Use the log's I/O thread: if the segment is dropped now, that thread unlinks it afterwards.
+            await self.segments.io_thread.run(replace)
         else:
             await self._io_thread.run(partial(disk.unlink, part.path))
             raise NotFound(f"{file.path} was dropped from the log concurrently")
@@ -205,6 +221,7 @@ class Repair:
         self._use_new_file(target)
 
     def _use_new_file(self, path: str) -> None:
+        """If `path` is a table file of the store, link the published snapshots to it, and reopen it."""
         directory, name = posixpath.split(path)
         digest = names.parse_table(name)
         if digest is not None and directory == self._paths.store:
@@ -212,12 +229,13 @@ class Repair:
             self._reopen(digest)
 
     async def note_intact(self, path: str) -> None:
-        """The scrub has verified this file. If it was corrupt before, an operator may have replaced it."""
+        """Record that the scrub has verified a file. If it was corrupt, an operator may have replaced it."""
         if path in self.unrepaired:
             await self._io_thread.run(partial(self._use_new_file, path))
             self.unrepaired.discard(path)
 
     def _is_needed(self, file: _CorruptFile) -> bool:
+        """Return whether the file is a table file, or a final segment that is still in the log."""
         name, segments = posixpath.basename(file.path), self.segments
         return file.kind == "table" or (segments is not None and segments.is_final(name))
 
@@ -250,7 +268,7 @@ class ReplicaRepair(Repair):
         self._context.store.reopen(digest)
 
     def corrupt_in_use(self) -> list[str]:
-        """The unrepaired files that are still part of the store or the log."""
+        """Return the unrepaired files that are still part of the store or the log."""
         if not self.unrepaired:
             return []
         context = self._context
@@ -259,8 +277,13 @@ class ReplicaRepair(Repair):
 
 
 class RepairResult(Enum):
-    """Result of a repair. NOT_FOUND: every other member replied that it does not have the file. LATER: some
-    member has not replied, or its copy could not be used."""
+    """The outcome of an attempt to repair a file.
+
+    Attributes:
+        REPAIRED: A good copy has replaced the file.
+        LATER: Some member has not replied, its copy could not be used, or the file can't be repaired now.
+        NOT_FOUND: Every other member replied that it does not have the file.
+    """
 
     REPAIRED = 0
     LATER = 1
@@ -268,15 +291,10 @@ class RepairResult(Enum):
 
 
 class SealedSegments:
-    """The final segments of a replica's log, and whether a file is one of them, byte for byte (R4).
+    """The final segments of one replica's log.
 
-    A segment is final when it is sealed here and committed to its last entry. A peer's file of the same name
-    may differ, even if it is complete and sealed: a former leader may have sealed a segment whose last
-    entries were never committed. But frames form a chain. The point where a segment ends names every frame in
-    it, and the next segment begins with that point. Repair, scrub and archive check it here.
-
-    The methods change nothing, and any thread may call them. `io_thread` is the log's: only it changes the
-    files.
+    The methods change nothing, and any thread may call them. `io_thread` is the log's I/O thread, the only
+    one that changes the files.
     """
 
     def __init__(self, context: Context) -> None:
@@ -286,7 +304,7 @@ class SealedSegments:
         self._raft = context.raft
 
     def is_final(self, name: str) -> bool:
-        """Whether this is a final segment of the log that was not dropped."""
+        """Return whether this is a final segment of the log that was not dropped."""
         first_index = self._first_index(name)
         if first_index is None or self._wal.has_dropped(first_index):
             return False
@@ -296,23 +314,24 @@ class SealedSegments:
         )
 
     def was_dropped(self, name: str) -> bool:
-        """Whether the log has dropped this segment. Its file may still exist briefly."""
+        """Return whether the log has dropped this segment. Its file may still exist briefly."""
         first_index = self._first_index(name)
         return first_index is not None and self._wal.has_dropped(first_index)
 
     def _first_index(self, name: str) -> int | None:
-        """The first index in the segment's name. None if the name is not of this log's timeline."""
+        """Return the first index in a segment's name, or None if the name is not of this log's timeline."""
         parsed = names.parse_segment(name)
         return parsed[1] if parsed is not None and parsed[0] == self._wal.timeline else None
 
     def end(self, name: str) -> LogPoint | None:
-        """Where a final segment ends, or None if that is unknown now.
+        """Return where a final segment ends, or None if that is unknown now.
 
         For a segment before the log's base, it reads the header of the next file, so call it in an I/O
         thread. If that file is corrupt too, the end is unknown.
         """
         parsed, wal = names.parse_segment(name), self._wal
         assert parsed is not None, name
+
         oldest = wal.oldest()
         if parsed[1] >= oldest.first_index:
             return wal.sealed_end(parsed[1])
@@ -332,10 +351,12 @@ class SealedSegments:
         summary, wal, end = verify_segment(self._disk, path), self._wal, self.end(name)
         if not summary.sealed:
             raise Corrupt(f"{path}: it ends at entry {summary.end.index} without its seal")
+
         cluster_id, timeline, first_index, *_ = summary.header
         of_this_log = (cluster_id, timeline) == (wal.cluster_id, wal.timeline)
         if not of_this_log or names.segment_name(timeline, first_index) != name:
             raise Corrupt(f"{path}: is another segment than {name}")
+
         if end is not None and end != summary.end:
             raise Corrupt(
                 f"{path}: its entries are not those that were committed: it ends at (index, term, chain "
@@ -345,7 +366,7 @@ class SealedSegments:
 
 
 class _CorruptFile(NamedTuple):
-    """A corrupt file, and the call that fetches it from a peer."""
+    """A corrupt "table" or "segment" (`kind`), with the RPC that fetches it from a peer."""
 
     kind: str
     method: str
@@ -354,7 +375,7 @@ class _CorruptFile(NamedTuple):
 
 
 def _corrupt_file(paths: Paths, error: Corrupt) -> _CorruptFile | None:
-    """The file that the error names in its detail. None for a file that is not identical on all members."""
+    """Identify the file that the error names. Return None if it is not identical on all members."""
     path = str(error.detail.get("path", ""))
     directory, name = posixpath.split(path)
     if names.parse_segment(name) is not None and directory == paths.wal:
@@ -368,7 +389,7 @@ def _corrupt_file(paths: Paths, error: Corrupt) -> _CorruptFile | None:
 
 
 def is_of_table(paths: Paths, error: Corrupt) -> bool:
-    """Whether the corrupt file is a table. A peer may have it, even if this node's log is unusable."""
+    """Return whether a table file is corrupt. A peer may have it, even if this node's log is unusable."""
     file = _corrupt_file(paths, error)
     return file is not None and file.kind == "table"
 
@@ -385,7 +406,7 @@ def _stopping() -> Unavailable:
 
 
 def as_error(error: BaseException) -> NeumannError:
-    """The error that a client gets for a failed read."""
+    """Return the error that a client gets for a failed read."""
     if isinstance(error, Corrupt):
         return Corrupt(error.message, remedy=error.remedy or REMEDY, detail=error.detail)
     return error if isinstance(error, NeumannError) else StorageFailed(f"this row can't be read: {error}")

@@ -1,4 +1,19 @@
-"""Reads all files of the store and the log regularly, so that corruption is found before a file is needed."""
+"""Reads a replica's files regularly, so that corruption is found before a file is needed.
+
+A *pass* reads every byte of these files, in this order:
+
+1. The log segments that are *final*, that is, sealed and fully committed.
+2. The table files and manifests in store/.
+3. The published snapshots.
+
+A missing table file that a manifest names counts as corruption, and so does an unreadable file. Neither ends
+the pass. Corruption is repaired from a peer (repair.py), and the newest manifests from memory. If no member
+has a good copy, corrupt_files.py removes the file unless this node needs it. A file that could not be read is
+not removed, because its content may be good.
+
+Soon after the start, and at the end of each pass, the scrub also *refreshes* the modification times of old
+snapshot files, so that a cleanup with `find -mtime` does not match them (storage/snapshot/aging.py).
+"""
 
 from __future__ import annotations
 
@@ -39,6 +54,7 @@ PASS_S = 3600.0
 PASS_AFTER_CORRUPTION_S = 60.0
 _STEP_BYTES = 256 * 1024
 _STEP_FILES = 64
+"""A *step* is one call into the I/O thread. It ends once it has read this many bytes or segments."""
 _LISTED_MAX = 20
 DROPPED, SET_ASIDE, NEEDED = "dropped", "set_aside", ""
 
@@ -47,20 +63,14 @@ _FileId = tuple[str, int]
 
 
 class Scrub:
-    """Reads every byte of a replica's tables, manifests, final segments and published snapshots.
+    """Schedules and runs the passes of one replica.
 
     The first pass begins 60 s after the start, or immediately if the start had to skip corruption
     (`is_urgent`). The next one follows after an hour, or after 60 s if corruption is left. `request` begins
-    one now. A pass runs in its own I/O thread and reads at most [store] scrub_bytes_per_s. With 0, it runs
-    only on request.
+    one now.
 
-    A missing table that a manifest names counts as corruption, and so does an unreadable file. Neither ends
-    the pass. Corruption is repaired from a peer (replica/files/repair.py), and the newest manifests from
-    memory. If no member has a good copy, `CorruptFiles` removes the file if this node does not need it. It
-    leaves files that could not be read, because their content may be good.
-
-    Soon after the start, and at the end of each pass, it refreshes the modification times of old snapshot
-    files (snapshot/aging.py).
+    One task on the event loop drives the passes, and reads the files in the scrub's own I/O thread. It reads
+    at most [store] scrub_bytes_per_s. If that is 0, there are no periodic passes, but `request` still works.
     """
 
     def __init__(
@@ -77,10 +87,13 @@ class Scrub:
         self._segments = repair.segments
         self._corrupt_files = corrupt_files
         self._snapshots = corrupt_files.snapshots
+
         self._wait_s = 0.0 if is_urgent else FIRST_PASS_S
+        """The delay before the next pass. It is 0 only for an urgent first pass."""
         self._request = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._timeout: asyncio.Timeout | None = None
+        """The timeout of the wait for the next pass, while that wait is in progress."""
         repair.on_unrepaired = self._hurry
 
     def _bytes_per_s(self) -> int:
@@ -118,7 +131,7 @@ class Scrub:
         self.progress = ScrubProgress(running=True, begun_ns=self._context.env.clock.wall_ns())
 
     def describe(self) -> ScrubReply:
-        """The reply to GET /admin/verify."""
+        """Return the reply to GET /admin/verify."""
         now, last_ns = self.progress, self._metrics.scrub_last_success_ns
         scope: dict[str, ScrubbedJson] = {
             kind: {"files": files, "bytes": size} for kind, (files, size) in now.scope.items()
@@ -143,7 +156,8 @@ class Scrub:
         while True:
             is_requested = await self._wait()
             if not is_requested and self._wait_s and not self._bytes_per_s():
-                continue
+                continue  # Periodic passes are switched off.
+
             try:
                 await self._pass()
             except OSError as error:
@@ -153,25 +167,27 @@ class Scrub:
                 )
             finally:
                 self.progress.running = False
+
             is_corrupt = self.progress.unrepaired or self._repair.corrupt_in_use()
             self._wait_s = PASS_AFTER_CORRUPTION_S if is_corrupt else PASS_S
             if not self.progress.unrepaired:
                 self._metrics.scrub_last_success_ns = self._context.env.clock.wall_ns()
 
     async def _wait(self) -> bool:
-        """Wait until the next pass is due. True if it was requested, even before the scrub started."""
+        """Wait until the next pass is due. Return whether it was requested, even before `start`."""
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._wait_s) as self._timeout:
                     await self._request.wait()
         finally:
             self._timeout = None
+
         is_requested = self._request.is_set()
         self._request.clear()
         return is_requested
 
     def _hurry(self) -> None:
-        """A repair has failed between two passes: start the next one soon."""
+        """Bring the next pass forward, because a repair has failed between two passes."""
         if self._timeout is None:  # The wait has not begun, as during the refresh after the start.
             self._wait_s = min(self._wait_s, PASS_AFTER_CORRUPTION_S)
         elif not self._timeout.expired():
@@ -182,6 +198,7 @@ class Scrub:
         if not self.progress.running:
             self._begin()
         self.progress.expected_bytes = await self._io_thread.run(self._expected_bytes)
+
         await self._check_log()
         await self._extend_log()
         manifests: list[str] = []
@@ -201,13 +218,17 @@ class Scrub:
         await self._refresh_old_files()
 
     async def _check_log(self) -> None:
-        """The newest first: for a file before the log's base, only the next file shows where it must end."""
+        """Check the log segments, newest first.
+
+        The order matters for a file before the log's base: only the next file shows where it must end.
+        """
         unread = await self._list(self._paths.wal)
         while unread:
             sizes = await self._io_thread.run(partial(self._read_intact_segments, unread[-_STEP_FILES:]))
             if not sizes:
                 await self._check_segment(unread.pop())
                 continue
+
             scope = self.progress.scope.setdefault("log", [0, 0])
             scope[0] += len(sizes)
             scope[1] += sum(sizes)
@@ -215,9 +236,11 @@ class Scrub:
             await self._throttle(sum(sizes))
 
     def _read_intact_segments(self, segment_names: list[str]) -> list[int]:
-        """Read one step of segments from the end of this list, and return their sizes. It stops before one
-        that needs `_check_segment`. A quiet store has so many small ones that a switch of threads for each
-        would cost more than reading it."""
+        """Read one step of segments from the end of this list, and return their sizes.
+
+        This is a fast path, which stops before a segment that needs `_check_segment`. A quiet store has so
+        many small segments that a switch of threads for each would cost more than reading it.
+        """
         sizes: list[int] = []
         for name in reversed(segment_names):
             path = f"{self._paths.wal}/{name}"
@@ -241,9 +264,10 @@ class Scrub:
             self.progress.not_read.append(f"{path}: not sealed and committed yet")
 
     async def _refresh_after_start(self) -> None:
-        """Files have aged while the node was down, so do not wait for the first pass unless it is due."""
+        """Refresh the files that have aged while the node was down, unless the first pass is due anyway."""
         if self._wait_s <= FIRST_REFRESH_S:
             return
+
         self._wait_s -= FIRST_REFRESH_S
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FIRST_REFRESH_S):
@@ -252,13 +276,17 @@ class Scrub:
             await self._refresh_old_files()
 
     async def _refresh_old_files(self) -> None:
-        """A failure is only a warning: the node does not need these times, and a pass handles corruption."""
+        """Refresh the modification times of old snapshot files.
+
+        A failure is only a warning: the node does not need these times, and a pass handles corruption.
+        """
         now_ns = self._context.env.clock.wall_ns()
         try:
             due = await self._io_thread.run(partial(old_files, self._disk, self._paths, now_ns))
         except OSError as error:
             log.warning("cannot look for old snapshot files: %s", error)
             return
+
         errors: list[Exception] = []
         for path in due:
             if self._context.state.pause is not None:
@@ -269,6 +297,7 @@ class Scrub:
                 continue  # pruned or merged since the listing
             except (OSError, Corrupt, FormatTooNew) as error:
                 errors.append(error)
+
         if errors:
             log.warning(
                 "cannot refresh the mtime of %d snapshot files, so `find -mtime` may match them: %s",
@@ -277,7 +306,7 @@ class Scrub:
             )
 
     async def _refresh(self, path: str) -> None:
-        """Verify the file first, because a new time makes rsync copy it over the good backup."""
+        """Touch a file. Verify it first, because a new time makes rsync copy it over the good backup."""
         name = posixpath.basename(path)
         if names.parse_table(name):
             await self._read(path, partial(self._read_table, path), [0, 0])
@@ -296,43 +325,48 @@ class Scrub:
                 )
             elif names.parse_table(name) and await self._io_thread.run(partial(self._is_due, path, intact)):
                 await self._check("tables", path, partial(self._read_and_note, path, intact))
+
+        # The newest published snapshot is exempt: its missing files are linked again every minute
+        # (storage/snapshot/publish.py).
         newest = self._snapshots.published
         if newest is not None and newest.snapshot_id != posixpath.basename(directory):
             is_at_rest = await self._io_thread.run(partial(self._is_at_rest, directory))
             await self._check_named([f"{directory}/{names.MANIFEST}"], may_go=is_at_rest)
 
     def _is_due(self, path: str, intact: set[_FileId]) -> bool:
-        """Whether a snapshot's table file must be read. A hard link to store/ is checked there."""
+        """Return whether a snapshot's table file must be read. A hard link to store/ is checked there."""
         name, inode = posixpath.basename(path), self._inode(path)
         return (name, inode) not in intact and inode != self._inode(f"{self._paths.store}/{name}")
 
     async def _check_named(self, manifests: list[str], *, may_go: bool = True) -> None:
-        """Check that the tables of these manifests exist.
-
-        The caller leaves out the newest published snapshot: its files are linked again every minute
-        (snapshot/publish.py).
-        """
+        """Check that the table files which these manifests name exist."""
         reported: set[str] = set()
         for manifest in manifests:
             for path in await self._io_thread.run(partial(self._missing, manifest)):
+                # A manifest that was removed in the meantime no longer needs its files.
                 if path not in reported and await self._io_thread.run(partial(self._disk.exists, manifest)):
                     reported.add(path)
                     corruption = Corrupt(f"{path}: is missing, and {manifest} names it")
                     await self._handle_corruption(corruption, path, None, may_go=may_go)
 
     def _missing(self, manifest: str) -> list[str]:
+        """Return the paths of the table files that a manifest names, but that do not exist."""
         try:
             decoded = manifest_format.decode(read_file(self._disk, manifest), manifest)
         except (OSError, Corrupt, FormatTooNew):
             return []  # reported when the manifest itself was read
         if decoded.history != self._context.store.manifest.history:
             return []  # a user put it there
+
         directory = posixpath.dirname(manifest)
         paths = [f"{directory}/{names.table_name(ref.digest)}" for ref in decoded.tables]
         return [path for path in paths if not self._disk.exists(path)]
 
     def _is_at_rest(self, directory: str) -> bool:
-        """Whether nothing changed for a pass. Otherwise, a user may still be copying or deleting it."""
+        """Return whether a directory has not changed for PASS_S.
+
+        Otherwise, a user may still be copying or deleting it.
+        """
         try:
             changed_ns = self._disk.stat(directory).modified_ns
         except FileNotFoundError:
@@ -340,7 +374,7 @@ class Scrub:
         return self._context.env.clock.wall_ns() - changed_ns > PASS_S * 1e9
 
     def _expected_bytes(self) -> int:
-        """Estimated size of a pass: the log and the store. Snapshots are mostly links to the store."""
+        """Estimate the size of a pass from the log and the store. Snapshots are mostly links to the store."""
         size = 0
         for directory in (self._paths.wal, self._paths.store):
             for name in self._disk.list(directory):
@@ -349,7 +383,7 @@ class Scrub:
         return size
 
     def _inode(self, path: str) -> int:
-        """The file's inode, or 0 if it does not exist any more."""
+        """Return the file's inode, or 0 if it does not exist any more."""
         try:
             return self._disk.stat(path).inode
         except FileNotFoundError:
@@ -365,8 +399,14 @@ class Scrub:
         read: Callable[[], Iterator[int]],
         rewrite: Callable[[str], bool] | None = None,
     ) -> None:
-        """Read one file at the limited rate, and handle corruption. A file that no longer exists was
-        dropped."""
+        """Read one file at the limited rate, and handle corruption. A file that is gone was dropped.
+
+        Args:
+            kind: The key under which `progress.scope` counts the file.
+            path: The file.
+            read: Returns an iterator that verifies the file, and yields the size of each piece.
+            rewrite: For a manifest, tries to write it again. Other files are repaired from a peer.
+        """
         scope = self.progress.scope.setdefault(kind, [0, 0])
         try:
             await self._read(path, read, scope)
@@ -413,7 +453,10 @@ class Scrub:
     async def _outcome(
         self, corruption: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_go: bool
     ) -> str:
-        """Repair the file or remove it: "repaired", "dropped", "set_aside" or "unrepaired"."""
+        """Repair a file, or else remove it if `may_go` and it is not needed.
+
+        Returns "repaired", "dropped", "set_aside" or "unrepaired".
+        """
         if rewrite is None:
             kind = "segment" if path.startswith(self._paths.wal) else "table"
             repairing = await self._repair.attempt(corruption)
@@ -426,6 +469,8 @@ class Scrub:
                 log.error("%s; rewritten", corruption.message)
                 return "repaired"
             self._metrics.count_corruption(kind, "unrepaired")
+
+        # There is no good copy.
         if may_go and (outcome := await self._corrupt_files.discard(path)):
             self._metrics.count_corruption(kind, outcome)
             log.error(
@@ -435,6 +480,7 @@ class Scrub:
         return "unrepaired"
 
     async def _read(self, path: str, read: Callable[[], Iterator[int]], scope: list[int]) -> None:
+        """Run `read` to its end in throttled steps, and add the bytes to `scope`."""
         steps = await self._io_thread.run(read)
         while True:
             size, is_done = await self._io_thread.run(partial(_step, steps))
@@ -471,11 +517,11 @@ class Scrub:
         return iter((self._segments.read(path.rpartition("/")[2], path).bytes,))
 
     def _rewrite_manifest(self, path: str) -> bool:
-        """Write the manifest again if it is the store's newest or the newest published one: these are in
-        memory.
+        """Write a manifest again from memory, and return whether that was possible.
 
-        False for any other manifest.
+        Only the store's newest manifest and the newest published one are in memory.
         """
+        # Index and term are in the file's name in store/, and in the directory's name for a snapshot.
         snapshot = names.parse_snapshot(path.split("/")[-2])
         wanted = names.parse_manifest(path.rpartition("/")[2]) or snapshot
         for known in (self._context.store.manifest, self._snapshots.published):
@@ -493,7 +539,7 @@ class Scrub:
 
 
 def _step(steps: Iterator[int]) -> tuple[int, bool]:
-    """Read the next step: (bytes read, whether the file ended)."""
+    """Read the next step of a file. Return the bytes read, and whether the file has ended."""
     size = 0
     for taken in steps:
         size += taken
@@ -508,10 +554,14 @@ def _unreadable(path: str, error: OSError) -> Corrupt:
 
 @dataclass(slots=True)
 class ScrubProgress:
-    """The running pass, or the last one.
+    """The progress and the findings of the running pass, or of the last one.
 
-    `scope`: kind -> [files, bytes] read so far. `not_read`: segments that are not final yet. `corrupt_count`
-    counts corrupt files, `unrepaired` those that are still corrupt. `corruption` describes the first of them.
+    Attributes:
+        scope: How much was read so far, by kind: "log", "tables" or "manifests".
+        not_read: A message for each segment that is not final yet.
+        corrupt_count: The number of corrupt files found.
+        unrepaired: How many of those are still corrupt.
+        corruption: The details of the first _LISTED_MAX of them.
     """
 
     running: bool = False
@@ -555,11 +605,14 @@ class CorruptFiles:
         """Remove this corrupt file if possible. Returns DROPPED, SET_ASIDE, or NEEDED if it stays."""
         if self._context.state.pause is not None:
             return NEEDED
+
         directory, name = posixpath.split(path)
         if directory == self._paths.wal:
             return DROPPED if self._retention.drop_segment(name) else NEEDED
         if directory != self._paths.store:
             return str(await self._io_thread.run(partial(self._set_aside, directory)))
+
+        # A file in store/ is a table file or a manifest.
         digest = names.parse_table(name)
         if digest is not None:
             return DROPPED if await self.snapshots.checkpointer.drop_table(digest) else NEEDED
@@ -570,13 +623,14 @@ class CorruptFiles:
         return DROPPED
 
     def _set_aside(self, directory: str) -> str:
-        """Move the directory of a published snapshot to aside/."""
+        """Move a published snapshot to aside/, if it is an older one of this history. Blocks on the disk."""
         disk, paths, newest = self._disk, self._paths, self.snapshots.published
         snapshot_id = posixpath.basename(directory)
         if newest is None or (names.parse_snapshot(snapshot_id) or newest.point) >= newest.point[:2]:
             return NEEDED
         if disk.exists(directory) and not _may_be_of(newest.history, disk, directory):
             return NEEDED
+
         aside = f"{paths.aside}/{swap.new_aside_id(disk, paths, self._context.env.clock.wall_ns())}"
         disk.make_dirs(aside)
         try:
@@ -584,13 +638,14 @@ class CorruptFiles:
         except FileNotFoundError:
             disk.remove_tree(aside)
             return DROPPED
+
         disk.sync_dir(aside)
         disk.sync_dir(paths.snapshots)
         return SET_ASIDE
 
 
 def _may_be_of(history: History, disk: Disk, directory: str) -> bool:
-    """Whether a snapshot is of this history. True too if its manifest is corrupt and cannot show that."""
+    """Return whether a snapshot is of this history, or has a corrupt manifest that cannot show that."""
     try:
         return read_manifest(disk, f"{directory}/{names.MANIFEST}").history == history
     except Corrupt:

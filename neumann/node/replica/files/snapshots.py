@@ -1,4 +1,12 @@
-"""Turns markers in the log into snapshots on disk. `Snapshots._take` has the steps, in order."""
+"""Turns the snapshot markers in the log into snapshots on disk.
+
+When a marker is applied, `Snapshots.on_marker` freezes the memtable and starts a task. That task has the
+`Checkpointer` *flush* the rows to a table file and write a manifest. If the marker asks for it, the task then
+*publishes* the snapshot as a directory of hard links. `Snapshots._take` has the steps, in order.
+
+Every member takes the same snapshot at the same marker, and they compare its *layout digest* to verify that.
+R5, R9 and R16 are rules in docs/internals/architecture.md.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +33,7 @@ log = logging.getLogger("neumann.replica.snapshots")
 
 _RECENT_MAX = 64
 _RENEWAL_S = 1.0
+"""The delay between a finished snapshot and `renew_pair`."""
 _STAGGER_S = 0.1
 """Members begin their flushes this far apart. A flush keeps a core busy, so writes would slow down if a
 majority flushed at the same time."""
@@ -38,19 +47,21 @@ class SnapshotDigest(NamedTuple):
 
 
 class Snapshots:
-    """Takes, publishes and prunes one replica's snapshots, which are the same on every node (R5).
+    """Takes, publishes and prunes one replica's snapshots. Use it on the event loop.
 
     A marker may carry the digest that a majority reported for an earlier snapshot. If this node's digest
-    differs, the replica has diverged and ends. A replica that has ended takes, publishes and prunes nothing.
+    differs, the replica has diverged and ends (R5). A replica that has ended takes, publishes and prunes
+    nothing.
 
-    Several snapshots can be in progress, so each stage has its own newest one:
+    Several snapshots can be in progress, so each stage has its own newest one.
 
-    manifest           the newest snapshot that is durable; the store reads its table files
-    published          the newest one with a directory in snapshots/, where backups and peers can fetch it
-    finished_manifest  the newest one that has passed all steps; `newest` has its index and digest
-
-    `requested_index` is that of the newest snapshot that a client, such as a backup, got from this replica as
-    the leader.
+    Attributes:
+        manifest: The newest snapshot that is durable. The store reads its table files.
+        published: The newest one with a directory in snapshots/, where backups and peers can fetch it.
+        finished_manifest: The newest one that has passed all steps.
+        newest: The index and digest of `finished_manifest`.
+        requested_index: The index of the newest snapshot that a client, such as a backup, got from this
+            replica as the leader.
     """
 
     def __init__(
@@ -70,6 +81,7 @@ class Snapshots:
         self.requested_index = 0
         self.restore_points: list[tuple[str, int, int]] = []
         """(name, index, log time) of the named markers that this replica has applied."""
+
         self._context = context
         self._repair = repair
         self._disk = context.env.disk
@@ -79,10 +91,12 @@ class Snapshots:
         self._metrics = context.metrics
         self.pruner = Pruner(context, manifest)
         self.checkpointer = Checkpointer(self._disk, context.env.jobs, self._io_thread, context.store, self)
+
         self._recent: dict[int, MadeSnapshot] = {manifest.point.index: MadeSnapshot(digest, manifest.time_ns)}
         """This node's latest snapshots by index, for comparison with the majority's digests."""
         self._reported: dict[int, bytes] = {}
         """The majority's digests of snapshots that this node has not written yet, by index."""
+
         self._unfinished: dict[int, _Unfinished] = {}
         """The snapshots in progress, by the index of their marker."""
         self._tasks: list[asyncio.Task[None]] = []
@@ -122,12 +136,15 @@ class Snapshots:
         """Record that a client, such as a backup, has got the snapshot at `index`."""
         self.requested_index = max(self.requested_index, index)
 
+    # --- Taking a snapshot -----------------------------------------------------------------------
+
     def on_marker(self, header: FrameHeader, marker: Marker, state: MachineState) -> None:
-        """A marker was applied. If it demands a snapshot, freeze the memtable before the next entry."""
+        """Handle an applied marker. If it demands a snapshot, freeze the memtable before the next entry."""
         if marker.name:
             self.restore_points.append((marker.name, header.first_index, header.time_ns))
         if marker.reported_index:
             self._compare(marker.reported_index, marker.reported_digest)
+
         if marker.snapshot and not self._stopped:
             frozen = self._context.store.freeze(header.end, header.time_ns)
             self._unfinished[header.last_index] = _Unfinished(self._clock.monotonic_ns())
@@ -143,6 +160,7 @@ class Snapshots:
         """
         context, index = self._context, frozen.point.index
         snapshot = self._unfinished[index]
+
         async with self._flush_order:
             # 1. Wait for this node's own log: the others may have committed the marker without it (R16).
             await context.wait_until(lambda: context.raft.durable_index >= index)
@@ -151,12 +169,14 @@ class Snapshots:
             self.checkpointer.submit(marker, frozen, state, pieces, self._flush_delay_s(marker))
         del frozen, state  # The publication may wait for long, and must not keep the rows in memory.
         manifest, digest = await snapshot.written()
+
         async with self._publish_order:
             # 3. Link the files into snapshots/, and prune older snapshots.
             if marker.publish is not Publish.NO:
                 await self._publish(manifest, asked=marker.publish is Publish.REQUESTED)
             # 4. Report the digest to the leader from now on, and drop the log that the snapshot replaces.
             self._finish(manifest, digest)
+
         # 5. Unlink the files that are no longer pinned. On a full disk, no other snapshot may follow.
         if marker.publish is not Publish.NO or manifest is not self.manifest:
             await self.checkpointer.unlink_unneeded()
@@ -167,36 +187,44 @@ class Snapshots:
             self._context.fail(error)
 
     def _flush_delay_s(self, marker: Marker) -> float:
-        """Members flush in the order of their ids, unless a caller may be waiting for the publication."""
+        """Return how long this member delays its flush.
+
+        Members flush in the order of their ids, unless a caller may be waiting for the publication.
+        """
         if marker.publish is not Publish.NO:
             return 0.0
         raft = self._context.raft
         return _STAGGER_S * sum(member.node_id < raft.node_id for member in raft.configuration.members)
 
-    # --- store.checkpoint.Owner ------------------------------------------------------------------
+    # --- Callbacks of the Checkpointer (its protocol `Owner`) ------------------------------------
 
     def snapshot_made(self, manifest: Manifest, digest: bytes, marker: Marker) -> None:
-        """The manifest is durable and the store uses it. Waiting writes continue immediately, because the
-        publication may have to wait for disk space."""
+        """Record that a manifest is durable, and that the store uses it."""
         self.manifest = manifest
         index = manifest.point.index
         self._recent[index] = MadeSnapshot(digest, manifest.time_ns)
         for old in sorted(self._recent)[:-_RECENT_MAX]:
             del self._recent[old]
+
         reported = self._reported.pop(index, None)
         if reported is not None:
             self._compare(index, reported)
+
         self._unfinished[index].set_written(manifest, digest)
+        # Waiting writes continue now, because the publication may have to wait for disk space.
         self._context.flushed()
 
     def pinned(self) -> list[bytes]:
-        """Tables that must stay in store/: those of snapshots that wait to be published, and those of the
-        newest published one. Users may delete its files, and `audit` links them again."""
+        """Return the digests of the table files that must stay in store/.
+
+        These belong to the snapshots that wait to be published, and to the newest published one. Users may
+        delete the files of the latter, and `audit` then links them again.
+        """
         manifests = [self.published, *(snapshot.manifest for snapshot in self._unfinished.values())]
         return [ref.digest for manifest in manifests if manifest is not None for ref in manifest.tables]
 
     async def repair_file(self, error: Corrupt) -> bool:
-        """Replace the corrupt file with a peer's copy. True if that succeeded."""
+        """Replace the corrupt file with a peer's copy, and return whether that succeeded."""
         return await self._repair.repair_file(error)
 
     def merged(self, seconds: float, written_bytes: int) -> None:
@@ -205,13 +233,13 @@ class Snapshots:
         self._metrics.compaction_written_bytes += written_bytes
 
     def failed(self, error: Exception) -> None:
-        """The Checkpointer can't continue, so the replica ends."""
+        """End the replica, because the Checkpointer can't continue."""
         self._context.fail(error)
 
-    # --- publishing ------------------------------------------------------------------------------
+    # --- Publishing ------------------------------------------------------------------------------
 
     async def _publish(self, manifest: Manifest, *, asked: bool) -> None:
-        """Try again for as long as the disk is full (R9). Any other error ends the replica."""
+        """Publish a snapshot, retrying while the disk is full (R9). Any other error ends the replica."""
         while True:
             began_ns = self._clock.monotonic_ns()
             try:
@@ -226,11 +254,13 @@ class Snapshots:
                     raise
                 log.warning("a snapshot waits to be published: %s", error)
             await asyncio.sleep(DISK_FULL_RETRY_S)
+
         self.published = manifest
         self.published_ns = began_ns
 
     def _link_and_prune(self, manifest: Manifest, asked: bool) -> None:
-        """This runs in the I/O thread. The replica may have ended while it was queued there."""
+        """Create the snapshot's directory, and prune older ones unless writes are paused."""
+        # This runs in the I/O thread. The replica may have ended while the call was queued there.
         if self._stopped:
             return
         publish.publish(self._disk, self._paths, manifest, asked=asked)
@@ -240,13 +270,14 @@ class Snapshots:
     async def audit(self) -> None:
         """Link files again that users deleted from the newest published snapshot, and call `renew_pair`.
 
-        This runs in the I/O thread that publishes and prunes. Otherwise one could take the unfinished work of
-        the other for leftovers.
+        The work runs in the I/O thread that publishes and prunes. Otherwise an audit and a publication could
+        take each other's unfinished work for leftovers.
         """
         self.renew_pair()
         published = self.published
         if published is None:
             return
+
         try:
             missing = await self._io_thread.run(partial(publish.audit, self._disk, self._paths, published))
         except (OSError, StorageFailed) as error:
@@ -257,8 +288,10 @@ class Snapshots:
             log.warning("%d files of snapshot %s were linked again", missing, published.snapshot_id)
 
     def renew_pair(self) -> None:
-        """Give store/ and raft/ a new common token, by which a start notices that they were copied at
-        different times (store/pair.py). On a full disk, the old token stays."""
+        """Write a new common token to store/ and raft/. On a full disk, the old token stays.
+
+        By the token, a start notices that the two were copied at different times (storage/store/pair.py).
+        """
         if self._renewal is not None:
             self._renewal.cancel()
             self._renewal = None
@@ -270,6 +303,8 @@ class Snapshots:
 
         self._io_thread.submit(partial(pair.renew, self._disk, self._paths, token), done)
 
+    # --- Stopping, finishing and comparing -------------------------------------------------------
+
     def stop(self) -> None:
         """Stop publishing. The next start publishes what is left."""
         self._stopped = True
@@ -279,6 +314,7 @@ class Snapshots:
             self._renewal.cancel()
 
     def _finish(self, manifest: Manifest, digest: bytes) -> None:
+        """Make this the newest finished snapshot, and tell the replica."""
         index = manifest.point.index
         self.newest = SnapshotDigest(index, digest)
         self._finished_ns = self._clock.monotonic_ns()
@@ -286,12 +322,13 @@ class Snapshots:
         self._metrics.snapshot_last_success_ns = self._clock.wall_ns()
         self.finished_manifest = manifest
         self._context.snapshot_done(manifest)
+
         # Renewing the token takes four syncs, more than the snapshot itself, so snapshots share a renewal.
         if self._renewal is None:
             self._renewal = asyncio.get_running_loop().call_later(_RENEWAL_S, self.renew_pair)
 
     def find(self, index: int) -> MadeSnapshot | None:
-        """The snapshot that this node made at this marker, if it is one of the last _RECENT_MAX."""
+        """Return this node's snapshot for the marker at `index`, if it is one of the last _RECENT_MAX."""
         return self._recent.get(index)
 
     def _compare(self, index: int, reported: bytes) -> None:
@@ -301,6 +338,7 @@ class Snapshots:
             if index > self.newest.last_index:
                 self._reported[index] = reported
             return
+
         if own.digest != reported:
             self._context.diverged(
                 f"snapshot {index} differs from the majority's: layout digest here {own.digest.hex()}, "

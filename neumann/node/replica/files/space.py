@@ -1,4 +1,8 @@
-"""Watches free disk space, so that spare files are removed, and then writes refused, before it is gone."""
+"""Watches the free disk space, and acts before it runs out.
+
+After each measurement, the replica may remove snapshots and log that it can spare (reclaiming/reclaimer.py).
+If less than the *reserve*, `[store] disk_free_bytes_min`, is free even then, it refuses client writes.
+"""
 
 from __future__ import annotations
 
@@ -23,19 +27,29 @@ _USAGE_INTERVAL_NS = 10 * 1_000_000_000
 
 
 def hard_reserve(config: Config) -> int:
-    """The bytes that expiry and ordered merges leave free. They may use the other half of the reserve,
-    because they free disk space in the end."""
+    """Return the bytes that the expiry of rows and merges ordered by the leader must leave free.
+
+    They may use the other half of the reserve, because they free disk space in the end.
+    """
     return config.store.disk_free_bytes_min // 2
 
 
 class SpaceWatch:
-    """Measures once a second. `refusal` is the error for client writes while there is too little space."""
+    """Measures the free space once a second, in a task on the event loop.
+
+    The argument `reclaim` is called with the free bytes, and returns how many more it has freed.
+
+    Attributes:
+        free_bytes: The last measurement, plus what was reclaimed after it.
+        refusal: The error for client writes while there is too little space, or else None.
+    """
 
     def __init__(self, context: Context, reclaim: Callable[[int], Awaitable[int]]) -> None:
         self._reclaim = reclaim
         self._context = context
         self._disk = context.env.disk
         self._root = context.paths.root
+
         self.free_bytes = self._disk.free_bytes(self._root)
         self.refusal: NeumannError | None = None
         self._task: asyncio.Task[None] | None = None
@@ -78,6 +92,7 @@ class SpaceWatch:
         except OSError as error:
             log.warning("the free space under %s can't be determined: %s", self._root, error)
             return
+
         try:
             free_bytes += await self._reclaim(free_bytes)
             if free_bytes < self._free_bytes_min:
@@ -86,12 +101,16 @@ class SpaceWatch:
             log.debug("a file was removed while disk usage was measured; trying again: %s", error)
         except OSError as error:
             log.warning("cannot measure or reclaim disk space under %s; trying again: %s", self._root, error)
+
         self.free_bytes = free_bytes
         self.update_refusal()
         self._context.changed()
 
     def _refresh_usage(self) -> None:
-        """The status of a full disk reports the usage, which is otherwise measured only once a minute."""
+        """Measure what occupies the disk, at most every ten seconds. Runs in an I/O thread.
+
+        The status of a full disk reports this usage, which is otherwise measured only once a minute.
+        """
         context = self._context
         now_ns = context.env.clock.elapsed_ns()
         if self._usage_due_ns is None or now_ns >= self._usage_due_ns:
@@ -99,11 +118,11 @@ class SpaceWatch:
             self._usage_due_ns = now_ns + _USAGE_INTERVAL_NS
 
     def update_refusal(self) -> None:
-        """Compare the last measurement with the present setting."""
+        """Set `refusal` from the last measurement and the current reserve."""
         self.refusal = self.no_space_error(self._free_bytes_min)
 
     def no_space_error(self, free_bytes_min: int) -> DiskFull | None:
-        """An error if less than that was free at the last measurement, or None."""
+        """Return an error if less than `free_bytes_min` was free at the last measurement, or else None."""
         if self.free_bytes >= free_bytes_min:
             return None
         text = f"{self.free_bytes} bytes are free under {self._root}, and {free_bytes_min} are kept free"

@@ -1,10 +1,15 @@
-"""One index of `find`: how it is built, and how it follows the applied changes.
+"""Builds one in-memory index of `find`, and keeps it current as writes are applied.
 
-A write only notes its row in `changed`. If few rows have changed, the next call updates them at once.
-Otherwise a task works in *rounds*. A round takes a view and the changed rows, brings the index to that view
-in short steps, and serves the waiting calls from it. The build is the first round. Later writes belong to the
-next round, so every round ends, however busy the table is.
-During the build, cold_lookups.py serves the lookups of a text.
+A write only notes the address of its row (table + NUL + key) in `_changed`. The index catches up later:
+
+- If few rows have changed, the next query updates them immediately, in `catch_up`.
+- Otherwise a task works in *rounds*. A round takes a *view*, a fixed state of the store, and the rows changed
+  so far. It brings the index to that view in short *steps*, between which other tasks run, and then serves
+  the waiting calls from it. Later writes belong to the next round, so every round ends, however busy the
+  table is.
+
+The first round builds the index from the whole table. During the build, cold_lookups.py serves the queries
+that look up a text.
 """
 
 from __future__ import annotations
@@ -33,13 +38,17 @@ _STEP_ROWS = 200
 _STEP_BYTES = 128 * 1024
 """The event loop indexes at most so much at a time, which takes a millisecond or two."""
 _LOAD_ROWS = 1000
-"""The same for a step of the build."""
+"""Replaces _STEP_ROWS for a step of the build."""
 _READ_BYTES = 4 * 1024 * 1024
 _SORTED_ROWS = 20_000
 """Changed rows are read in sorted groups, so that neighbours share a block."""
+
+# The estimated memory of an address in `_changed`, and of an index without rows.
 _CHANGED_ROW_BYTES = 120
 _EMPTY_BYTES = 2048
-# Approximate costs in microseconds. Only their ratios matter.
+
+# Approximate costs in microseconds, for `is_wasteful`: of noting, updating and loading one row, and of
+# starting a build. Only their ratios matter.
 _NOTE_COST = 1
 _UPDATE_COST = 15
 _LOAD_COST = 3
@@ -47,7 +56,7 @@ _START_COST = 1000
 
 
 class Owner(Protocol):
-    """What an index needs from `Indexes`."""
+    """What an index needs from `Indexes` (indexes.py), which documents these members."""
 
     turn: asyncio.Lock
 
@@ -59,13 +68,21 @@ class Owner(Protocol):
 
 
 class _Call(NamedTuple):
+    """The arguments of a call of `Index.wait` that has not been served yet."""
+
     since: int
     select: Callable[[FieldIndex], Any]
     equality: Equality | None
 
 
 class Index:
-    """`entries` are consistent only after `catch_up` has returned True, and at the end of a round."""
+    """The index of one table by some fields. Creating it starts the build. Use it on the event loop.
+
+    Attributes:
+        entries: The indexed rows. They are consistent only after `catch_up` has returned True, and at the end
+            of a round.
+        used_s: The event loop's time of the last use.
+    """
 
     def __init__(self, context: Context, owner: Owner, table: str, fields: tuple[Field, ...]) -> None:
         self.table = table
@@ -74,16 +91,22 @@ class Index:
         self.is_built = False
         self.used_s = asyncio.get_running_loop().time()
         self._upkeep = 0
+        """The estimated cost of following the writes since the last use."""
         self._cold: ColdLookups | None = ColdLookups(table, fields)
+
         self._context = context
         self._owner = owner
         self._prefix = row_key(table, "")
         self._empty_bytes = _EMPTY_BYTES + len(repr((table, fields)))
+
+        # Ordered sets of addresses: the rows that wait for the next round, and those of the running one.
         self._changed: dict[str, None] = {}
         self._changed_in_round: dict[str, None] = {}
         self._calls: dict[asyncio.Future[Any], _Call] = {}
         self._task: asyncio.Task[None] | None = None
+        """The task that runs rounds, or None while none is needed."""
         self._error: NeumannError | None = None
+        """Why the index was closed."""
         self._start_rounds()
 
     @property
@@ -92,7 +115,7 @@ class Index:
 
     @property
     def is_wasteful(self) -> bool:
-        """Whether to follow the writes since its last use costs more than to build it again."""
+        """Whether following the writes since the last use costs more than building the index again."""
         return (
             self.is_built and not self._calls and self._upkeep > _START_COST + self.entries.rows * _LOAD_COST
         )
@@ -102,7 +125,7 @@ class Index:
         self._upkeep = 0
 
     def note(self, rows: dict[str, None]) -> None:
-        """These rows of the table were written."""
+        """Record that these rows of the table were written, and start a round if many are waiting."""
         known = len(self._changed)
         self._changed |= rows
         self._upkeep += len(rows) * _NOTE_COST + (len(self._changed) - known) * _UPDATE_COST
@@ -115,27 +138,34 @@ class Index:
             return False
         if not self._changed:
             return True
+
         rows = list(self._changed)
         versions, _ = self._context.store.peek_some(rows, _STEP_BYTES) or ([], 0)
         if len(versions) < len(rows):
             self._start_rounds()
             return False
+
         self._changed.clear()
         for row, version in zip(rows, versions, strict=True):
             self._take(row, version)
         self._owner.enforce_limit(self)
-        if self._error is not None:
+        if self._error is not None:  # The limit may have closed this very index.
             raise self._error
         return True
 
     def copy(self) -> IndexCopy | None:
-        """Return a copy for a statement on the applied state, unless a scan is cheaper. It never waits."""
+        """Return a copy for an SQL statement on the applied state, without waiting.
+
+        The copy lists the rows for which it may be outdated. Returns None if the index is not usable, or if a
+        scan is cheaper.
+        """
         if not self.is_built or self._error is not None:
             return None
         try:
             self.catch_up()
         except NeumannError:
             return None  # It has outgrown the limit, which `find` and the metrics report.
+
         if len(self._changed_in_round) + len(self._changed) > candidates_max(self.entries.rows):
             return None
         return IndexCopy(self.table, self.entries.copy(), [*self._changed_in_round, *self._changed])
@@ -143,15 +173,17 @@ class Index:
     async def wait(
         self, select: Callable[[FieldIndex], T], since: int, wait_s: float, equality: Equality | None = None
     ) -> tuple[T, View]:
-        """Call `select` after the first round whose view includes the log index `since`, and return the
-        result with that view. TimeoutError leaves the rounds running. Call `catch_up` first.
+        """Wait for the first round whose view includes the log index `since`. Call `catch_up` first.
 
-        With an `equality`, `select` may get an index of only the rows that meet it."""
+        Returns the result of `select(entries)`, and that view. With an `equality`, `select` may get an index
+        of only the rows that meet it. Raises TimeoutError after `wait_s`, which leaves the rounds running.
+        """
         if equality is not None and self._cold is not None:
             if found := self._cold.result(equality, since):
                 entries, view = found
                 return select(entries), view
             self._cold.want(equality)
+
         loop = asyncio.get_running_loop()
         future: asyncio.Future[tuple[T, View]] = loop.create_future()
         self._calls[future] = _Call(since, select, equality)
@@ -171,9 +203,9 @@ class Index:
         self._release()
 
     def _release(self) -> None:
-        """Freeing millions of objects at once would block the event loop. But the loop of a replica that
-        has ended may not run again."""
+        """Free the entries in steps, because freeing millions of objects at once would block the loop."""
         while self.entries.release_some():
+            # The loop of a replica that has ended may not run again, so then everything is freed now.
             if not self._context.has_ended:
                 asyncio.get_running_loop().call_soon(self._release)
                 return
@@ -195,17 +227,20 @@ class Index:
         self._task = None
 
     async def _round(self) -> None:
+        """Bring `entries` to the current view, and serve the calls for which that is recent enough."""
         view = self._context.store.view()
         applied = self._context.state.applied.index
         changed = iter(self._changed)
         self._changed_in_round = self._changed
         self._changed = {}
+
         if self.is_built:
             while rows := sorted(islice(changed, _SORTED_ROWS)):
                 await self._update(view, rows)
         else:
             await self._build(view)
         self._changed_in_round = {}
+
         for future, call in list(self._calls.items()):
             if call.since <= applied:
                 self._serve(future, self.entries, view)
@@ -220,6 +255,7 @@ class Index:
             future.set_exception(refusal)
 
     async def _build(self, view: View) -> None:
+        """Load all rows of the table from `view`, and serve cold lookups between the pages."""
         start = self._prefix
         while True:
             await self._serve_cold_lookups()
@@ -228,9 +264,12 @@ class Index:
                 break
             await self._load_in_steps(page.rows, page.values)
             start = page.next_start
+
+        # Each iteration does one step of the remaining work.
         for _ in self.entries.finish_load():
             async with self._owner.turn:
                 await asyncio.sleep(0)
+
         self.is_built = True
         self._cold = None
         self.mark_used()
@@ -239,6 +278,7 @@ class Index:
         cold = self._cold
         if cold is None or not cold.is_due(self.entries.rows):
             return
+
         view = self._context.store.view()
         await cold.scan(view, self._context.state.applied.index, self.entries.rows, self._owner.read)
         for future, call in list(self._calls.items()):
@@ -250,6 +290,7 @@ class Index:
                 cold.want(call.equality)
 
     async def _load_in_steps(self, rows: list[str], values: list[bytes]) -> None:
+        """Add one page of the table to the index that is being built."""
         key_start = len(self._prefix)
         ends = list(accumulate(map(len, values), initial=0))
         done = 0
@@ -262,6 +303,7 @@ class Index:
             done = stop
 
     async def _update(self, view: View, rows: list[str]) -> None:
+        """Read the changed `rows` from `view`, and index them again. This empties the list."""
         while rows:
             versions = await self._owner.read(partial(get_some, view, rows[: 2 * _STEP_ROWS], _READ_BYTES))
             await self._take_in_steps(list(zip(rows, versions, strict=False)))
@@ -288,7 +330,7 @@ class Index:
 
 
 def get_some(view: View, rows: Iterable[str], bytes_max: int) -> list[Version | None]:
-    """Read the first rows, up to and including the one whose value exceeds `bytes_max` in total."""
+    """Read the versions of `rows` in order. Stop after the row with which the values exceed `bytes_max`."""
     versions = []
     size = 0
     for row in rows:

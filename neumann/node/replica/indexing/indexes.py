@@ -1,6 +1,9 @@
-"""All indexes of a replica, within `[limits] index_bytes_max`.
+"""Manages the in-memory indexes of `find` on one replica, within `[limits] index_bytes_max`.
 
-They are caches, and end with their replica. So a snapshot install or a restore drops them.
+The first query for a table and its fields creates an index (index.py). The index is dropped when it is idle,
+when following the writes costs more than a new build, when memory is needed, or when it fails.
+
+Indexes are caches, and end with their replica. So a snapshot install or a restore drops them too.
 """
 
 from __future__ import annotations
@@ -33,17 +36,28 @@ RETRY_S = 60.0
 """For so long, a build that has failed is not repeated."""
 _FAILURES_MAX = 1000
 _SEARCHED_TABLES_MAX = 8
-"""A search for their names skips the frames of other tables. For more names, listing the rows is cheaper."""
+"""Up to this many indexed tables, a frame is first searched for their names, and skipped if it has none.
+For more tables, listing the frame's rows is cheaper."""
+
 _Identity = tuple[str, tuple[Field, ...]]
+"""The table and the fields of an index."""
 
 
 class _Failure(NamedTuple):
+    """Why an index failed, and the event loop's time until which its queries get that error."""
+
     error: NeumannError
     until_s: float
 
 
 class Indexes:
-    """`turn` lets one index take a step in each iteration of the event loop, however many are being built."""
+    """All indexes of one replica. Use it on the event loop.
+
+    Attributes:
+        turn: An index holds this lock for each step of its work. So one step runs in each iteration of the
+            event loop, however many indexes are being built.
+        by_table: The indexes of each table that has any.
+    """
 
     def __init__(self, context: Context, repair: Repair) -> None:
         self.turn = asyncio.Lock()
@@ -55,21 +69,29 @@ class Indexes:
         self._timer: asyncio.TimerHandle | None = None
 
     def use(self, query: Query) -> Index:
-        """Return the index of a query, and start its build if necessary."""
+        """Return the index of a query, and start its build if necessary.
+
+        Raises the index's error if it has failed within RETRY_S.
+        """
         identity = query.table, query.fields
         now_s = asyncio.get_running_loop().time()
         if identity not in self._indexes and not self._has_failed(identity, now_s):
             self._create(query)
+        # This includes a new index that did not fit within the limit.
         if failure := self._failures.get(identity):
             raise failure.error.with_traceback(None)
+
         index = self._indexes[identity]
         index.mark_used()
         return index
 
     def copies_for(self, sql: str) -> dict[Index, IndexCopy]:
-        """Return copies of the built indexes that a statement may use. Take its view before the next await.
+        """Return copies of the built indexes that an SQL statement may use.
 
-        A search of the text is enough, because a needless copy costs less than to parse the statement."""
+        The caller must take the statement's view of the store before the next await.
+        """
+        # Search the text for each index's table and first field. A needless copy costs less than parsing the
+        # statement.
         text = sql.lower()
         named = [
             index
@@ -79,10 +101,11 @@ class Indexes:
         return {index: copy for index in named if (copy := index.copy())}
 
     def applied(self, frame: Frame, commands: Sequence[Any] | None, skipped: Sequence[int]) -> None:
-        """Note the rows that a frame has written."""
+        """Tell the indexes which rows an applied frame has written, and drop those not worth updating."""
         has_few_tables = len(self.by_table) <= _SEARCHED_TABLES_MAX
         if has_few_tables and not any(_may_name(frame, table) for table in self.by_table):
             return
+
         written: Rows = {}
         derive_rows(frame.header, commands, frozenset(skipped), written)
         changed: defaultdict[str, dict[str, None]] = defaultdict(dict)
@@ -90,6 +113,7 @@ class Indexes:
             table, _, _ = row.partition(SEPARATOR)
             if table in self.by_table:
                 changed[table][row] = None
+
         for table, rows in changed.items():
             for index in list(self.by_table[table]):
                 index.note(rows)
@@ -124,6 +148,8 @@ class Indexes:
             if unused := self._unused_for(IN_USE_S):
                 self._remove(min(unused, key=lambda index: index.used_s))
                 continue
+
+            # Among the candidates, prefer the index that grew, and then the largest.
             builds = [index for index in self._indexes.values() if not index.is_built]
             victim = max(builds or self._indexes.values(), key=lambda one: (one is grown, one.size_bytes))
             self.drop(victim, self._too_large(victim, limit))
@@ -138,6 +164,7 @@ class Indexes:
         self._remove(index, error)
 
     def _has_failed(self, identity: _Identity, now_s: float) -> bool:
+        """Return whether this index has failed within RETRY_S, and forget an older failure."""
         if identity in self._failures and self._failures[identity].until_s <= now_s:
             del self._failures[identity]
         return identity in self._failures
@@ -152,6 +179,7 @@ class Indexes:
         self._indexes[query.table, query.fields] = index
         self.by_table.setdefault(query.table, []).append(index)
         self._context.metrics.index_builds += 1
+
         if self._timer is None:
             self._drop_idle()
         self.enforce_limit(index)
@@ -165,6 +193,7 @@ class Indexes:
         index.close(error or Unavailable(f"the node has dropped {name}", remedy="try again"))
 
     def _drop_idle(self) -> None:
+        """Drop the idle indexes, and schedule the next check if any index remains."""
         for index in self._unused_for(IDLE_S):
             self._remove(index)
         loop = asyncio.get_running_loop()
@@ -188,6 +217,7 @@ class Indexes:
 
 
 def _may_name(frame: Frame, table: str) -> bool:
-    """Every MessagePack encoding of a string has its length right before it, as 0xA0 + n or as n."""
+    """Return whether the frame's bytes may contain the name of `table`, without decoding them."""
     name = table.encode()
+    # Every MessagePack encoding of a string has its length n right before it, as 0xA0 + n or as n.
     return any(bytes([length % 256]) + name in frame.data for length in (0xA0 + len(name), len(name)))

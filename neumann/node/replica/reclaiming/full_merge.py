@@ -1,20 +1,23 @@
 """Decides when all table files are merged into one, to free the space of replaced and deleted rows.
 
-Only the leader decides, and the other members follow its markers. So the decision may depend on samples,
-clocks and free disk space without breaking R5, and a later release may decide differently.
+The leader estimates that space, the *dead bytes*, from random samples of the files. When there are enough, it
+drives a *full merge* by proposing snapshot markers:
 
-A full merge takes these snapshots. While writes continue, the regular ones serve for all but the first.
+1. *Order.* A marker orders the merge. It has no effect while another merge (a "compaction" in the manifest)
+   is pending, and is then repeated.
+2. *Install.* When the leader's merge has finished, a marker puts its output in place of the input files.
+3. *Release.* store/ keeps the files of the newest published snapshot, and those of the previous manifest. So
+   deleting the inputs takes a published snapshot, and one more after it.
 
-1. A marker orders the merge. It has no effect while another compaction is pending, and is then repeated.
-2. When the leader's merge has finished, a marker installs it.
-3. store/ keeps the files of the newest published snapshot, and those of the previous manifest. So the inputs
-   are released by a published snapshot and one more after it.
-
-No earlier step publishes its snapshot, because that would pin the inputs for days.
-admin/compaction.py takes the same steps on request.
+While writes continue, the regular snapshots serve for steps 2 and 3. Steps 1 and 2 do not publish their
+snapshots, because that would pin the inputs for days. admin/compaction.py takes the same steps on request.
 
 While a member is short of disk space, no write may come to cause a regular snapshot. The leader then takes
 steps 2 and 3 for every merge, whether or not it was ordered.
+
+Only the leader decides, and the other members follow its markers. So all keep identical files (R5 in
+docs/internals/architecture.md), although the decision depends on samples, clocks and free disk space, and a
+later release may decide differently.
 """
 
 from __future__ import annotations
@@ -43,7 +46,8 @@ from neumann.storage.store.dead_bytes import Estimate
 log = logging.getLogger("neumann.replica.snapshots")
 
 DEAD_SHARE_MIN = 0.5
-"""A merge then writes no more than it frees, so the writes that caused it pay for it."""
+"""The share of dead bytes that makes a merge due. It then writes no more than it frees, so the writes
+that caused it pay for it."""
 _DEAD_SHARE_MIN_WHEN_FULL = 0.1
 """While writes are refused for lack of disk space, a costlier merge is better than none."""
 DEAD_BYTES_MIN = 8 * 1024 * 1024
@@ -51,10 +55,12 @@ UPGRADE_REMEDY = (
     f"run {admin_command('compact', '--upgrade')}, or call compact(upgrade=True); after that, release 0.7.0 "
     "and earlier can neither open this store nor restore its new backups"
 )
+
 _RESAMPLE_NS = 3_000_000_000
 _RESAMPLE_SHARE = 0.1
-"""A busy store takes many snapshots a second. So the next sample waits for that time, unless at least this
-share of the store has changed and may have made a merge due."""
+"""A busy store takes many snapshots a second. So the next sample waits for _RESAMPLE_NS, unless at least
+this share of the store has changed and may have made a merge due."""
+
 _QUIET_NS = 3_000_000_000
 """After this long without a snapshot, the leader no longer counts on regular ones to release files."""
 _QUIET_WHILE_WRITING_NS = 60_000_000_000
@@ -62,6 +68,7 @@ _QUIET_WHILE_WRITING_NS = 60_000_000_000
 queue causes another merge, so these snapshots never end while writes continue."""
 _FLUSH_WHEN_FULL_NS = 30_000_000_000
 """Rows may keep expiring while writes are refused. Their deletes are flushed at most this often."""
+
 _MARKER_BYTES = 128 * 1024
 """Enough for a new segment and a manifest. A leader that cannot write its marker steps down (R15), so a
 snapshot with less free space would stop the reads too, and free nothing."""
@@ -69,7 +76,13 @@ _SPACE_REMEDY = "free or add disk space there; see docs/runbook.md, A disk is fu
 
 
 class FullMerges:
-    """The full merges of one replica. No table file has a value that was replaced before `merged_index`."""
+    """Tracks the full merges of one replica, and drives them while it leads. Use it on the event loop.
+
+    Attributes:
+        merged_index: No table file has a value that was replaced before this index.
+        request_turn: The lock that a `compact` request holds while it runs.
+        last_request: The `merged_index` that the last request has confirmed on all members, and its result.
+    """
 
     def __init__(
         self, context: Context, repair: ReplicaRepair, peers: Peers, snapshots: Snapshots, duties: Duties
@@ -77,7 +90,7 @@ class FullMerges:
         self.merged_index = 0
         self.request_turn = asyncio.Lock()
         self.last_request: tuple[int, CompactResult] | None = None
-        """The `merged_index` that the last request has confirmed on all members, and its result."""
+
         self._context = context
         self._clock = context.env.clock
         self._store = context.store
@@ -85,8 +98,11 @@ class FullMerges:
         self._peers = peers
         self._snapshots = snapshots
         self._duties = duties
+
         self._started_ns = self._snapshot_ns = self._clock.monotonic_ns()
-        self._chosen_index = 0  # of the newest compaction that had all table files as its inputs
+        self._chosen_index = 0
+        """The log index at which the newest merge of all table files was chosen. It identifies that merge."""
+
         self._estimate = Estimate()
         self._sampled: tuple[TableRef, ...] = ()
         self._sampled_ns = 0
@@ -94,20 +110,25 @@ class FullMerges:
         self.became_leader()
 
     def became_leader(self) -> None:
-        """This node became leader: none of its markers is outstanding."""
+        """Reset the state of the steps, because a new leader has no marker outstanding."""
         self._marker_index = 0
+        """The last marker proposed here. The next step waits for its snapshot."""
         self._ordered_index = 0
+        """The last marker that ordered a merge."""
         self._flush_due_ns = 0
+        """The earliest time for the next flush on a full disk."""
         self._is_release_due = False
 
     def snapshot_done(self, manifest: Manifest) -> None:
-        """Follow the merges of all table files, whether or not this node has ordered them."""
+        """Update `merged_index` after a snapshot, whether or not this node has ordered the merge."""
         self._snapshot_ns = self._clock.monotonic_ns()
         pending = manifest.compaction
         if _is_compact(manifest.tables):
             self.merged_index = manifest.point.index
         elif pending is None or pending.chosen_index != self._chosen_index:
+            # The last merge of all files is no longer pending, so it has been installed.
             self.merged_index = max(self.merged_index, self._chosen_index)
+
         if pending is not None and len(pending.inputs) == len(manifest.tables):
             self._chosen_index = pending.chosen_index
 
@@ -125,9 +146,11 @@ class FullMerges:
         state = self._context.state
         if state.pause is not None or state.ended is not None:
             return
+
         self._sample_if_due()
         if self._snapshots.newest.last_index < self._marker_index:
             return
+
         if self._should_order():
             self.order()
         elif self._snapshots.in_progress:
@@ -146,6 +169,7 @@ class FullMerges:
         return self._ordered_index
 
     def _release(self) -> None:
+        """Propose the next snapshot of step 3: first a published one, and then the last one."""
         published = self._snapshots.published
         if published is not None and set(published.tables) <= set(self._store.manifest.tables):
             self._propose()
@@ -158,7 +182,9 @@ class FullMerges:
         checkpointer, published = self._snapshots.checkpointer, self._snapshots.published
         tables, published_tables = self._store.manifest.tables, published.tables if published else ()
         has_unpublished_rows = self._store.memtable_bytes or tables != published_tables
+
         if not set(published_tables) <= set(tables):
+            # The published snapshot pins files that a merge has replaced.
             self._propose(publish=Publish.PERIODIC)
         elif checkpointer.finished_compaction or checkpointer.keeps_replaced_tables:
             self._propose()
@@ -168,10 +194,11 @@ class FullMerges:
             self._propose(publish=Publish.PERIODIC)
 
     def released(self) -> None:
-        """The last snapshot of a merge is proposed."""
+        """Record that the last snapshot of a merge has been proposed."""
         self._is_release_due = False
 
     def _propose(self, *, orders_merge: bool = False, publish: Publish = Publish.NO) -> int:
+        """Propose a snapshot marker, and return its index. Step 3 is then due until `released` is called."""
         self._is_release_due = True
         self._marker_index = self._duties.propose_marker(
             snapshot=True, orders_merge=orders_merge, publish=publish
@@ -188,14 +215,15 @@ class FullMerges:
         return freed_bytes >= max(DEAD_BYTES_MIN, share * total_bytes)
 
     def _is_full(self) -> bool:
-        """Whether writes are refused for lack of disk space."""
+        """Return whether writes are refused for lack of disk space."""
         return isinstance(self._context.write_gate(), DiskFull)
 
     def _known_dead_bytes(self) -> int:
+        """Return the last estimate of the dead bytes, less what merges may have freed since."""
         return max(0, self._estimate.dead_bytes - self._merged_since(self._estimate))
 
     def _merged_since(self, estimate: Estimate) -> int:
-        """The size of the sampled files that a merge has replaced since. It has freed at most that much."""
+        """Return the size of the sampled files that merges have replaced, and so the most that they freed."""
         remaining = (table.file_bytes for table in self._store.tables if table.ref in estimate.tables)
         return estimate.total_bytes - sum(remaining)
 
@@ -210,15 +238,21 @@ class FullMerges:
         )
 
     def _has_run_long_enough(self) -> bool:
-        """`close` cancels a merge, and a pending one blocks all others. A program that only ever runs briefly
-        would start a large one again and again, while its table files pile up."""
+        """Return whether the merge is small, or this replica has run for longer than it should take.
+
+        Closing the store cancels a merge, and a pending one blocks all others. A program that only ever runs
+        briefly would start a large merge again and again, while its table files pile up.
+        """
         tables = self._store.manifest.tables
         uptime_s = (self._clock.monotonic_ns() - self._started_ns) / 1e9
         return compaction.is_small(tables) or uptime_s > compaction.expected_s(tables)
 
     def _should_install(self) -> bool:
-        """A merge without an order waits for the next regular snapshot, unless it blocks a full merge.
-        Otherwise each snapshot of a busy queue would cause a merge, and each merge a snapshot."""
+        """Return whether a merge has finished, and deserves a snapshot of its own.
+
+        A merge without an order waits for the next regular snapshot, unless it blocks a full merge. Otherwise
+        each snapshot of a busy queue would cause a merge, and each merge a snapshot.
+        """
         chosen_index = self._snapshots.checkpointer.finished_compaction
         if not chosen_index:
             return False
@@ -232,24 +266,26 @@ class FullMerges:
         return self._clock.monotonic_ns() - self._snapshot_ns >= quiet_ns
 
     def _should_free_space(self) -> bool:
-        """If only a minority is short of space, writes continue, and may cause enough regular snapshots."""
+        """Return whether a shortage of disk space calls for a snapshot, and its marker still fits."""
         reserve = self._context.config.store.disk_free_bytes_min
         quiet_ns = _QUIET_WHILE_WRITING_NS if self._store.memtable_bytes else _QUIET_NS
+        # If only a minority is short of space, writes continue, and may cause enough regular snapshots.
         is_needed = self._is_full() or (self._is_quiet(quiet_ns) and bool(self._members_below(reserve)))
         return is_needed and self._can_write(_MARKER_BYTES)
 
     def _should_flush_early(self) -> bool:
-        """A flush that does not fit would hold up the snapshots after it, which may release files."""
+        """Return whether to flush the memtable while writes are refused for lack of disk space."""
         is_due = self._is_full() and self._clock.monotonic_ns() >= self._flush_due_ns
+        # A flush that does not fit would hold up the snapshots after it, which may release files.
         return is_due and self._can_write(self._store.memtable_bytes + _MARKER_BYTES)
 
     def _can_write(self, size_bytes: int) -> bool:
-        """Whether this node and a majority have that much free space."""
+        """Return whether this node and a majority have `size_bytes` of free space."""
         has_space = self._context.status().free_bytes >= size_bytes
         return has_space and self._peers.no_space_error(size_bytes) is None
 
     def _members_below(self, free_bytes_min: int) -> dict[str, int]:
-        """The free space of each reachable member that has less than that."""
+        """Return the free space of each reachable member that has less than `free_bytes_min`."""
         reports = {self._context.identity.node_id: self._context.status(), **self._peers.reachable()}
         return {
             node_id: report.free_bytes
@@ -257,20 +293,25 @@ class FullMerges:
             if report.free_bytes < free_bytes_min
         }
 
+    # --- why a merge cannot run ------------------------------------------------------------------
+
     def obstacle(self, estimate: Estimate) -> NeumannError | None:
-        """Why a full merge would harm a member now, or None."""
+        """Return why a full merge would harm a member now, or None."""
         if corrupt := self._repair.corrupt_in_use():  # a merge that cannot read its inputs stops the node
             return Corrupt(f"a full merge must wait for the repair of {corrupt[0]}", remedy=REMEDY)
         freed_bytes = max(0, estimate.dead_bytes_min - self._merged_since(estimate))
         return self.space_error(self._store.disk_bytes + self._store.memtable_bytes - freed_bytes)
 
     def space_error(self, output_bytes: int) -> DiskFull | None:
-        """An error that names each reachable member without space for that output, or None. A follower whose
-        disk fills during a merge stops applying."""
+        """Return an error that names each reachable member without space for a merge's output, or None.
+
+        Followers count too, because one whose disk fills during a merge stops applying.
+        """
         reserve = hard_reserve(self._context.config)
         short = self._members_below(reserve + output_bytes)
         if not short:
             return None
+
         listed = ", ".join(f"{node_id} ({_size(free_bytes)} free)" for node_id, free_bytes in short.items())
         needed = f"up to {_size(output_bytes)}" if output_bytes else "space"
         return DiskFull(
@@ -281,7 +322,7 @@ class FullMerges:
         )
 
     def backoff_error(self) -> DiskFull | None:
-        """An error while this node's merge waits for disk space, or None."""
+        """Return an error while this node's merge waits for disk space, or None."""
         if not self._snapshots.checkpointer.merge_lacks_space:
             return None
         node_id = self._context.identity.node_id
@@ -292,11 +333,12 @@ class FullMerges:
         )
 
     def notes(self) -> list[Problem]:
-        """For the leader's status: why a merge that is due cannot run. No data is at risk."""
+        """Explain for the leader's status why a merge that is due cannot run. No data is at risk."""
         if waiting := self.backoff_error():
             return [Problem("compaction", waiting.message, waiting.remedy)]
         if not self._is_due():
             return []
+
         estimate, level = self._estimate, self._context.state.feature_level
         dead = (
             f"about {_size(estimate.dead_bytes)} of {_size(estimate.total_bytes)} in table files are "
@@ -324,6 +366,7 @@ class FullMerges:
         return estimates[0]._replace(dead_samples=dead_samples, samples=rounds * dead_bytes.SAMPLES)
 
     def _sampling(self) -> Callable[[], Estimate]:
+        """Draw random points, and return a function that samples the current table files at them."""
         return partial(
             dead_bytes.estimate, self._store.tables, dead_bytes.draw_points(self._context.env.entropy)
         )
@@ -334,12 +377,16 @@ class FullMerges:
             return
         if self._store.disk_bytes < DEAD_BYTES_MIN or _is_compact(tables):
             return
+
         if self._may_have_become_due() or now_ns - self._sampled_ns >= _RESAMPLE_NS:
             self._sampled, self._sampled_ns, self._is_sampling = tables, now_ns, True
             self._repair.submit(self._context.io_threads.sample, self._sampling(), self._sample_ended)
 
     def _may_have_become_due(self) -> bool:
-        """Assume that each new row replaces one of its own size, and each tombstone one of the mean size."""
+        """Return whether the table files written since the last sample may have made a merge due.
+
+        This assumes that each new row replaces one of its own size, and each tombstone one of the mean size.
+        """
         tables, total_bytes = self._store.tables, self._store.disk_bytes
         row_bytes = total_bytes // max(1, sum(table.ref.rows - table.ref.tombstones for table in tables))
         changed_bytes = sum(
@@ -367,6 +414,7 @@ class FullMerges:
 
 
 def _is_compact(tables: Sequence[TableRef]) -> bool:
+    """Return whether there can be no dead bytes: there is at most one file, without tombstones."""
     return len(tables) <= 1 and not any(ref.tombstones for ref in tables)
 
 

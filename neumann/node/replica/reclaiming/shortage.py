@@ -1,10 +1,13 @@
 """Decides what a node gives up when its disk space is short. No I/O; reclaimer.py carries out the decision.
 
-Below the reserve plus twice the table files:
+The candidates are *spare*: the configuration keeps them, but the node can do without them. The *reserve* is
+the setting `disk_free_bytes_min`.
+
+If less is free than the reserve plus twice the size of the table files, the node gives up:
 
 1. Hourly and daily snapshots. That leaves space for a merge of all files while a snapshot holds the old ones.
 
-Below the reserve plus the table files, where a merge may no longer fit:
+If less is free than the reserve plus the table files, a merge may no longer fit. The node then also gives up:
 
 2. The log of `retain_entries`, as far as every reachable member has it.
 3. The snapshots of `keep_newest` and `keep_age_min_s`.
@@ -30,12 +33,12 @@ class Space(NamedTuple):
 
     @property
     def wanted_bytes(self) -> int:
-        """The free space below which hourly and daily snapshots go."""
+        """The free space below which hourly and daily snapshots are removed."""
         return self.reserve_bytes + 2 * self.table_bytes
 
     @property
     def needed_bytes(self) -> int:
-        """The free space below which everything that is spare may go."""
+        """The free space below which everything that is spare may be removed."""
         return self.reserve_bytes + self.table_bytes
 
 
@@ -55,13 +58,17 @@ class Plan(NamedTuple):
 
 
 def give_up(space: Space, snapshots: Sequence[SpareSnapshot], segments: Sequence[SpareSegment]) -> Plan:
-    """Choose among the results of `prune.spare` and `LogRetention.spare`, which omit what must stay."""
+    """Choose the snapshots and the log to remove, by the four steps at the top of this file.
+
+    The candidates come from `prune.spare` and `LogRetention.spare`, which omit what must stay.
+    """
     steps: list[tuple[int, Sequence[SpareSnapshot | SpareSegment]]] = [
         (space.wanted_bytes, [snapshot for snapshot in snapshots if not snapshot.is_recent]),
         (space.needed_bytes, [segment for segment in segments if segment.is_replicated]),
         (space.needed_bytes, [snapshot for snapshot in snapshots if snapshot.is_recent]),
         (space.needed_bytes, [segment for segment in segments if not segment.is_replicated]),
     ]
+
     free_bytes, log_through = space.free_bytes, 0
     removed: list[SpareSnapshot] = []
     for target_bytes, candidates in steps:
@@ -73,6 +80,7 @@ def give_up(space: Space, snapshots: Sequence[SpareSnapshot], segments: Sequence
                 log_through = candidate.last_index
             else:
                 removed.append(candidate)
+
     # A snapshot that frees nothing is removed only for a later one, which may share its files.
     while removed and not removed[-1].frees_bytes:
         removed.pop()

@@ -1,7 +1,10 @@
-"""Keeps what the polls and probes have found out about the other nodes, as `replica.reports`.
+"""Keeps what a node has found out about the other nodes, as `replica.reports`.
 
-The status, the timeline guard and the retention of backups read it. What the members report in Raft's own
-messages is in peers.py.
+There are two sources. The leader *polls* its members for their problems and settings
+(lifecycle/member_poll.py). And a node *probes* its peers, which shows their cluster and timeline. What the
+members report in Raft's own messages is in replica/peers.py instead.
+
+The status, the timeline guard and the retention of backups read these findings.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ class PolledMember(NamedTuple):
     Attributes:
         peers: The key `peers` in its configuration.
         flags: The options that a command on this member needs.
-        rolled_back: Its incarnation, if this leader has proof that it runs on an old disk image.
+        rolled_back: Its incarnation (the id of its data directory and its start number), if this leader has
+            proof that it runs on an old disk image.
     """
 
     problems: tuple[Problem, ...]
@@ -36,6 +40,7 @@ class MemberReports:
 
     Attributes:
         setups: How the members would archive as the leader.
+        polled: The last response of each member to this leader's poll.
         foreign: The cluster id of each node that this leader's last probe found in another cluster.
         other_timeline: The nodes that this probe found on another timeline, and whether each is fenced.
         responding: The peers that gave a report in the node's last probe.
@@ -47,6 +52,7 @@ class MemberReports:
         self._raft = raft
         self.setups = ReportedSetups(raft)
         self._follower_problem: tuple[int, Problem | None] = (0, None)
+        """The term in which `follower_problem` was recorded, and the problem."""
 
         self.polled: dict[str, PolledMember] = {}
         self.foreign: dict[str, bytes] = {}
@@ -74,10 +80,12 @@ class MemberReports:
         self.other_timeline.clear()
 
     def record_poll(self, node_id: str, member: PolledMember) -> None:
-        self.polled.pop(node_id, None)  # `who` lists the rollbacks in the order of the responses.
+        # Move the member to the end: `who` lists the rollbacks in the order of the responses.
+        self.polled.pop(node_id, None)
         self.polled[node_id] = member
 
     def record_other_histories(self, *, foreign: dict[str, bytes], other_timeline: dict[str, bool]) -> None:
+        """Replace the findings about nodes of another cluster or timeline with those of a new probe."""
         self.foreign = foreign
         self.other_timeline = other_timeline
 

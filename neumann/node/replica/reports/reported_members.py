@@ -20,11 +20,12 @@ class ReportedMembers(NamedTuple):
     addresses: Mapping[str, str]
 
     def needed_by(self, raft: Raft) -> Mapping[str, str]:
-        """The addresses of the reported members that the node's own membership may wrongly lack."""
+        """Return the addresses of the reported members that the node's own membership may wrongly lack."""
         if raft.commit_index < self.members_index:
             return self.addresses
         if raft.configuration_index <= raft.commit_index:
             return {}
+
         # A member whose removal is not committed may still lead. But a report from a lagging node must not
         # bring back a member whose removal is committed.
         committed = raft.memberships.at(raft.commit_index)

@@ -9,8 +9,11 @@ from neumann.raft import Raft
 
 
 class ReportedSetups:
-    """A member's last retention limits outlast the term, so that its failure does not release the backups
-    that it wanted to keep."""
+    """The backup settings of the other members, as far as they have reported them.
+
+    A poll counts only in its Raft term. But a member's last retention limits outlast the term, so that its
+    failure does not release the backups that it wanted to keep.
+    """
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -19,18 +22,18 @@ class ReportedSetups:
         self._retention: dict[str, Mapping[str, float]] = {}
 
     def record(self, node_id: str, setup: BackupSetup | None) -> None:
-        """This member has responded. Releases up to 0.13.0 report no setup."""
+        """Record a member's response. Releases up to 0.13.0 report no setup."""
         self._polls[node_id] = self._raft.term, setup
         self._retention[node_id] = setup.retention if setup is not None else {}
 
     def record_down(self, node_id: str) -> None:
-        """This member was polled, and is down."""
+        """Record that a member was polled, and is down."""
         # A learner may start and be promoted before the next poll. It must not pass for a voter that is down.
         if node_id in self._raft.voters:
             self._polls[node_id] = self._raft.term, None
 
     def of_voters(self) -> dict[str, BackupSetup | None]:
-        """The other voters that were polled in this term, with their reports."""
+        """Return the other voters that were polled in this term, with their reports."""
         raft = self._raft
         return {
             n: setup for n, (term, setup) in self._polls.items() if term == raft.term and n in raft.voters
@@ -41,7 +44,7 @@ class ReportedSetups:
         return self._retention.get(node_id)
 
     def retention_of_voters(self) -> dict[str, Mapping[str, float]] | None:
-        """The last limits of the other voters, by node id. None until all were polled in this term."""
+        """Return the last limits of the other voters by node id, or None until all were polled this term."""
         others = [node_id for node_id in self._raft.voters if node_id != self._raft.node_id]
         if not self.of_voters().keys() >= {*others}:
             return None
