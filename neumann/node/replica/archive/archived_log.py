@@ -167,8 +167,8 @@ def read_part(context: Context, after: LogPoint, last_index: int) -> tuple[bytes
 
     This verifies every byte, so run it in an I/O thread.
     """
-    own = context.identity
-    header = SegmentHeader(own.cluster_id, own.timeline, after.index + 1, after.term, after.chain)
+    identity = context.identity
+    header = SegmentHeader(identity.cluster_id, identity.timeline, after.index + 1, after.term, after.chain)
     return encode_header(header), context.wal.read_frames(after.index, last_index)
 
 
@@ -179,9 +179,11 @@ def find_segment(context: Context, cluster_id: bytes, timeline: str, index: int)
     `index` or later, or [] if there is none. Raises WrongHistory for the leader of another cluster or
     timeline.
     """
-    own = context.identity
-    if (own.cluster_id, str(own.timeline)) != (cluster_id, timeline):
-        raise WrongHistory(f"this node is of cluster {own.cluster_id.hex()} timeline {own.timeline}")
+    identity = context.identity
+    if (identity.cluster_id, str(identity.timeline)) != (cluster_id, timeline):
+        raise WrongHistory(
+            f"this node is of cluster {identity.cluster_id.hex()} timeline {identity.timeline}"
+        )
 
     for segment in sealed_segments(context, index - 1):
         return [segment.name, segment.bytes, segment.first_index, segment.last_index]
@@ -200,8 +202,8 @@ async def _request_segment(
     context: Context, peer: Member, first: int
 ) -> tuple[str, int, int, int] | tuple[()] | None:
     """Call `find_segment` on a peer. Return its segment, () if it has none, or None if it is silent."""
-    own = context.identity
-    params: list[object] = [own.cluster_id, str(own.timeline), first]
+    identity = context.identity
+    params: list[object] = [identity.cluster_id, str(identity.timeline), first]
     try:
         reply = await context.env.net.call(peer.address, "segment.find", params, _FIND_TIMEOUT_S)
     except (Unavailable, OutcomeUnknown):
@@ -209,7 +211,7 @@ async def _request_segment(
 
     match reply:
         case (str() as name, int() as size, int() as begin, int() as end) if names.parse_segment(name) == (
-            own.timeline,
+            identity.timeline,
             begin,
         ):
             return name, size, begin, end
@@ -220,8 +222,15 @@ async def _request_segment(
 
 def _check_segment(context: Context, path: str, name: str, end: int) -> None:
     """Raise Corrupt unless the file is the named segment of this log and matches where this log begins."""
-    scanned, own = scan_segment(read_file(context.env.disk, path), path, bodies=True), context.identity
-    is_own = (scanned.header.cluster_id, scanned.header.timeline) == (own.cluster_id, own.timeline)
+    scanned, identity = scan_segment(read_file(context.env.disk, path), path, bodies=True), context.identity
+    is_of_this_log = (scanned.header.cluster_id, scanned.header.timeline) == (
+        identity.cluster_id,
+        identity.timeline,
+    )
     base = context.wal.base
-    if not is_own or scanned.last.index != end or (scanned.last.index == base.index and scanned.last != base):
+    if (
+        not is_of_this_log
+        or scanned.last.index != end
+        or (scanned.last.index == base.index and scanned.last != base)
+    ):
         raise Corrupt(f"{path}: what a peer sent as {name} is not of this log")

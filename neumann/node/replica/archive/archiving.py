@@ -72,16 +72,16 @@ class LeaderArchiving:
         self._log = log
         self._clock = context.env.clock
 
-        self._task: asyncio.Task[None] | None = None
-        self._ending: list[asyncio.Task[None]] = []
+        self._archiver_task: asyncio.Task[None] | None = None
+        self._cancelled_tasks: list[asyncio.Task[None]] = []
         """Cancelled tasks of the archiver that may still wait for their killed command."""
-        self._breaking: asyncio.Task[None] | None = None
+        self._break_task: asyncio.Task[None] | None = None
         """The task that records a gap in the archive; see `break_if_due`."""
         self._is_closed = False
 
         self._refusal: NeumannError | None = None
-        """The cached result of `gate`, computed at `_judged_ns`."""
-        self._judged_ns = -_GATE_INTERVAL_NS
+        """The cached result of `gate`, computed at `_refusal_checked_ns`."""
+        self._refusal_checked_ns = -_GATE_INTERVAL_NS
 
         self._deadline_s: float | None = None
         """The event loop's time by which the shutdown must end, or None before a shutdown."""
@@ -102,16 +102,18 @@ class LeaderArchiving:
         if self._is_closed:
             return
 
-        if self._context.leads and not self._is_left_out():
-            if self._task is None or self._task.done():
-                self._task = asyncio.get_running_loop().create_task(self.archiver.run())
+        if self._context.leads and not self._is_fenced_unarchived():
+            if self._archiver_task is None or self._archiver_task.done():
+                self._archiver_task = asyncio.get_running_loop().create_task(self.archiver.run())
             self.archiver.wake()
-        elif self._task is not None:
-            self._task.cancel()
-            self._ending = [task for task in (*self._ending, self._task) if not task.done()]
-            self._task = None
+        elif self._archiver_task is not None:
+            self._archiver_task.cancel()
+            self._cancelled_tasks = [
+                task for task in (*self._cancelled_tasks, self._archiver_task) if not task.done()
+            ]
+            self._archiver_task = None
 
-    def _is_left_out(self) -> bool:
+    def _is_fenced_unarchived(self) -> bool:
         """Return whether this timeline was fenced before any of it was archived.
 
         It must then stay out of the archive. For example, a trial restore may still have production's
@@ -128,26 +130,28 @@ class LeaderArchiving:
         The lag is measured at most ten times a second.
         """
         now_ns = self._clock.monotonic_ns()
-        if now_ns - self._judged_ns >= _GATE_INTERVAL_NS:
-            self._judged_ns = now_ns
-            self._refusal = self._evaluate()
+        if now_ns - self._refusal_checked_ns >= _GATE_INTERVAL_NS:
+            self._refusal_checked_ns = now_ns
+            self._refusal = self._lag_error()
         return self._refusal
 
-    def _evaluate(self) -> NeumannError | None:
-        own = self._context.config.wal
-        if not self._log.archiving().on or not (own.archive_backlog_bytes_max or own.archive_lag_max_s):
+    def _lag_error(self) -> NeumannError | None:
+        limits = self._context.config.wal
+        if not self._log.archiving().on or not (limits.archive_backlog_bytes_max or limits.archive_lag_max_s):
             return None
 
         lag = self.archiver.lag()
-        why = self.archiver.status.last_error or "archive_command has not ended yet"
-        if 0 < own.archive_lag_max_s < lag.seconds:
-            text = f"the archive is {lag.seconds:.1f} s behind, above the {own.archive_lag_max_s:g} s allowed"
-            return BackPressure(f"{text}: {why}", remedy="writes resume automatically when it catches up")
+        cause = self.archiver.status.last_error or "archive_command has not ended yet"
+        if 0 < limits.archive_lag_max_s < lag.seconds:
+            text = (
+                f"the archive is {lag.seconds:.1f} s behind, above the {limits.archive_lag_max_s:g} s allowed"
+            )
+            return BackPressure(f"{text}: {cause}", remedy="writes resume automatically when it catches up")
 
         # With "break", `break_if_due` gives up the backlog, and writes continue.
-        if own.archive_backlog_action == "break" or not (text := self._excess_backlog()):
+        if limits.archive_backlog_action == "break" or not (text := self._excess_backlog()):
             return None
-        return BackPressure(f"{text}: {why}", remedy="writes resume automatically when it catches up")
+        return BackPressure(f"{text}: {cause}", remedy="writes resume automatically when it catches up")
 
     def _excess_backlog(self) -> str:
         """Describe the backlog if it exceeds `archive_backlog_bytes_max`. Otherwise return ""."""
@@ -163,8 +167,8 @@ class LeaderArchiving:
         """
         if self._context.config.wal.archive_backlog_action != "break" or self._context.write_gate():
             return
-        if (self._breaking is None or self._breaking.done()) and (reason := self._excess_backlog()):
-            self._breaking = asyncio.get_running_loop().create_task(self.archiver.give_up_waiting(reason))
+        if (self._break_task is None or self._break_task.done()) and (reason := self._excess_backlog()):
+            self._break_task = asyncio.get_running_loop().create_task(self.archiver.give_up_waiting(reason))
 
     # --- Shutdown and exit -----------------------------------------------------------------------
 
@@ -172,7 +176,7 @@ class LeaderArchiving:
     def is_active(self) -> bool:
         """Whether this node is to archive when it leads."""
         is_configured = bool(self._log.settings().destination)
-        return is_configured and not self.archiver.is_held and not self._is_left_out()
+        return is_configured and not self.archiver.is_held and not self._is_fenced_unarchived()
 
     @property
     def is_stopping(self) -> bool:
@@ -194,13 +198,13 @@ class LeaderArchiving:
         return is_following or self._is_uploaded_for_exit()
 
     def _upload_of_this_exit(self) -> _ExitUpload | None:
-        done = self._exit_upload
-        return done if done is not None and done.is_exiting() else None
+        upload = self._exit_upload
+        return upload if upload is not None and upload.is_exiting() else None
 
     def _is_uploaded_for_exit(self) -> bool:
         """Return whether the current exit has uploaded the log, and no write was applied since."""
-        done = self._upload_of_this_exit()
-        return done is not None and done.write_index == self._log.last_write_index()
+        upload = self._upload_of_this_exit()
+        return upload is not None and upload.write_index == self._log.last_write_index()
 
     def _tail_uploader(self) -> TailUploader | None:
         """Return the uploader for the current settings, or None if protection has not started yet."""
@@ -261,25 +265,25 @@ class LeaderArchiving:
         if self._log.settings().destination and not (self.is_active and self._has_seen_leader):
             return  # This node can archive nothing, so its directory may still have the only copy.
 
-        written = self._log.last_write_index()
+        write_index = self._log.last_write_index()
         self._waiting_exits += 1
         try:
             deadline_s = await self._flush(asyncio.get_running_loop().time() + SHUTDOWN_S)
             if self.is_active and not self._has_other_leader():
                 async with asyncio.timeout_at(deadline_s):
                     if (uploader := self._tail_uploader()) is not None:
-                        await uploader.upload_before_exit(self._context, written)
+                        await uploader.upload_before_exit(self._context, write_index)
         except (NeumannError, OSError) as error:
-            cause = self._cause_of_delay(written) if isinstance(error, TimeoutError) else error
+            cause = self._cause_of_delay(write_index) if isinstance(error, TimeoutError) else error
             raise Unavailable(
-                f"the log through index {written} could not be archived: {cause}",
+                f"the log through index {write_index} could not be archived: {cause}",
                 remedy=f"keep {self._context.paths.root}; when the archive works, open the store again and "
                 "call wait_protected",
             ) from error
         finally:
             self._waiting_exits -= 1
 
-        self._exit_upload = _ExitUpload(written, deadline_s, is_exiting)
+        self._exit_upload = _ExitUpload(write_index, deadline_s, is_exiting)
 
     def _cause_of_delay(self, index: int) -> str:
         if self._log.settings().command or (protector := self._log.protector()) is None:
@@ -291,15 +295,15 @@ class LeaderArchiving:
         assert self._deadline_s is not None
         self._deadline_s += waited_s
 
-    async def _wait(self, holds: Callable[[], bool]) -> bool:
-        """Wait for `holds()`. Return False if an attempt to archive fails, or this node does not lead."""
+    async def _wait(self, condition: Callable[[], bool]) -> bool:
+        """Wait for `condition()`. Return False if an attempt to archive fails, or this node does not lead."""
         failures = self.archiver.status.failures
         before = failures.total()
 
         def has_failed() -> bool:
             return not self._context.leads or failures.total() != before
 
-        await self._context.wait_until(lambda: has_failed() or holds())
+        await self._context.wait_until(lambda: has_failed() or condition())
         return not has_failed()
 
     def is_last_resort(self) -> bool:
@@ -347,9 +351,9 @@ class LeaderArchiving:
     async def close(self) -> None:
         """Stop the archiver. This kills a running archive_command."""
         self._is_closed = True
-        tasks = [task for task in (self._task, self._breaking) if task is not None]
+        tasks = [task for task in (self._archiver_task, self._break_task) if task is not None]
         for task in tasks:
             task.cancel()
-        if tasks := tasks + self._ending:
+        if tasks := tasks + self._cancelled_tasks:
             await asyncio.wait(tasks)
         self._log.close()

@@ -63,11 +63,11 @@ class Ranges:
             return False
 
         for last_index, writes in changes.writes_after(self.since):
-            before = writes.decoded_bytes
+            decoded_before = writes.decoded_bytes
             is_written = self.are_written_by(writes)
             if budget is not None:
-                search = min(len(self.spans), writes.frame_bytes)  # The shorter side limits a search.
-                budget.spend(writes.decoded_bytes - before + _WORK_PER_FRAME + search)
+                search_work = min(len(self.spans), writes.frame_bytes)  # The shorter side limits a search.
+                budget.spend(writes.decoded_bytes - decoded_before + _WORK_PER_FRAME + search_work)
 
             if is_written:
                 return False

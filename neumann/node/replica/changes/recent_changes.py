@@ -31,7 +31,7 @@ from neumann.storage.machine.apply import derive_rows
 
 PAGE_CHANGES = 1000
 _PAGE_BYTES = 1024 * 1024
-_LOOK_MAX, _LOOK_FRAMES_MAX = 5000, 1000
+_READ_ENTRIES_MAX, _READ_FRAMES_MAX = 5000, 1000
 """How many entries and frames one `read` looks at, so that a lagging watcher does not block the event
 loop."""
 
@@ -39,7 +39,7 @@ _FRAME_BYTES = 500
 """What a frame takes in memory besides its data."""
 _TRIM_BYTES = 128 * 1024
 """How far below the size limit `_trim` aims at most, so that it need not run for each frame."""
-_REMEMBERED_MAX = 50_000
+_DECODED_CHANGES_MAX = 50_000
 """How many decoded changes are cached."""
 
 _TURN_S, _TURN_S_MAX, _TURNS_AT_ONCE = 0.005, 0.5, 128
@@ -87,14 +87,14 @@ class RecentChanges:
         self._last_indexes: list[int] = []
 
         # Caches of decoded frames, by the frame's last index.
-        self._taken_apart: dict[int, dict[str, list[PackedChange]]] = {}
-        self._remembered = 0
+        self._decoded: dict[int, dict[str, list[PackedChange]]] = {}
+        self._decoded_change_count = 0
         self._writes: dict[int, AppliedWrites] = {}
 
         self._waiting = Watchers()
-        self._looked_through = begin
+        self._notified_through = begin
         """The index up to which the frames were matched with the waiting watchers."""
-        self._looks_soon = False
+        self._is_notify_scheduled = False
         self._last_turn_s = -math.inf
         self._last_read: tuple[object, Page] = None, Page((), begin)
         """The last request that `read` collected a page for, and that page."""
@@ -114,9 +114,9 @@ class RecentChanges:
 
         if self._bytes > self._bytes_max:
             self._trim()
-        if self._waiting and not self._looks_soon:
-            self._looks_soon = True
-            asyncio.get_running_loop().call_soon(self._look)
+        if self._waiting and not self._is_notify_scheduled:
+            self._is_notify_scheduled = True
+            asyncio.get_running_loop().call_soon(self._notify_watchers)
 
     def skipped_flags(self) -> bytes:
         """Return a byte for each entry after `known_after`: 1 if skipped. Trailing zeros may be missing."""
@@ -147,15 +147,15 @@ class RecentChanges:
 
     def close(self) -> None:
         """Wake all watchers: this replica ends."""
-        for each in self._waiting:
-            each.wake()
+        for watcher in self._waiting:
+            watcher.wake()
 
     def release(self) -> None:
         """After `close`, forget all frames."""
         self.begin = self.known_after = self.applied
-        for kept in (self._frames, self._last_indexes, self._skipped, self._taken_apart, self._writes):
+        for kept in (self._frames, self._last_indexes, self._skipped, self._decoded, self._writes):
             kept.clear()
-        self._bytes = self._remembered = 0
+        self._bytes = self._decoded_change_count = 0
         self._last_read = None, Page((), self.applied)
 
     def read(self, table: str, prefix: str, after: int) -> Page:
@@ -192,18 +192,20 @@ class RecentChanges:
         if first == len(self._frames):  # only markers lie between the last data frame and the restart
             return Page([], self.applied)
 
-        end = min(first + _LOOK_FRAMES_MAX, bisect_left(self._last_indexes, after + _LOOK_MAX) + 1)
-        last_indexes, known = self._last_indexes[first:end], self._taken_apart.get
+        end = min(first + _READ_FRAMES_MAX, bisect_left(self._last_indexes, after + _READ_ENTRIES_MAX) + 1)
+        last_indexes, cached = self._last_indexes[first:end], self._decoded.get
         changes = [  # This runs for each frame of each page, so a cache hit avoids the method call.
             change
             for position, index in enumerate(last_indexes, first)
-            for change in (known(index) or self._changes_of(position)).get(table, ())
+            for change in (cached(index) or self._changes_of(position)).get(table, ())
         ]
 
         # The first frame may also have entries that the watcher has already seen.
         if changes and (prefix or changes[0].revision <= after):
-            changes = [one for one in changes if one.revision > after and one.key.startswith(prefix)]
-        return _page(changes, last_indexes[-1])
+            changes = [
+                change for change in changes if change.revision > after and change.key.startswith(prefix)
+            ]
+        return _fill_page(changes, last_indexes[-1])
 
     async def turn(self) -> None:
         """Delay a watcher's response until its turn, so that watchers of a busy table get larger pages."""
@@ -228,59 +230,59 @@ class RecentChanges:
         index up to which there is no further change for the caller.
         """
         if not self._waiting:
-            self._looked_through = self.applied
+            self._notified_through = self.applied
 
-        waiting = Watcher(table, prefix, woken or asyncio.get_running_loop().create_future())
-        self._waiting.add(waiting)
+        watcher = Watcher(table, prefix, woken or asyncio.get_running_loop().create_future())
+        self._waiting.add(watcher)
         try:
-            await asyncio.wait((waiting.woken,), timeout=wait_s)
-            return max(after, self._looked_through if waiting.before is None else waiting.before)
+            await asyncio.wait((watcher.woken,), timeout=wait_s)
+            return max(after, self._notified_through if watcher.before is None else watcher.before)
         finally:
-            self._waiting.discard(waiting)
+            self._waiting.discard(watcher)
 
-    def _look(self) -> None:
+    def _notify_watchers(self) -> None:
         """Wake the watchers whose rows were written by the frames added since the last call."""
-        self._looks_soon = False
-        first = bisect_right(self._last_indexes, self._looked_through)
+        self._is_notify_scheduled = False
+        first = bisect_right(self._last_indexes, self._notified_through)
         for position in range(first, len(self._frames) if self._waiting else 0):
             before = self._frames[position][0].header.first_index - 1
             for table, changes in self._changes_of(position).items():
-                for each in self._waiting.matching(table, (change.key for change in changes)):
-                    each.before = before
-                    self._waiting.discard(each)
-                    each.wake()
-        self._looked_through = self.applied
+                for watcher in self._waiting.matching(table, (change.key for change in changes)):
+                    watcher.before = before
+                    self._waiting.discard(watcher)
+                    watcher.wake()
+        self._notified_through = self.applied
 
     def _changes_of(self, position: int) -> dict[str, list[PackedChange]]:
         """Return the changes in `_frames[position]` by table. They are cached, as all watchers need them."""
         frame, skipped = self._frames[position]
-        changes = self._taken_apart.get(frame.header.last_index)
+        changes = self._decoded.get(frame.header.last_index)
         if changes is None:
-            written = _Written()
+            written = _WriteRecorder()
             derive_rows(frame.header, decode_body(frame.body), frozenset(skipped), written)
             changes = {}
             for (row, _), version in written.all.items():
                 table, key = split_row_key(row)
                 changes.setdefault(table, []).append(PackedChange(key, *version))
 
-            self._taken_apart[frame.header.last_index] = changes
-            self._remembered += len(written.all)
-            while self._remembered > _REMEMBERED_MAX and len(self._taken_apart) > 1:
-                self._forget(next(iter(self._taken_apart)))
+            self._decoded[frame.header.last_index] = changes
+            self._decoded_change_count += len(written.all)
+            while self._decoded_change_count > _DECODED_CHANGES_MAX and len(self._decoded) > 1:
+                self._evict_decoded(next(iter(self._decoded)))
         return changes
 
-    def _forget(self, last_index: int) -> None:
-        self._remembered -= sum(map(len, self._taken_apart.pop(last_index, {}).values()))
+    def _evict_decoded(self, last_index: int) -> None:
+        self._decoded_change_count -= sum(map(len, self._decoded.pop(last_index, {}).values()))
 
     def _trim(self) -> None:
         """Drop the oldest frames, many at a time, after waking the watchers that they concern."""
-        self._look()
+        self._notify_watchers()
 
         count, kept_bytes = 0, self._bytes_max - min(_TRIM_BYTES, self._bytes_max // 8)
         while count < len(self._frames) - 1 and self._bytes > kept_bytes:
             frame, _ = self._frames[count]
             self._bytes -= bytes_in_memory(frame.header)
-            self._forget(frame.header.last_index)
+            self._evict_decoded(frame.header.last_index)
             self._writes.pop(frame.header.last_index, None)
             count += 1
 
@@ -296,7 +298,7 @@ def bytes_in_memory(header: FrameHeader) -> int:
     return header.body_bytes + _FRAME_BYTES
 
 
-def _page(changes: list[PackedChange], through: int) -> Page:
+def _fill_page(changes: list[PackedChange], through: int) -> Page:
     """Build a page from as many of these changes as fit, without splitting those of one entry."""
     values = filter(None, map(attrgetter("value"), changes))
     if len(changes) <= PAGE_CHANGES and sum(map(len, values)) < _PAGE_BYTES:
@@ -311,7 +313,7 @@ def _page(changes: list[PackedChange], through: int) -> Page:
     return Page(changes, through)
 
 
-class _Written(dict[str, Version]):
+class _WriteRecorder(dict[str, Version]):
     """Stands in for the memtable that `derive_rows` fills, and records every write in order.
 
     `all` is keyed by (row address, revision). So if one batch writes a row twice, only the later write

@@ -90,11 +90,11 @@ class ProposedWrites:
 
     def touch(self, order: Order, bounds: Bounds) -> bool:
         """Return whether one of the writes is within the bounds."""
-        known, positions = self._sorted.get(order, (0, []))
+        sorted_count, positions = self._sorted.get(order, (0, []))
         # A command, like an operation of a batch, is [code, table, key, ..., value] (format/command.py).
         rows = (
             (row_key(operation[1], operation[2]), operation[-1])
-            for command in self.commands[known:]
+            for command in self.commands[sorted_count:]
             for operation in (command[6] if command[0] == BATCH else (command,))
             if operation[0] != CHECK
         )
@@ -107,7 +107,7 @@ class ProposedWrites:
     def truncate(self, count: int) -> None:
         """Keep only the first `count` commands."""
         del self.commands[count:]
-        if any(known > count for known, _ in self._sorted.values()):
+        if any(sorted_count > count for sorted_count, _ in self._sorted.values()):
             self._sorted.clear()
 
 
@@ -154,10 +154,10 @@ def _intersect(positions: list[bytes] | _PackedList, bounds: Bounds) -> bool:
     """
     number = 0
     while number < len(positions):
-        passed = bisect_right(bounds, positions[number])
-        if passed % 2:  # The last bound at or before this position is the start of a range.
+        bounds_passed = bisect_right(bounds, positions[number])
+        if bounds_passed % 2:  # The last bound at or before this position is the start of a range.
             return True
-        if passed == len(bounds):
+        if bounds_passed == len(bounds):
             break
-        number = bisect_left(positions, bounds[passed], number + 1)
+        number = bisect_left(positions, bounds[bounds_passed], number + 1)
     return False

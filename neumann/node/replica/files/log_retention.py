@@ -8,7 +8,7 @@ storage/wal/retention.py computes how much can be dropped. This module collects 
 - The log after a snapshot that a peer is fetching, up to the same size. Otherwise the peer would have to
   fetch the next snapshot, and so on.
 - The log that watches need to resume after a restart.
-- At times the whole log; see `_is_kept`.
+- At times the whole log; see `_keeps_everything`.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class LogRetention:
 
     def _droppable_through(self, retain_entries: int) -> int:
         """Return the index through which the log can be dropped, given this value of `retain_entries`."""
-        if self._is_kept():
+        if self._keeps_everything():
             return 0
 
         segments, limits = self._context.wal.segments(), self._context.config.wal
@@ -77,7 +77,9 @@ class LogRetention:
         # An operator who lowers `retain_entries` asks for a short log, which takes precedence over watches.
         is_shortened = self._context.config.wal.retain_entries < WalConfig().retain_entries
         watched = None if is_shortened else self._watched_after()
-        return retain(segments, *self._needs(), retain_entries=keep, pinned_index=watched)
+        return retain(
+            segments, *self._snapshot_and_archive_indexes(), retain_entries=keep, pinned_index=watched
+        )
 
     def _drop_through(self, through: int) -> None:
         wal = self._context.wal
@@ -92,14 +94,18 @@ class LogRetention:
         when a snapshot or the archive needs it.
         """
         wal, parsed = self._context.wal, names.parse_segment(name)
-        following = wal.next_segment_index(parsed[1]) if parsed else None
-        if following is None or following - 1 > unneeded_through(*self._needs()) or self._is_kept():
+        next_first_index = wal.next_segment_index(parsed[1]) if parsed else None
+        if (
+            next_first_index is None
+            or next_first_index - 1 > unneeded_through(*self._snapshot_and_archive_indexes())
+            or self._keeps_everything()
+        ):
             return False
 
-        self._unlink(wal.drop_all_through(following - 1))
+        self._unlink(wal.drop_all_through(next_first_index - 1))
         return True
 
-    def _is_kept(self) -> bool:
+    def _keeps_everything(self) -> bool:
         """Return whether no log at all may be dropped now.
 
         During a pause of writes, an operator may be copying the log. And a leader that is configured to
@@ -108,10 +114,10 @@ class LogRetention:
         """
         context, state = self._context, self._context.state
         is_off = not state.archiving.on and not is_held(self._snapshots.manifest.history, state.archiving)
-        begins = is_off and context.leads and context.config.archives
-        return state.pause is not None or begins
+        is_about_to_archive = is_off and context.leads and context.config.archives
+        return state.pause is not None or is_about_to_archive
 
-    def _needs(self) -> tuple[int, int | None]:
+    def _snapshot_and_archive_indexes(self) -> tuple[int, int | None]:
         """Return the newest published snapshot's index, and the last archived one (None if not archiving)."""
         snapshots, archiving = self._snapshots, self._context.state.archiving
         snapshot_index = min(snapshots.finished_manifest.point.index, snapshots.published_index)

@@ -43,7 +43,7 @@ class Pruner:
 
         # All three are by snapshot id.
         self._used_until_ns: dict[str, int] = {}
-        self._sent_until_ns: dict[str, int] = {}
+        self._in_transfer_until_ns: dict[str, int] = {}
         self._pins: Counter[str] = Counter()
 
     @contextmanager
@@ -69,13 +69,13 @@ class Pruner:
         # A new dictionary, because the I/O thread may be iterating over the old one.
         self._used_until_ns = _unexpired(self._used_until_ns, now_ns) | {snapshot_id: now_ns + _IN_USE_NS}
         if is_transfer:
-            sent = _unexpired(self._sent_until_ns, now_ns)
-            self._sent_until_ns = sent | {snapshot_id: now_ns + _IN_TRANSFER_NS}
+            in_transfer = _unexpired(self._in_transfer_until_ns, now_ns)
+            self._in_transfer_until_ns = in_transfer | {snapshot_id: now_ns + _IN_TRANSFER_NS}
 
     def indexes_in_transfer(self) -> list[int]:
         """Return the last index of each snapshot that a peer is fetching or installing."""
-        sent = _unexpired(self._sent_until_ns, self._clock.elapsed_ns())
-        return [index for index, _ in filter(None, map(names.parse_snapshot, sent))]
+        in_transfer = _unexpired(self._in_transfer_until_ns, self._clock.elapsed_ns())
+        return [index for index, _ in filter(None, map(names.parse_snapshot, in_transfer))]
 
     def in_use(self) -> set[str]:
         """Return the ids of the snapshots that this node, a peer or a client is reading."""
@@ -84,10 +84,17 @@ class Pruner:
     def apply_policy(self, new_id: str) -> None:
         """Remove the snapshots that the configuration does not keep, now that `new_id` is published."""
         now_ns = self._clock.elapsed_ns()
-        sent = _unexpired(self._sent_until_ns, now_ns)
+        in_transfer = _unexpired(self._in_transfer_until_ns, now_ns)
         sizes = {names.table_name(table.ref.digest): table.file_bytes for table in self._context.store.tables}
         for snapshot_id in prune.prune(
-            self._disk, self._paths, self._policy(), self._ages, now_ns, sizes, {*sent, *self._pins}, new_id
+            self._disk,
+            self._paths,
+            self._policy(),
+            self._ages,
+            now_ns,
+            sizes,
+            {*in_transfer, *self._pins},
+            new_id,
         ):
             log.info("pruned the published snapshot %s", snapshot_id)
 
@@ -102,13 +109,13 @@ class Pruner:
         return prune.spare(self._disk, self._paths, self._policy(), self._ages, now_ns, kept)
 
     def _policy(self) -> prune.Policy:
-        context, own = self._context, self._context.config.snapshot
+        context, settings = self._context, self._context.config.snapshot
         archived_index = context.state.archiving.through if context.config.wal.archive_command else 0
         return prune.Policy(
-            own.keep_newest,
-            own.keep_hourly_days,
-            own.keep_age_min_s,
-            own.keep_hourly_ratio_max,
+            settings.keep_newest,
+            settings.keep_hourly_days,
+            settings.keep_age_min_s,
+            settings.keep_hourly_ratio_max,
             archived_index,
         )
 

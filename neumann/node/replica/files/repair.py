@@ -86,12 +86,12 @@ class Repair:
     async def attempt(self, error: Corrupt) -> RepairResult:
         """Repair like `repair_file`, with the full result. Raises Unavailable if the node stops first."""
         file = _corrupt_file(self._paths, error)
-        if file is None or self._stopped or not self._is_needed(file):
+        if file is None or self._stopped or not self._is_repairable(file):
             return RepairResult.LATER
 
         task = self._running.get(file.path)
         if task is None:
-            repairing = self._repair_file(file, error.message)
+            repairing = self._repair_from_peers(file, error.message)
             task = self._running[file.path] = asyncio.get_running_loop().create_task(repairing)
             task.add_done_callback(lambda _: self._running.pop(file.path, None))
 
@@ -126,34 +126,42 @@ class Repair:
         self._submit(io_thread, work, done, ())
 
     def _submit(
-        self, io_thread: IoThread, work: Callable[[], Any], done: DoneCallback, paths: tuple[object, ...]
+        self,
+        io_thread: IoThread,
+        work: Callable[[], Any],
+        done: DoneCallback,
+        repaired_paths: tuple[object, ...],
     ) -> None:
-        """Make one attempt for `submit`, without repairing any of `paths` a second time.
+        """Make one attempt for `submit`, without repairing any of `repaired_paths` a second time.
 
         The two callbacks must not form a reference cycle, which would keep the rows of each read in memory
         until the garbage collector runs.
         """
 
-        def ended(result: Any, error: BaseException | None) -> None:
-            if isinstance(error, Corrupt) and not self._stopped and error.detail.get("path") not in paths:
+        def on_work_done(result: Any, error: BaseException | None) -> None:
+            if (
+                isinstance(error, Corrupt)
+                and not self._stopped
+                and error.detail.get("path") not in repaired_paths
+            ):
                 task = asyncio.get_running_loop().create_task(self.repair_file(error))
                 self._waiting.add(task)
-                task.add_done_callback(partial(repaired, error))
+                task.add_done_callback(partial(on_repair_done, error))
             else:
                 done(result, error)
 
-        def repaired(corruption: Corrupt, task: asyncio.Task[bool]) -> None:
+        def on_repair_done(corruption: Corrupt, task: asyncio.Task[bool]) -> None:
             self._waiting.discard(task)
             if task.cancelled():
                 done(None, _stopping())
             elif (error := task.exception()) is not None:
                 done(None, error)
             elif task.result():
-                self._submit(io_thread, work, done, (*paths, corruption.detail.get("path")))
+                self._submit(io_thread, work, done, (*repaired_paths, corruption.detail.get("path")))
             else:
                 done(None, corruption)
 
-        io_thread.submit(work, ended)
+        io_thread.submit(work, on_work_done)
 
     async def stop(self) -> None:
         """Cancel all repairs. Their callers get an error, and fetched files stay in scratch/."""
@@ -165,29 +173,29 @@ class Repair:
             await asyncio.wait(tasks)
         self._io_thread.close()
 
-    async def _repair_file(self, file: _CorruptFile, what: str) -> RepairResult:
+    async def _repair_from_peers(self, file: _CorruptFile, message: str) -> RepairResult:
         """Try each peer until one supplies a good copy, and record the outcome."""
-        outcome, why = RepairResult.NOT_FOUND, []
+        outcome, failures = RepairResult.NOT_FOUND, []
         for address in self._addresses():
             try:
                 await self._fetch(file, address)
             except (NeumannError, OSError) as error:
-                if not self._is_needed(file):
+                if not self._is_repairable(file):
                     return RepairResult.LATER
-                why.append(f"{address}: {error}")
+                failures.append(f"{address}: {error}")
                 if not isinstance(error, NotFound):
                     outcome = RepairResult.LATER
                 continue
 
             self._metrics.count_corruption(file.kind, "repaired")
             self.unrepaired.discard(file.path)
-            log.error("repaired %s with the copy from %s: %s", file.path, address, what)
+            log.error("repaired %s with the copy from %s: %s", file.path, address, message)
             return RepairResult.REPAIRED
 
         self._metrics.count_corruption(file.kind, "unrepaired")
         if file.path not in self.unrepaired:
             self.unrepaired.add(file.path)
-            log.error("%s; it can't be repaired now (%s)", what, "; ".join(why) or "there is no peer")
+            log.error("%s; it can't be repaired now (%s)", message, "; ".join(failures) or "there is no peer")
             self.on_unrepaired()
         return outcome
 
@@ -208,7 +216,7 @@ class Repair:
         replace = partial(self._replace, part.path, file.path)
         if file.kind == "table" or self.segments is None:
             await self._io_thread.run(replace)
-        elif self._is_needed(file):
+        elif self._is_repairable(file):
             # Use the log's I/O thread: if the segment is dropped now, that thread unlinks it afterwards.
             await self.segments.io_thread.run(replace)
         else:
@@ -234,7 +242,7 @@ class Repair:
             await self._io_thread.run(partial(self._use_new_file, path))
             self.unrepaired.discard(path)
 
-    def _is_needed(self, file: _CorruptFile) -> bool:
+    def _is_repairable(self, file: _CorruptFile) -> bool:
         """Return whether the file is a table file, or a final segment that is still in the log."""
         name, segments = posixpath.basename(file.path), self.segments
         return file.kind == "table" or (segments is not None and segments.is_final(name))
@@ -260,9 +268,9 @@ class ReplicaRepair(Repair):
 
     def _addresses(self) -> Sequence[str]:
         context, raft = self._context, self._context.raft
-        others = [m for m in raft.configuration.members if m.node_id != raft.node_id]
-        others.sort(key=lambda m: (m.node_id != raft.leader, context.silent_ns(m.node_id)))
-        return [m.address for m in others]
+        others = [member for member in raft.configuration.members if member.node_id != raft.node_id]
+        others.sort(key=lambda member: (member.node_id != raft.leader, context.silent_ns(member.node_id)))
+        return [member.address for member in others]
 
     def _reopen(self, digest: bytes) -> None:
         self._context.store.reopen(digest)

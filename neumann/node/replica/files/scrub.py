@@ -94,7 +94,7 @@ class Scrub:
         self._task: asyncio.Task[None] | None = None
         self._timeout: asyncio.Timeout | None = None
         """The timeout of the wait for the next pass, while that wait is in progress."""
-        repair.on_unrepaired = self._hurry
+        repair.on_unrepaired = self._schedule_pass_soon
 
     def _bytes_per_s(self) -> int:
         return self._context.config.store.scrub_bytes_per_s
@@ -124,29 +124,29 @@ class Scrub:
     def request(self) -> None:
         """Begin a pass now, unless one is running."""
         if not self.progress.running:
-            self._begin()
+            self._reset_progress()
             self._request.set()
 
-    def _begin(self) -> None:
+    def _reset_progress(self) -> None:
         self.progress = ScrubProgress(running=True, begun_ns=self._context.env.clock.wall_ns())
 
     def describe(self) -> ScrubReply:
         """Return the reply to GET /admin/verify."""
-        now, last_ns = self.progress, self._metrics.scrub_last_success_ns
+        progress, last_ns = self.progress, self._metrics.scrub_last_success_ns
         scope: dict[str, ScrubbedJson] = {
-            kind: {"files": files, "bytes": size} for kind, (files, size) in now.scope.items()
+            kind: {"files": files, "bytes": size} for kind, (files, size) in progress.scope.items()
         }
         return {
-            "running": now.running,
-            "begun": time_text(now.begun_ns) if now.begun_ns else None,
+            "running": progress.running,
+            "begun": time_text(progress.begun_ns) if progress.begun_ns else None,
             "files": sum(read["files"] for read in scope.values()),
             "bytes": sum(read["bytes"] for read in scope.values()),
-            "expected_bytes": now.expected_bytes,
+            "expected_bytes": progress.expected_bytes,
             "scope": scope,
-            "not_read": list(now.not_read),
-            "damaged": now.corrupt_count,
-            "unrepaired": now.unrepaired,
-            "damage": list(now.corruption),
+            "not_read": list(progress.not_read),
+            "damaged": progress.corrupt_count,
+            "unrepaired": progress.unrepaired,
+            "damage": list(progress.corruption),
             "bytes_per_s": self._bytes_per_s(),
             "last_success": time_text(last_ns, 3) if last_ns else None,
         }
@@ -154,7 +154,7 @@ class Scrub:
     async def _run(self) -> None:
         await self._refresh_after_start()
         while True:
-            is_requested = await self._wait()
+            is_requested = await self._wait_for_next_pass()
             if not is_requested and self._wait_s and not self._bytes_per_s():
                 continue  # Periodic passes are switched off.
 
@@ -162,7 +162,7 @@ class Scrub:
                 await self._pass()
             except OSError as error:
                 log.warning("the scrub could not read everything: %s", error)
-                self._record(
+                self._record_corruption(
                     _unreadable(self._paths.root, error), error.filename or self._paths.root, "unrepaired"
                 )
             finally:
@@ -173,7 +173,7 @@ class Scrub:
             if not self.progress.unrepaired:
                 self._metrics.scrub_last_success_ns = self._context.env.clock.wall_ns()
 
-    async def _wait(self) -> bool:
+    async def _wait_for_next_pass(self) -> bool:
         """Wait until the next pass is due. Return whether it was requested, even before `start`."""
         try:
             with contextlib.suppress(TimeoutError):
@@ -186,7 +186,7 @@ class Scrub:
         self._request.clear()
         return is_requested
 
-    def _hurry(self) -> None:
+    def _schedule_pass_soon(self) -> None:
         """Bring the next pass forward, because a repair has failed between two passes."""
         if self._timeout is None:  # The wait has not begun, as during the refresh after the start.
             self._wait_s = min(self._wait_s, PASS_AFTER_CORRUPTION_S)
@@ -196,7 +196,7 @@ class Scrub:
 
     async def _pass(self) -> None:
         if not self.progress.running:
-            self._begin()
+            self._reset_progress()
         self.progress.expected_bytes = await self._io_thread.run(self._expected_bytes)
 
         await self._check_log()
@@ -206,13 +206,13 @@ class Scrub:
         for name in await self._list(self._paths.store):
             path = f"{self._paths.store}/{name}"
             if names.parse_table(name):
-                await self._check("tables", path, partial(self._read_and_note, path, intact))
+                await self._check_file("tables", path, partial(self._read_and_note_intact, path, intact))
             elif names.parse_manifest(name):
                 manifests.append(path)
-                await self._check(
+                await self._check_file(
                     "manifests", path, partial(self._read_manifest, path), self._rewrite_manifest
                 )
-        await self._check_named(manifests)
+        await self._check_tables_exist(manifests)
         for snapshot in filter(names.parse_snapshot, await self._list(self._paths.snapshots)):
             await self._check_snapshot(f"{self._paths.snapshots}/{snapshot}", intact)
         await self._refresh_old_files()
@@ -259,7 +259,7 @@ class Scrub:
     async def _check_segment(self, name: str) -> None:
         path = f"{self._paths.wal}/{name}"
         if await self._io_thread.run(partial(self._segments.is_final, name)):
-            await self._check("log", path, partial(self._read_segment, path))
+            await self._check_file("log", path, partial(self._read_segment, path))
         elif not self._segments.was_dropped(name):
             self.progress.not_read.append(f"{path}: not sealed and committed yet")
 
@@ -309,9 +309,9 @@ class Scrub:
         """Touch a file. Verify it first, because a new time makes rsync copy it over the good backup."""
         name = posixpath.basename(path)
         if names.parse_table(name):
-            await self._read(path, partial(self._read_table, path), [0, 0])
+            await self._read_throttled(path, partial(self._read_table, path), [0, 0])
         elif name == names.MANIFEST:
-            await self._read(path, partial(self._read_manifest, path), [0, 0])
+            await self._read_throttled(path, partial(self._read_manifest, path), [0, 0])
         if self._context.state.pause is None:  # During a pause, tar may be reading the file.
             await self._io_thread.run(partial(self._disk.touch, path))
 
@@ -320,36 +320,38 @@ class Scrub:
         for name in await self._list(directory):
             path = f"{directory}/{name}"
             if name == names.MANIFEST:
-                await self._check(
+                await self._check_file(
                     "manifests", path, partial(self._read_manifest, path), self._rewrite_manifest
                 )
-            elif names.parse_table(name) and await self._io_thread.run(partial(self._is_due, path, intact)):
-                await self._check("tables", path, partial(self._read_and_note, path, intact))
+            elif names.parse_table(name) and await self._io_thread.run(
+                partial(self._needs_reading, path, intact)
+            ):
+                await self._check_file("tables", path, partial(self._read_and_note_intact, path, intact))
 
         # The newest published snapshot is exempt: its missing files are linked again every minute
         # (storage/snapshot/publish.py).
         newest = self._snapshots.published
         if newest is not None and newest.snapshot_id != posixpath.basename(directory):
             is_at_rest = await self._io_thread.run(partial(self._is_at_rest, directory))
-            await self._check_named([f"{directory}/{names.MANIFEST}"], may_go=is_at_rest)
+            await self._check_tables_exist([f"{directory}/{names.MANIFEST}"], may_discard=is_at_rest)
 
-    def _is_due(self, path: str, intact: set[_FileId]) -> bool:
+    def _needs_reading(self, path: str, intact: set[_FileId]) -> bool:
         """Return whether a snapshot's table file must be read. A hard link to store/ is checked there."""
         name, inode = posixpath.basename(path), self._inode(path)
         return (name, inode) not in intact and inode != self._inode(f"{self._paths.store}/{name}")
 
-    async def _check_named(self, manifests: list[str], *, may_go: bool = True) -> None:
+    async def _check_tables_exist(self, manifests: list[str], *, may_discard: bool = True) -> None:
         """Check that the table files which these manifests name exist."""
         reported: set[str] = set()
         for manifest in manifests:
-            for path in await self._io_thread.run(partial(self._missing, manifest)):
+            for path in await self._io_thread.run(partial(self._missing_tables, manifest)):
                 # A manifest that was removed in the meantime no longer needs its files.
                 if path not in reported and await self._io_thread.run(partial(self._disk.exists, manifest)):
                     reported.add(path)
                     corruption = Corrupt(f"{path}: is missing, and {manifest} names it")
-                    await self._handle_corruption(corruption, path, None, may_go=may_go)
+                    await self._handle_corruption(corruption, path, None, may_discard=may_discard)
 
-    def _missing(self, manifest: str) -> list[str]:
+    def _missing_tables(self, manifest: str) -> list[str]:
         """Return the paths of the table files that a manifest names, but that do not exist."""
         try:
             decoded = manifest_format.decode(read_file(self._disk, manifest), manifest)
@@ -392,7 +394,7 @@ class Scrub:
     async def _list(self, directory: str) -> list[str]:
         return list(await self._io_thread.run(partial(self._disk.list, directory)))
 
-    async def _check(
+    async def _check_file(
         self,
         kind: str,
         path: str,
@@ -409,12 +411,12 @@ class Scrub:
         """
         scope = self.progress.scope.setdefault(kind, [0, 0])
         try:
-            await self._read(path, read, scope)
+            await self._read_throttled(path, read, scope)
             await self._repair.note_intact(path)
         except FileNotFoundError:
             return
         except OSError as error:
-            await self._handle_corruption(_unreadable(path, error), path, rewrite, may_go=False)
+            await self._handle_corruption(_unreadable(path, error), path, rewrite, may_discard=False)
         except FormatTooNew as error:
             await self._handle_corruption(Corrupt(error.message), path, rewrite)
         except Corrupt as error:
@@ -423,17 +425,22 @@ class Scrub:
             scope[0] += 1
 
     async def _handle_corruption(
-        self, corruption: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_go: bool = True
+        self,
+        corruption: Corrupt,
+        path: str,
+        rewrite: Callable[[str], bool] | None,
+        *,
+        may_discard: bool = True,
     ) -> None:
         corruption.detail = corruption.detail | {"path": path}
         try:
-            outcome = await self._outcome(corruption, path, rewrite, may_go=may_go)
+            outcome = await self._repair_or_discard(corruption, path, rewrite, may_discard=may_discard)
         except OSError as error:
             log.error("%s; the repair failed: %s", corruption.message, error)
             outcome = "unrepaired"
-        self._record(corruption, path, outcome)
+        self._record_corruption(corruption, path, outcome)
 
-    def _record(self, corruption: Corrupt, path: str, outcome: str) -> None:
+    def _record_corruption(self, corruption: Corrupt, path: str, outcome: str) -> None:
         self.progress.corrupt_count += 1
         self.progress.unrepaired += outcome == "unrepaired"
         if len(self.progress.corruption) < _LISTED_MAX:
@@ -450,18 +457,18 @@ class Scrub:
                 }
             )
 
-    async def _outcome(
-        self, corruption: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_go: bool
+    async def _repair_or_discard(
+        self, corruption: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_discard: bool
     ) -> str:
-        """Repair a file, or else remove it if `may_go` and it is not needed.
+        """Repair a file, or else remove it if `may_discard` and it is not needed.
 
         Returns "repaired", "dropped", "set_aside" or "unrepaired".
         """
         if rewrite is None:
             kind = "segment" if path.startswith(self._paths.wal) else "table"
-            repairing = await self._repair.attempt(corruption)
-            if repairing is not RepairResult.NOT_FOUND:
-                return "repaired" if repairing is RepairResult.REPAIRED else "unrepaired"
+            result = await self._repair.attempt(corruption)
+            if result is not RepairResult.NOT_FOUND:
+                return "repaired" if result is RepairResult.REPAIRED else "unrepaired"
         else:
             kind = "manifest"
             if await self._io_thread.run(partial(rewrite, path)):
@@ -471,7 +478,7 @@ class Scrub:
             self._metrics.count_corruption(kind, "unrepaired")
 
         # There is no good copy.
-        if may_go and (outcome := await self._corrupt_files.discard(path)):
+        if may_discard and (outcome := await self._corrupt_files.discard(path)):
             self._metrics.count_corruption(kind, outcome)
             log.error(
                 "%s; no peer has it, and it is not needed: %s", corruption.message, outcome.replace("_", " ")
@@ -479,11 +486,11 @@ class Scrub:
             return outcome
         return "unrepaired"
 
-    async def _read(self, path: str, read: Callable[[], Iterator[int]], scope: list[int]) -> None:
+    async def _read_throttled(self, path: str, read: Callable[[], Iterator[int]], scope: list[int]) -> None:
         """Run `read` to its end in throttled steps, and add the bytes to `scope`."""
         steps = await self._io_thread.run(read)
         while True:
-            size, is_done = await self._io_thread.run(partial(_step, steps))
+            size, is_done = await self._io_thread.run(partial(_read_step, steps))
             scope[1] += size
             await self._throttle(size)
             if is_done:
@@ -502,7 +509,7 @@ class Scrub:
             raise Corrupt(f"{path}: holds a different table file, {table.ref.name}")
         return table.verify_steps()
 
-    def _read_and_note(self, path: str, intact: set[_FileId]) -> Iterator[int]:
+    def _read_and_note_intact(self, path: str, intact: set[_FileId]) -> Iterator[int]:
         """Read a table file, and add it to `intact` if it passes."""
         file_id = posixpath.basename(path), self._inode(path)
         yield from self._read_table(path)
@@ -538,7 +545,7 @@ class Scrub:
             log.info("the log now starts after entry %d", self._wal.base.index)
 
 
-def _step(steps: Iterator[int]) -> tuple[int, bool]:
+def _read_step(steps: Iterator[int]) -> tuple[int, bool]:
     """Read the next step of a file. Return the bytes read, and whether the file has ended."""
     size = 0
     for taken in steps:

@@ -143,7 +143,7 @@ class Snapshots:
         if marker.name:
             self.restore_points.append((marker.name, header.first_index, header.time_ns))
         if marker.reported_index:
-            self._compare(marker.reported_index, marker.reported_digest)
+            self._compare_digest(marker.reported_index, marker.reported_digest)
 
         if marker.snapshot and not self._stopped:
             frozen = self._context.store.freeze(header.end, header.time_ns)
@@ -208,7 +208,7 @@ class Snapshots:
 
         reported = self._reported.pop(index, None)
         if reported is not None:
-            self._compare(index, reported)
+            self._compare_digest(index, reported)
 
         self._unfinished[index].set_written(manifest, digest)
         # Waiting writes continue now, because the publication may have to wait for disk space.
@@ -331,7 +331,7 @@ class Snapshots:
         """Return this node's snapshot for the marker at `index`, if it is one of the last _RECENT_MAX."""
         return self._recent.get(index)
 
-    def _compare(self, index: int, reported: bytes) -> None:
+    def _compare_digest(self, index: int, reported: bytes) -> None:
         """Compare the majority's digest with this node's, or keep it until this node has that snapshot."""
         own = self._recent.get(index)
         if own is None:

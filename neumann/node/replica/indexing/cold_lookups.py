@@ -125,15 +125,17 @@ class ColdLookups:
         if not page.rows:
             return "", 0
 
-        rows, packed = _containing(page, {equality.text for equality in matches})
+        rows, packed = _rows_containing(page, {equality.text for equality in matches})
         values = values_of(packed)
         by_prefix = {equality.prefix: equality for equality in matches}
         prefix = row_key(self._table, "")
         for count in sorted({equality.field_count for equality in matches}):
             # A row matches the lookup whose `prefix` equals the joined sort keys of the row's leading fields.
             columns = [field.sort_keys_in(values) for field in self._fields[:count]]
-            found = list(map(by_prefix.get, map(b"".join, zip(*columns, strict=True))))
-            for row, value, equality in compress(zip(rows, packed, found, strict=True), found):
+            equality_of_row = list(map(by_prefix.get, map(b"".join, zip(*columns, strict=True))))
+            for row, value, equality in compress(
+                zip(rows, packed, equality_of_row, strict=True), equality_of_row
+            ):
                 if equality is not None and equality in matches:
                     matches[equality].add(row.removeprefix(prefix), value)
                     if matches[equality].rows > _MATCHES_MAX:
@@ -144,7 +146,7 @@ class ColdLookups:
         return page.next_start, len(page.rows)
 
 
-def _containing(page: TablePage, needles: Collection[bytes]) -> TablePage:
+def _rows_containing(page: TablePage, needles: Collection[bytes]) -> TablePage:
     """Leave out rows that contain none of the needles, where that is cheaper than to decode them."""
     if len(needles) > _NEEDLES_MAX:
         return page

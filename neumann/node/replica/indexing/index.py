@@ -90,7 +90,7 @@ class Index:
         self.entries = FieldIndex(fields)
         self.is_built = False
         self.used_s = asyncio.get_running_loop().time()
-        self._upkeep = 0
+        self._upkeep_cost = 0
         """The estimated cost of following the writes since the last use."""
         self._cold: ColdLookups | None = ColdLookups(table, fields)
 
@@ -117,18 +117,20 @@ class Index:
     def is_wasteful(self) -> bool:
         """Whether following the writes since the last use costs more than building the index again."""
         return (
-            self.is_built and not self._calls and self._upkeep > _START_COST + self.entries.rows * _LOAD_COST
+            self.is_built
+            and not self._calls
+            and self._upkeep_cost > _START_COST + self.entries.rows * _LOAD_COST
         )
 
     def mark_used(self) -> None:
         self.used_s = asyncio.get_running_loop().time()
-        self._upkeep = 0
+        self._upkeep_cost = 0
 
     def note(self, rows: dict[str, None]) -> None:
         """Record that these rows of the table were written, and start a round if many are waiting."""
-        known = len(self._changed)
+        count_before = len(self._changed)
         self._changed |= rows
-        self._upkeep += len(rows) * _NOTE_COST + (len(self._changed) - known) * _UPDATE_COST
+        self._upkeep_cost += len(rows) * _NOTE_COST + (len(self._changed) - count_before) * _UPDATE_COST
         if len(self._changed) > _STEP_ROWS:
             self._start_rounds()
 
@@ -147,7 +149,7 @@ class Index:
 
         self._changed.clear()
         for row, version in zip(rows, versions, strict=True):
-            self._take(row, version)
+            self._index_row(row, version)
         self._owner.enforce_limit(self)
         if self._error is not None:  # The limit may have closed this very index.
             raise self._error
@@ -212,9 +214,9 @@ class Index:
 
     def _start_rounds(self) -> None:
         if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._run())
+            self._task = asyncio.get_running_loop().create_task(self._run_rounds())
 
-    async def _run(self) -> None:
+    async def _run_rounds(self) -> None:
         try:
             await self._round()
             while self._calls or len(self._changed) > _STEP_ROWS:
@@ -306,23 +308,23 @@ class Index:
         """Read the changed `rows` from `view`, and index them again. This empties the list."""
         while rows:
             versions = await self._owner.read(partial(get_some, view, rows[: 2 * _STEP_ROWS], _READ_BYTES))
-            await self._take_in_steps(list(zip(rows, versions, strict=False)))
+            await self._index_in_steps(list(zip(rows, versions, strict=False)))
             del rows[: len(versions)]
 
-    async def _take_in_steps(self, rows: Sequence[tuple[str, Version | None]]) -> None:
+    async def _index_in_steps(self, rows: Sequence[tuple[str, Version | None]]) -> None:
         done = 0
         while done < len(rows):
             async with self._owner.turn:
                 step_bytes = 0
                 for row, version in rows[done : done + _STEP_ROWS]:
-                    step_bytes += self._take(row, version)
+                    step_bytes += self._index_row(row, version)
                     done += 1
                     if step_bytes > _STEP_BYTES:
                         break
                 self._owner.enforce_limit(self)
                 await asyncio.sleep(0)
 
-    def _take(self, row: str, version: Version | None) -> int:
+    def _index_row(self, row: str, version: Version | None) -> int:
         """Index the version of a row, and return the size of its value."""
         packed = version[0] if version else None
         self.entries.replace(row.removeprefix(self._prefix), packed)

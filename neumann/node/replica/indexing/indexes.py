@@ -39,7 +39,7 @@ _SEARCHED_TABLES_MAX = 8
 """Up to this many indexed tables, a frame is first searched for their names, and skipped if it has none.
 For more tables, listing the frame's rows is cheaper."""
 
-_Identity = tuple[str, tuple[Field, ...]]
+_IndexKey = tuple[str, tuple[Field, ...]]
 """The table and the fields of an index."""
 
 
@@ -64,8 +64,8 @@ class Indexes:
         self.by_table: dict[str, list[Index]] = {}
         self._context = context
         self._repair = repair
-        self._indexes: dict[_Identity, Index] = {}
-        self._failures: dict[_Identity, _Failure] = {}
+        self._indexes: dict[_IndexKey, Index] = {}
+        self._failures: dict[_IndexKey, _Failure] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def use(self, query: Query) -> Index:
@@ -73,15 +73,15 @@ class Indexes:
 
         Raises the index's error if it has failed within RETRY_S.
         """
-        identity = query.table, query.fields
+        key = query.table, query.fields
         now_s = asyncio.get_running_loop().time()
-        if identity not in self._indexes and not self._has_failed(identity, now_s):
+        if key not in self._indexes and not self._has_failed(key, now_s):
             self._create(query)
         # This includes a new index that did not fit within the limit.
-        if failure := self._failures.get(identity):
+        if failure := self._failures.get(key):
             raise failure.error.with_traceback(None)
 
-        index = self._indexes[identity]
+        index = self._indexes[key]
         index.mark_used()
         return index
 
@@ -96,14 +96,15 @@ class Indexes:
         named = [
             index
             for index in self._indexes.values()
-            if index.table.lower() in text and any(one.names[0].lower() in text for one in index.fields[:1])
+            if index.table.lower() in text
+            and any(field.names[0].lower() in text for field in index.fields[:1])
         ]
         return {index: copy for index in named if (copy := index.copy())}
 
     def applied(self, frame: Frame, commands: Sequence[Any] | None, skipped: Sequence[int]) -> None:
         """Tell the indexes which rows an applied frame has written, and drop those not worth updating."""
         has_few_tables = len(self.by_table) <= _SEARCHED_TABLES_MAX
-        if has_few_tables and not any(_may_name(frame, table) for table in self.by_table):
+        if has_few_tables and not any(_may_mention(frame, table) for table in self.by_table):
             return
 
         written: Rows = {}
@@ -163,11 +164,11 @@ class Indexes:
         self._context.metrics.index_failures += 1
         self._remove(index, error)
 
-    def _has_failed(self, identity: _Identity, now_s: float) -> bool:
+    def _has_failed(self, key: _IndexKey, now_s: float) -> bool:
         """Return whether this index has failed within RETRY_S, and forget an older failure."""
-        if identity in self._failures and self._failures[identity].until_s <= now_s:
-            del self._failures[identity]
-        return identity in self._failures
+        if key in self._failures and self._failures[key].until_s <= now_s:
+            del self._failures[key]
+        return key in self._failures
 
     def _check_running(self) -> None:
         if self._context.has_ended:
@@ -216,7 +217,7 @@ class Indexes:
         )
 
 
-def _may_name(frame: Frame, table: str) -> bool:
+def _may_mention(frame: Frame, table: str) -> bool:
     """Return whether the frame's bytes may contain the name of `table`, without decoding them."""
     name = table.encode()
     # Every MessagePack encoding of a string has its length n right before it, as 0xA0 + n or as n.

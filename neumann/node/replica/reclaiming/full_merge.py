@@ -99,12 +99,12 @@ class FullMerges:
         self._snapshots = snapshots
         self._duties = duties
 
-        self._started_ns = self._snapshot_ns = self._clock.monotonic_ns()
+        self._started_ns = self._last_snapshot_ns = self._clock.monotonic_ns()
         self._chosen_index = 0
         """The log index at which the newest merge of all table files was chosen. It identifies that merge."""
 
         self._estimate = Estimate()
-        self._sampled: tuple[TableRef, ...] = ()
+        self._sampled_tables: tuple[TableRef, ...] = ()
         self._sampled_ns = 0
         self._is_sampling = False
         self.became_leader()
@@ -121,7 +121,7 @@ class FullMerges:
 
     def snapshot_done(self, manifest: Manifest) -> None:
         """Update `merged_index` after a snapshot, whether or not this node has ordered the merge."""
-        self._snapshot_ns = self._clock.monotonic_ns()
+        self._last_snapshot_ns = self._clock.monotonic_ns()
         pending = manifest.compaction
         if _is_compact(manifest.tables):
             self.merged_index = manifest.point.index
@@ -156,7 +156,7 @@ class FullMerges:
         elif self._snapshots.in_progress:
             return
         elif self._should_install():
-            self._propose()
+            self._propose_snapshot()
         elif self._should_release():
             self._release()
         elif self._should_free_space():
@@ -164,18 +164,18 @@ class FullMerges:
 
     def order(self) -> int:
         """Propose the marker that orders a full merge, and return its index."""
-        log.info("ordering a full merge of %s in table files", _size(self._store.disk_bytes))
-        self._ordered_index = self._propose(orders_merge=True)
+        log.info("ordering a full merge of %s in table files", _format_mib(self._store.disk_bytes))
+        self._ordered_index = self._propose_snapshot(orders_merge=True)
         return self._ordered_index
 
     def _release(self) -> None:
         """Propose the next snapshot of step 3: first a published one, and then the last one."""
         published = self._snapshots.published
         if published is not None and set(published.tables) <= set(self._store.manifest.tables):
-            self._propose()
+            self._propose_snapshot()
             self.released()
         else:
-            self._propose(publish=Publish.PERIODIC)
+            self._propose_snapshot(publish=Publish.PERIODIC)
 
     def _free_space(self) -> None:
         """Take a snapshot if it brings the deletion of table files or log closer."""
@@ -185,19 +185,19 @@ class FullMerges:
 
         if not set(published_tables) <= set(tables):
             # The published snapshot pins files that a merge has replaced.
-            self._propose(publish=Publish.PERIODIC)
+            self._propose_snapshot(publish=Publish.PERIODIC)
         elif checkpointer.finished_compaction or checkpointer.keeps_replaced_tables:
-            self._propose()
+            self._propose_snapshot()
         elif has_unpublished_rows and self._should_flush_early():
             # The sample sees only flushed deletes, and log is kept from the newest published snapshot on.
             self._flush_due_ns = self._clock.monotonic_ns() + _FLUSH_WHEN_FULL_NS
-            self._propose(publish=Publish.PERIODIC)
+            self._propose_snapshot(publish=Publish.PERIODIC)
 
     def released(self) -> None:
         """Record that the last snapshot of a merge has been proposed."""
         self._is_release_due = False
 
-    def _propose(self, *, orders_merge: bool = False, publish: Publish = Publish.NO) -> int:
+    def _propose_snapshot(self, *, orders_merge: bool = False, publish: Publish = Publish.NO) -> int:
         """Propose a snapshot marker, and return its index. Step 3 is then due until `released` is called."""
         self._is_release_due = True
         self._marker_index = self._duties.propose_marker(
@@ -207,29 +207,29 @@ class FullMerges:
 
     # --- the policy ------------------------------------------------------------------------------
 
-    def _is_due(self) -> bool:
-        return self._pays(self._known_dead_bytes(), self._estimate.total_bytes)
+    def _is_merge_due(self) -> bool:
+        return self._is_worth_merging(self._known_dead_bytes(), self._estimate.total_bytes)
 
-    def _pays(self, freed_bytes: int, total_bytes: int) -> bool:
-        share = _DEAD_SHARE_MIN_WHEN_FULL if self._is_full() else DEAD_SHARE_MIN
+    def _is_worth_merging(self, freed_bytes: int, total_bytes: int) -> bool:
+        share = _DEAD_SHARE_MIN_WHEN_FULL if self._is_disk_full() else DEAD_SHARE_MIN
         return freed_bytes >= max(DEAD_BYTES_MIN, share * total_bytes)
 
-    def _is_full(self) -> bool:
+    def _is_disk_full(self) -> bool:
         """Return whether writes are refused for lack of disk space."""
         return isinstance(self._context.write_gate(), DiskFull)
 
     def _known_dead_bytes(self) -> int:
         """Return the last estimate of the dead bytes, less what merges may have freed since."""
-        return max(0, self._estimate.dead_bytes - self._merged_since(self._estimate))
+        return max(0, self._estimate.dead_bytes - self._bytes_merged_since(self._estimate))
 
-    def _merged_since(self, estimate: Estimate) -> int:
+    def _bytes_merged_since(self, estimate: Estimate) -> int:
         """Return the size of the sampled files that merges have replaced, and so the most that they freed."""
         remaining = (table.file_bytes for table in self._store.tables if table.ref in estimate.tables)
         return estimate.total_bytes - sum(remaining)
 
     def _should_order(self) -> bool:
         return (
-            self._is_due()
+            self._is_merge_due()
             and self._context.state.feature_level >= FULL_MERGE_LEVEL
             and self._store.manifest.compaction is None
             and self._has_run_long_enough()
@@ -257,25 +257,25 @@ class FullMerges:
         if not chosen_index:
             return False
         is_ordered = chosen_index == self._ordered_index or compaction.is_optional(self._store.manifest)
-        return is_ordered or self._is_due()
+        return is_ordered or self._is_merge_due()
 
     def _should_release(self) -> bool:
         return self._is_release_due and self._is_quiet() and not self._snapshots.is_busy
 
     def _is_quiet(self, quiet_ns: int = _QUIET_NS) -> bool:
-        return self._clock.monotonic_ns() - self._snapshot_ns >= quiet_ns
+        return self._clock.monotonic_ns() - self._last_snapshot_ns >= quiet_ns
 
     def _should_free_space(self) -> bool:
         """Return whether a shortage of disk space calls for a snapshot, and its marker still fits."""
         reserve = self._context.config.store.disk_free_bytes_min
         quiet_ns = _QUIET_WHILE_WRITING_NS if self._store.memtable_bytes else _QUIET_NS
         # If only a minority is short of space, writes continue, and may cause enough regular snapshots.
-        is_needed = self._is_full() or (self._is_quiet(quiet_ns) and bool(self._members_below(reserve)))
+        is_needed = self._is_disk_full() or (self._is_quiet(quiet_ns) and bool(self._members_below(reserve)))
         return is_needed and self._can_write(_MARKER_BYTES)
 
     def _should_flush_early(self) -> bool:
         """Return whether to flush the memtable while writes are refused for lack of disk space."""
-        is_due = self._is_full() and self._clock.monotonic_ns() >= self._flush_due_ns
+        is_due = self._is_disk_full() and self._clock.monotonic_ns() >= self._flush_due_ns
         # A flush that does not fit would hold up the snapshots after it, which may release files.
         return is_due and self._can_write(self._store.memtable_bytes + _MARKER_BYTES)
 
@@ -299,7 +299,7 @@ class FullMerges:
         """Return why a full merge would harm a member now, or None."""
         if corrupt := self._repair.corrupt_in_use():  # a merge that cannot read its inputs stops the node
             return Corrupt(f"a full merge must wait for the repair of {corrupt[0]}", remedy=REMEDY)
-        freed_bytes = max(0, estimate.dead_bytes_min - self._merged_since(estimate))
+        freed_bytes = max(0, estimate.dead_bytes_min - self._bytes_merged_since(estimate))
         return self.space_error(self._store.disk_bytes + self._store.memtable_bytes - freed_bytes)
 
     def space_error(self, output_bytes: int) -> DiskFull | None:
@@ -312,11 +312,13 @@ class FullMerges:
         if not short:
             return None
 
-        listed = ", ".join(f"{node_id} ({_size(free_bytes)} free)" for node_id, free_bytes in short.items())
-        needed = f"up to {_size(output_bytes)}" if output_bytes else "space"
+        listed = ", ".join(
+            f"{node_id} ({_format_mib(free_bytes)} free)" for node_id, free_bytes in short.items()
+        )
+        needed = f"up to {_format_mib(output_bytes)}" if output_bytes else "space"
         return DiskFull(
             f"too little disk space for a full merge on {listed}: it needs {needed} above "
-            f"{_size(reserve)}, which is half of disk_free_bytes_min",
+            f"{_format_mib(reserve)}, which is half of disk_free_bytes_min",
             remedy=_SPACE_REMEDY,
             detail={"members": list(short)},
         )
@@ -336,12 +338,12 @@ class FullMerges:
         """Explain for the leader's status why a merge that is due cannot run. No data is at risk."""
         if waiting := self.backoff_error():
             return [Problem("compaction", waiting.message, waiting.remedy)]
-        if not self._is_due():
+        if not self._is_merge_due():
             return []
 
         estimate, level = self._estimate, self._context.state.feature_level
         dead = (
-            f"about {_size(estimate.dead_bytes)} of {_size(estimate.total_bytes)} in table files are "
+            f"about {_format_mib(estimate.dead_bytes)} of {_format_mib(estimate.total_bytes)} in table files are "
             "replaced or deleted rows"
         )
         notes = []
@@ -360,12 +362,12 @@ class FullMerges:
     async def sample(self, rounds: int = 1) -> Estimate:
         """Estimate the dead bytes of the current table files. More rounds narrow the margin of error."""
         run = self._context.io_threads.sample.run
-        reads = [partial(run, self._sampling()) for _ in range(rounds)]  # all of the same files
+        reads = [partial(run, self._prepare_sample()) for _ in range(rounds)]  # all of the same files
         estimates: list[Estimate] = [await self._repair.read_with_repair(read) for read in reads]
         dead_samples = sum(estimate.dead_samples for estimate in estimates)
         return estimates[0]._replace(dead_samples=dead_samples, samples=rounds * dead_bytes.SAMPLES)
 
-    def _sampling(self) -> Callable[[], Estimate]:
+    def _prepare_sample(self) -> Callable[[], Estimate]:
         """Draw random points, and return a function that samples the current table files at them."""
         return partial(
             dead_bytes.estimate, self._store.tables, dead_bytes.draw_points(self._context.env.entropy)
@@ -373,14 +375,14 @@ class FullMerges:
 
     def _sample_if_due(self) -> None:
         tables, now_ns = self._store.manifest.tables, self._clock.monotonic_ns()
-        if self._is_sampling or tables == self._sampled:
+        if self._is_sampling or tables == self._sampled_tables:
             return
         if self._store.disk_bytes < DEAD_BYTES_MIN or _is_compact(tables):
             return
 
         if self._may_have_become_due() or now_ns - self._sampled_ns >= _RESAMPLE_NS:
-            self._sampled, self._sampled_ns, self._is_sampling = tables, now_ns, True
-            self._repair.submit(self._context.io_threads.sample, self._sampling(), self._sample_ended)
+            self._sampled_tables, self._sampled_ns, self._is_sampling = tables, now_ns, True
+            self._repair.submit(self._context.io_threads.sample, self._prepare_sample(), self._sample_ended)
 
     def _may_have_become_due(self) -> bool:
         """Return whether the table files written since the last sample may have made a merge due.
@@ -394,9 +396,9 @@ class FullMerges:
             for table in tables
             if table.ref not in self._estimate.tables
         )
-        if changed_bytes < _RESAMPLE_SHARE * total_bytes or self._is_due():
+        if changed_bytes < _RESAMPLE_SHARE * total_bytes or self._is_merge_due():
             return False
-        return self._pays(self._known_dead_bytes() + changed_bytes, total_bytes)
+        return self._is_worth_merging(self._known_dead_bytes() + changed_bytes, total_bytes)
 
     def _sample_ended(self, estimate: Estimate, error: BaseException | None) -> None:
         self._is_sampling = False
@@ -418,5 +420,5 @@ def _is_compact(tables: Sequence[TableRef]) -> bool:
     return len(tables) <= 1 and not any(ref.tombstones for ref in tables)
 
 
-def _size(size_bytes: int) -> str:
+def _format_mib(size_bytes: int) -> str:
     return f"{size_bytes / 2**20:,.1f} MiB"

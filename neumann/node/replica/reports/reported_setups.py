@@ -36,7 +36,9 @@ class ReportedSetups:
         """Return the other voters that were polled in this term, with their reports."""
         raft = self._raft
         return {
-            n: setup for n, (term, setup) in self._polls.items() if term == raft.term and n in raft.voters
+            node_id: setup
+            for node_id, (term, setup) in self._polls.items()
+            if term == raft.term and node_id in raft.voters
         }
 
     def retention_of(self, node_id: str) -> Mapping[str, float] | None:
