@@ -58,9 +58,11 @@ from neumann.node.replica.context import Context, IoThreads
 from neumann.node.replica.core_setup import make_core, tick_ms
 from neumann.node.replica.durability import Durability
 from neumann.node.replica.expiry import Expiry
+from neumann.node.replica.files.corrupt_files import CorruptFiles
 from neumann.node.replica.files.log_retention import LogRetention
-from neumann.node.replica.files.repair import ReplicaRepair, SealedSegments
-from neumann.node.replica.files.scrub import CorruptFiles, Scrub
+from neumann.node.replica.files.repair import ReplicaRepair
+from neumann.node.replica.files.scrub import Scrub
+from neumann.node.replica.files.sealed_segments import SealedSegments
 from neumann.node.replica.files.snapshots import Snapshots
 from neumann.node.replica.files.space import SpaceWatch, hard_reserve
 from neumann.node.replica.leader import Duties

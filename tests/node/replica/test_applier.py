@@ -22,7 +22,8 @@ from neumann.node.replica import applier
 from neumann.node.replica.applier import Applier
 from neumann.node.replica.archive_lag import ArchiveLag
 from neumann.node.replica.core_setup import make_core
-from neumann.node.replica.files.repair import ReplicaRepair, SealedSegments
+from neumann.node.replica.files.repair import ReplicaRepair
+from neumann.node.replica.files.sealed_segments import SealedSegments
 from neumann.node.replica.log_time import LogTime
 from neumann.node.replica.opening import open_replica
 from neumann.node.replica.peers import Peers

@@ -1,9 +1,11 @@
 """Maintains a replica's snapshots, table files and log segments.
 
-snapshots.py      takes and publishes snapshots
-pruning.py        removes old published snapshots
-log_retention.py  drops old log segments
-scrub.py          reads all files to detect corruption
-repair.py         replaces corrupt files with copies from other members
-space.py          watches the free disk space
+snapshots.py        takes and publishes snapshots
+pruning.py          removes old published snapshots
+log_retention.py    drops old log segments
+scrub.py            reads all files to detect corruption
+repair.py           replaces corrupt files with copies from other members
+corrupt_files.py    removes corrupt files that no member has and this node does not need
+sealed_segments.py  checks that a segment has the committed entries
+space.py            watches the free disk space
 """

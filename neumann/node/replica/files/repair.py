@@ -25,15 +25,13 @@ from neumann.env import Disk, Env, IoThread
 from neumann.env.interfaces import DoneCallback
 from neumann.errors import Corrupt, NeumannError, NotFound, StorageFailed, Unavailable
 from neumann.format import names
-from neumann.format.ids import LogPoint
 from neumann.format.names import Paths
 from neumann.node.replica.context import Context
+from neumann.node.replica.files.sealed_segments import SealedSegments
 from neumann.node.replica.metrics import Metrics
 from neumann.storage.snapshot import publish
 from neumann.storage.snapshot.fetch import Part, fetch_part
 from neumann.storage.store.table_reader import Table
-from neumann.storage.wal.front import end_before
-from neumann.storage.wal.verify import SegmentSummary, verify_segment
 
 log = logging.getLogger("neumann.replica.repair")
 
@@ -175,7 +173,8 @@ class Repair:
 
     async def _repair_from_peers(self, file: _CorruptFile, message: str) -> RepairResult:
         """Try each peer until one supplies a good copy, and record the outcome."""
-        outcome, failures = RepairResult.NOT_FOUND, []
+        outcome = RepairResult.NOT_FOUND
+        failures = []
         for address in self._addresses():
             try:
                 await self._fetch(file, address)
@@ -201,7 +200,8 @@ class Repair:
 
     async def _fetch(self, file: _CorruptFile, address: str) -> None:
         """Fetch and check a copy from the peer at `address`, and replace the file with it."""
-        disk, directory = self._env.disk, f"{self._paths.scratch}/repair"
+        disk = self._env.disk
+        directory = f"{self._paths.scratch}/repair"
         # Request one byte first, with a short timeout. A read, a flush or an apply may wait for this repair,
         # so an unreachable peer must not delay it for long.
         await self._env.net.call(address, file.method, [*file.params, 0, 1], _REACH_TIMEOUT_S)
@@ -296,81 +296,6 @@ class RepairResult(Enum):
     REPAIRED = 0
     LATER = 1
     NOT_FOUND = 2
-
-
-class SealedSegments:
-    """The final segments of one replica's log.
-
-    The methods change nothing, and any thread may call them. `io_thread` is the log's I/O thread, the only
-    one that changes the files.
-    """
-
-    def __init__(self, context: Context) -> None:
-        self.io_thread = context.io_threads.wal
-        self._disk = context.env.disk
-        self._wal = context.wal
-        self._raft = context.raft
-
-    def is_final(self, name: str) -> bool:
-        """Return whether this is a final segment of the log that was not dropped."""
-        first_index = self._first_index(name)
-        if first_index is None or self._wal.has_dropped(first_index):
-            return False
-        following = self._wal.next_segment_index(first_index)
-        return following is not None and following - 1 <= min(
-            self._raft.commit_index, self._raft.durable_index
-        )
-
-    def was_dropped(self, name: str) -> bool:
-        """Return whether the log has dropped this segment. Its file may still exist briefly."""
-        first_index = self._first_index(name)
-        return first_index is not None and self._wal.has_dropped(first_index)
-
-    def _first_index(self, name: str) -> int | None:
-        """Return the first index in a segment's name, or None if the name is not of this log's timeline."""
-        parsed = names.parse_segment(name)
-        return parsed[1] if parsed is not None and parsed[0] == self._wal.timeline else None
-
-    def end(self, name: str) -> LogPoint | None:
-        """Return where a final segment ends, or None if that is unknown now.
-
-        For a segment before the log's base, it reads the header of the next file, so call it in an I/O
-        thread. If that file is corrupt too, the end is unknown.
-        """
-        parsed, wal = names.parse_segment(name), self._wal
-        assert parsed is not None, name
-
-        oldest = wal.oldest()
-        if parsed[1] >= oldest.first_index:
-            return wal.sealed_end(parsed[1])
-        return end_before(wal.files, oldest, parsed[1])
-
-    def read(self, name: str, path: str) -> SegmentSummary:
-        """Read every byte of the file. Raises Corrupt, with the path, unless it is the final segment `name`.
-
-        If `end` is unknown, it can't compare the end.
-        """
-        try:
-            return self._read(name, path)
-        except Corrupt as error:
-            raise Corrupt(error.message, detail=error.detail | {"path": path}) from error
-
-    def _read(self, name: str, path: str) -> SegmentSummary:
-        summary, wal, end = verify_segment(self._disk, path), self._wal, self.end(name)
-        if not summary.sealed:
-            raise Corrupt(f"{path}: it ends at entry {summary.end.index} without its seal")
-
-        cluster_id, timeline, first_index, *_ = summary.header
-        of_this_log = (cluster_id, timeline) == (wal.cluster_id, wal.timeline)
-        if not of_this_log or names.segment_name(timeline, first_index) != name:
-            raise Corrupt(f"{path}: is another segment than {name}")
-
-        if end is not None and end != summary.end:
-            raise Corrupt(
-                f"{path}: its entries are not those that were committed: it ends at (index, term, chain "
-                f"value) {tuple(summary.end)}, and the log continues after {tuple(end)}"
-            )
-        return summary
 
 
 class _CorruptFile(NamedTuple):

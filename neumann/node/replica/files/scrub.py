@@ -26,20 +26,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from neumann.backup.data_directory import swap
-from neumann.env import Disk
 from neumann.env.files import read_file, write_durable
 from neumann.errors import Corrupt, FormatTooNew
 from neumann.format import manifest as manifest_format
 from neumann.format import names
-from neumann.format.history import History
 from neumann.format.times import time_text
 from neumann.node.replica.context import Context
-from neumann.node.replica.files.log_retention import LogRetention
+from neumann.node.replica.files.corrupt_files import CorruptFiles
 from neumann.node.replica.files.repair import REMEDY, RepairResult, ReplicaRepair
-from neumann.node.replica.files.snapshots import Snapshots
 from neumann.storage.snapshot.aging import old_files
-from neumann.storage.store.manifests import read_manifest
 from neumann.storage.store.table_reader import Table
 from neumann.storage.wal.front import read_front
 
@@ -56,7 +51,6 @@ _STEP_BYTES = 256 * 1024
 _STEP_FILES = 64
 """A *step* is one call into the I/O thread. It ends once it has read this many bytes or segments."""
 _LISTED_MAX = 20
-DROPPED, SET_ASIDE, NEEDED = "dropped", "set_aside", ""
 
 _FileId = tuple[str, int]
 """A table file's name and inode, which its hard links share. The inode alone may be reused during a pass."""
@@ -96,17 +90,10 @@ class Scrub:
         """The timeout of the wait for the next pass, while that wait is in progress."""
         repair.on_unrepaired = self._schedule_pass_soon
 
-    def _bytes_per_s(self) -> int:
-        return self._context.config.store.scrub_bytes_per_s
-
     def start(self) -> None:
         """Start the task that makes the passes."""
         self._task = asyncio.get_running_loop().create_task(self._run())
         self._task.add_done_callback(self._ended)
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._context.fail(error)
 
     def halt(self) -> None:
         """Cancel the pass. A replica that has ended must not remove files."""
@@ -127,14 +114,11 @@ class Scrub:
             self._reset_progress()
             self._request.set()
 
-    def _reset_progress(self) -> None:
-        self.progress = ScrubProgress(running=True, begun_ns=self._context.env.clock.wall_ns())
-
     def describe(self) -> ScrubReply:
         """Return the reply to GET /admin/verify."""
         progress, last_ns = self.progress, self._metrics.scrub_last_success_ns
         scope: dict[str, ScrubbedJson] = {
-            kind: {"files": files, "bytes": size} for kind, (files, size) in progress.scope.items()
+            kind: {"files": count.files, "bytes": count.size_bytes} for kind, count in progress.scope.items()
         }
         return {
             "running": progress.running,
@@ -150,6 +134,8 @@ class Scrub:
             "bytes_per_s": self._bytes_per_s(),
             "last_success": time_text(last_ns, 3) if last_ns else None,
         }
+
+    # --- Scheduling the passes -------------------------------------------------------------------
 
     async def _run(self) -> None:
         await self._refresh_after_start()
@@ -173,6 +159,10 @@ class Scrub:
             if not self.progress.unrepaired:
                 self._metrics.scrub_last_success_ns = self._context.env.clock.wall_ns()
 
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._context.fail(error)
+
     async def _wait_for_next_pass(self) -> bool:
         """Wait until the next pass is due. Return whether it was requested, even before `start`."""
         try:
@@ -194,6 +184,11 @@ class Scrub:
             soon = asyncio.get_running_loop().time() + PASS_AFTER_CORRUPTION_S
             self._timeout.reschedule(min(soon, self._timeout.when() or soon))
 
+    def _reset_progress(self) -> None:
+        self.progress = ScrubProgress(running=True, begun_ns=self._context.env.clock.wall_ns())
+
+    # --- One pass --------------------------------------------------------------------------------
+
     async def _pass(self) -> None:
         if not self.progress.running:
             self._reset_progress()
@@ -201,21 +196,21 @@ class Scrub:
 
         await self._check_log()
         await self._extend_log()
-        manifests: list[str] = []
+
         intact: set[_FileId] = set()
-        for name in await self._list(self._paths.store):
-            path = f"{self._paths.store}/{name}"
-            if names.parse_table(name):
-                await self._check_file("tables", path, partial(self._read_and_note_intact, path, intact))
-            elif names.parse_manifest(name):
-                manifests.append(path)
-                await self._check_file(
-                    "manifests", path, partial(self._read_manifest, path), self._rewrite_manifest
-                )
-        await self._check_tables_exist(manifests)
+        await self._check_store(intact)
         for snapshot in filter(names.parse_snapshot, await self._list(self._paths.snapshots)):
             await self._check_snapshot(f"{self._paths.snapshots}/{snapshot}", intact)
         await self._refresh_old_files()
+
+    def _expected_bytes(self) -> int:
+        """Estimate the size of a pass from the log and the store. Snapshots are mostly links to the store."""
+        size = 0
+        for directory in (self._paths.wal, self._paths.store):
+            for name in self._disk.list(directory):
+                with contextlib.suppress(FileNotFoundError):
+                    size += self._disk.stat(f"{directory}/{name}").size_bytes
+        return size
 
     async def _check_log(self) -> None:
         """Check the log segments, newest first.
@@ -229,9 +224,9 @@ class Scrub:
                 await self._check_segment(unread.pop())
                 continue
 
-            scope = self.progress.scope.setdefault("log", [0, 0])
-            scope[0] += len(sizes)
-            scope[1] += sum(sizes)
+            count = self.progress.scope.setdefault("log", ReadCount())
+            count.files += len(sizes)
+            count.size_bytes += sum(sizes)
             del unread[-len(sizes) :]
             await self._throttle(sum(sizes))
 
@@ -262,6 +257,251 @@ class Scrub:
             await self._check_file("log", path, partial(self._read_segment, path))
         elif not self._segments.was_dropped(name):
             self.progress.not_read.append(f"{path}: not sealed and committed yet")
+
+    async def _extend_log(self) -> None:
+        """Add the segments before the log's base again, if the corruption that separated them is repaired."""
+        oldest = self._wal.oldest()
+        front = await self._io_thread.run(partial(read_front, self._wal.files, oldest))
+        if front and self._wal.oldest() is oldest and self._wal.take_front(front):
+            log.info("the log now starts after entry %d", self._wal.base.index)
+
+    async def _check_store(self, intact: set[_FileId]) -> None:
+        """Check the files in store/, and add the good table files to `intact`."""
+        manifests: list[str] = []
+        for name in await self._list(self._paths.store):
+            path = f"{self._paths.store}/{name}"
+            if names.parse_table(name):
+                await self._check_file("tables", path, partial(self._read_and_note_intact, path, intact))
+            elif names.parse_manifest(name):
+                manifests.append(path)
+                await self._check_manifest(path)
+        await self._check_tables_exist(manifests)
+
+    async def _check_snapshot(self, directory: str, intact: set[_FileId]) -> None:
+        """Check a published snapshot. A corrupt table file is read for each link, since each needs repair."""
+        for name in await self._list(directory):
+            path = f"{directory}/{name}"
+            if name == names.MANIFEST:
+                await self._check_manifest(path)
+            elif names.parse_table(name) and await self._io_thread.run(
+                partial(self._needs_reading, path, intact)
+            ):
+                await self._check_file("tables", path, partial(self._read_and_note_intact, path, intact))
+
+        # The newest published snapshot is exempt: its missing files are linked again every minute
+        # (storage/snapshot/publish.py).
+        newest = self._snapshots.published
+        if newest is not None and newest.snapshot_id != posixpath.basename(directory):
+            is_at_rest = await self._io_thread.run(partial(self._is_at_rest, directory))
+            await self._check_tables_exist([f"{directory}/{names.MANIFEST}"], may_discard=is_at_rest)
+
+    def _needs_reading(self, path: str, intact: set[_FileId]) -> bool:
+        """Return whether a snapshot's table file must be read. A hard link to store/ is checked there."""
+        name, inode = posixpath.basename(path), self._inode(path)
+        return (name, inode) not in intact and inode != self._inode(f"{self._paths.store}/{name}")
+
+    def _is_at_rest(self, directory: str) -> bool:
+        """Return whether a directory has not changed for PASS_S.
+
+        Otherwise, a user may still be copying or deleting it.
+        """
+        try:
+            changed_ns = self._disk.stat(directory).modified_ns
+        except FileNotFoundError:
+            return False
+        return self._context.env.clock.wall_ns() - changed_ns > PASS_S * 1e9
+
+    async def _check_tables_exist(self, manifests: list[str], *, may_discard: bool = True) -> None:
+        """Check that the table files which these manifests name exist."""
+        reported: set[str] = set()
+        for manifest in manifests:
+            for path in await self._io_thread.run(partial(self._missing_tables, manifest)):
+                # A manifest that was removed in the meantime no longer needs its files.
+                if path not in reported and await self._io_thread.run(partial(self._disk.exists, manifest)):
+                    reported.add(path)
+                    corruption = Corrupt(f"{path}: is missing, and {manifest} names it")
+                    await self._handle_corruption(corruption, path, None, may_discard=may_discard)
+
+    def _missing_tables(self, manifest: str) -> list[str]:
+        """Return the paths of the table files that a manifest names, but that do not exist."""
+        try:
+            decoded = manifest_format.decode(read_file(self._disk, manifest), manifest)
+        except (OSError, Corrupt, FormatTooNew):
+            return []  # reported when the manifest itself was read
+        if decoded.history != self._context.store.manifest.history:
+            return []  # a user put it there
+
+        directory = posixpath.dirname(manifest)
+        paths = [f"{directory}/{names.table_name(ref.digest)}" for ref in decoded.tables]
+        return [path for path in paths if not self._disk.exists(path)]
+
+    # --- Reading one file ------------------------------------------------------------------------
+
+    async def _check_manifest(self, path: str) -> None:
+        await self._check_file("manifests", path, partial(self._read_manifest, path), self._rewrite_manifest)
+
+    async def _check_file(
+        self,
+        kind: str,
+        path: str,
+        read: Callable[[], Iterator[int]],
+        rewrite: Callable[[str], bool] | None = None,
+    ) -> None:
+        """Read one file at the limited rate, and handle corruption. A file that is gone was dropped.
+
+        Args:
+            kind: The key under which `progress.scope` counts the file.
+            path: The file.
+            read: Returns an iterator that verifies the file, and yields the size of each piece.
+            rewrite: For a manifest, tries to write it again. Other files are repaired from a peer.
+        """
+        count = self.progress.scope.setdefault(kind, ReadCount())
+        try:
+            await self._read_throttled(path, read, count)
+            await self._repair.note_intact(path)
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            await self._handle_corruption(_unreadable(path, error), path, rewrite, may_discard=False)
+        except FormatTooNew as error:
+            await self._handle_corruption(Corrupt(error.message), path, rewrite)
+        except Corrupt as error:
+            await self._handle_corruption(error, path, rewrite)
+        else:
+            count.files += 1
+
+    async def _read_throttled(self, path: str, read: Callable[[], Iterator[int]], count: ReadCount) -> None:
+        """Run `read` to its end in throttled steps, and add the bytes to `count`."""
+        steps = await self._io_thread.run(read)
+        while True:
+            size, is_done = await self._io_thread.run(partial(_read_step, steps))
+            count.size_bytes += size
+            await self._throttle(size)
+            if is_done:
+                return
+            # Raises if the file was deleted. A slow pass would otherwise keep its disk space for hours.
+            await self._io_thread.run(partial(self._disk.stat, path))
+
+    async def _throttle(self, read_bytes: int) -> None:
+        rate = self._bytes_per_s()
+        if rate and read_bytes:
+            await asyncio.sleep(read_bytes / rate)
+
+    def _bytes_per_s(self) -> int:
+        return self._context.config.store.scrub_bytes_per_s
+
+    def _read_table(self, path: str) -> Iterator[int]:
+        table = Table(self._disk, path, None)
+        if names.table_name(table.ref.digest) != posixpath.basename(path):
+            raise Corrupt(f"{path}: holds a different table file, {table.ref.name}")
+        return table.verify_steps()
+
+    def _read_and_note_intact(self, path: str, intact: set[_FileId]) -> Iterator[int]:
+        """Read a table file, and add it to `intact` if it passes."""
+        file_id = posixpath.basename(path), self._inode(path)
+        yield from self._read_table(path)
+        intact.add(file_id)
+
+    def _read_manifest(self, path: str) -> Iterator[int]:
+        data = read_file(self._disk, path)
+        manifest_format.decode(data, path)
+        return iter((len(data),))
+
+    def _read_segment(self, path: str) -> Iterator[int]:
+        return iter((self._segments.read(posixpath.basename(path), path).bytes,))
+
+    def _inode(self, path: str) -> int:
+        """Return the file's inode, or 0 if it does not exist any more."""
+        try:
+            return self._disk.stat(path).inode
+        except FileNotFoundError:
+            return 0
+
+    async def _list(self, directory: str) -> list[str]:
+        return list(await self._io_thread.run(partial(self._disk.list, directory)))
+
+    # --- Handling corruption ---------------------------------------------------------------------
+
+    async def _handle_corruption(
+        self,
+        corruption: Corrupt,
+        path: str,
+        rewrite: Callable[[str], bool] | None,
+        *,
+        may_discard: bool = True,
+    ) -> None:
+        corruption.detail = corruption.detail | {"path": path}
+        try:
+            outcome = await self._repair_or_discard(corruption, path, rewrite, may_discard=may_discard)
+        except OSError as error:
+            log.error("%s; the repair failed: %s", corruption.message, error)
+            outcome = "unrepaired"
+        self._record_corruption(corruption, path, outcome)
+
+    async def _repair_or_discard(
+        self, corruption: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_discard: bool
+    ) -> str:
+        """Repair a file, or else remove it if `may_discard` and it is not needed.
+
+        Returns "repaired", "dropped", "set_aside" or "unrepaired".
+        """
+        if rewrite is None:
+            kind = "segment" if path.startswith(self._paths.wal) else "table"
+            result = await self._repair.attempt(corruption)
+            if result is not RepairResult.NOT_FOUND:
+                return "repaired" if result is RepairResult.REPAIRED else "unrepaired"
+        else:
+            kind = "manifest"
+            if await self._io_thread.run(partial(rewrite, path)):
+                self._metrics.count_corruption(kind, "repaired")
+                log.error("%s; rewritten", corruption.message)
+                return "repaired"
+            self._metrics.count_corruption(kind, "unrepaired")
+
+        # There is no good copy.
+        if may_discard and (outcome := await self._corrupt_files.discard(path)):
+            self._metrics.count_corruption(kind, outcome)
+            log.error(
+                "%s; no peer has it, and it is not needed: %s", corruption.message, outcome.replace("_", " ")
+            )
+            return outcome
+        return "unrepaired"
+
+    def _rewrite_manifest(self, path: str) -> bool:
+        """Write a manifest again from memory, and return whether that was possible.
+
+        Only the store's newest manifest and the newest published one are in memory.
+        """
+        # Index and term are in the file's name in store/, and in the directory's name for a snapshot.
+        snapshot = names.parse_snapshot(path.split("/")[-2])
+        wanted = names.parse_manifest(posixpath.basename(path)) or snapshot
+        for known in (self._context.store.manifest, self._snapshots.published):
+            if known is not None and (known.point.index, known.point.term) == wanted:
+                write_durable(self._disk, path, manifest_format.encode(known))
+                return True
+        return False
+
+    def _record_corruption(self, corruption: Corrupt, path: str, outcome: str) -> None:
+        self.progress.corrupt_count += 1
+        if outcome == "unrepaired":
+            self.progress.unrepaired += 1
+            remedy = corruption.remedy or REMEDY
+        else:
+            remedy = "nothing is left to do"
+
+        if len(self.progress.corruption) < _LISTED_MAX:
+            self.progress.corruption.append(
+                {
+                    "path": path,
+                    "error": corruption.message,
+                    "offset": corruption.detail.get("offset"),
+                    "first_index": corruption.detail.get("first_index"),
+                    "outcome": outcome,
+                    "remedy": remedy,
+                }
+            )
+
+    # --- Refreshing modification times -----------------------------------------------------------
 
     async def _refresh_after_start(self) -> None:
         """Refresh the files that have aged while the node was down, unless the first pass is due anyway."""
@@ -309,240 +549,11 @@ class Scrub:
         """Touch a file. Verify it first, because a new time makes rsync copy it over the good backup."""
         name = posixpath.basename(path)
         if names.parse_table(name):
-            await self._read_throttled(path, partial(self._read_table, path), [0, 0])
+            await self._read_throttled(path, partial(self._read_table, path), ReadCount())
         elif name == names.MANIFEST:
-            await self._read_throttled(path, partial(self._read_manifest, path), [0, 0])
+            await self._read_throttled(path, partial(self._read_manifest, path), ReadCount())
         if self._context.state.pause is None:  # During a pause, tar may be reading the file.
             await self._io_thread.run(partial(self._disk.touch, path))
-
-    async def _check_snapshot(self, directory: str, intact: set[_FileId]) -> None:
-        """Check a published snapshot. A corrupt table file is read for each link, since each needs repair."""
-        for name in await self._list(directory):
-            path = f"{directory}/{name}"
-            if name == names.MANIFEST:
-                await self._check_file(
-                    "manifests", path, partial(self._read_manifest, path), self._rewrite_manifest
-                )
-            elif names.parse_table(name) and await self._io_thread.run(
-                partial(self._needs_reading, path, intact)
-            ):
-                await self._check_file("tables", path, partial(self._read_and_note_intact, path, intact))
-
-        # The newest published snapshot is exempt: its missing files are linked again every minute
-        # (storage/snapshot/publish.py).
-        newest = self._snapshots.published
-        if newest is not None and newest.snapshot_id != posixpath.basename(directory):
-            is_at_rest = await self._io_thread.run(partial(self._is_at_rest, directory))
-            await self._check_tables_exist([f"{directory}/{names.MANIFEST}"], may_discard=is_at_rest)
-
-    def _needs_reading(self, path: str, intact: set[_FileId]) -> bool:
-        """Return whether a snapshot's table file must be read. A hard link to store/ is checked there."""
-        name, inode = posixpath.basename(path), self._inode(path)
-        return (name, inode) not in intact and inode != self._inode(f"{self._paths.store}/{name}")
-
-    async def _check_tables_exist(self, manifests: list[str], *, may_discard: bool = True) -> None:
-        """Check that the table files which these manifests name exist."""
-        reported: set[str] = set()
-        for manifest in manifests:
-            for path in await self._io_thread.run(partial(self._missing_tables, manifest)):
-                # A manifest that was removed in the meantime no longer needs its files.
-                if path not in reported and await self._io_thread.run(partial(self._disk.exists, manifest)):
-                    reported.add(path)
-                    corruption = Corrupt(f"{path}: is missing, and {manifest} names it")
-                    await self._handle_corruption(corruption, path, None, may_discard=may_discard)
-
-    def _missing_tables(self, manifest: str) -> list[str]:
-        """Return the paths of the table files that a manifest names, but that do not exist."""
-        try:
-            decoded = manifest_format.decode(read_file(self._disk, manifest), manifest)
-        except (OSError, Corrupt, FormatTooNew):
-            return []  # reported when the manifest itself was read
-        if decoded.history != self._context.store.manifest.history:
-            return []  # a user put it there
-
-        directory = posixpath.dirname(manifest)
-        paths = [f"{directory}/{names.table_name(ref.digest)}" for ref in decoded.tables]
-        return [path for path in paths if not self._disk.exists(path)]
-
-    def _is_at_rest(self, directory: str) -> bool:
-        """Return whether a directory has not changed for PASS_S.
-
-        Otherwise, a user may still be copying or deleting it.
-        """
-        try:
-            changed_ns = self._disk.stat(directory).modified_ns
-        except FileNotFoundError:
-            return False
-        return self._context.env.clock.wall_ns() - changed_ns > PASS_S * 1e9
-
-    def _expected_bytes(self) -> int:
-        """Estimate the size of a pass from the log and the store. Snapshots are mostly links to the store."""
-        size = 0
-        for directory in (self._paths.wal, self._paths.store):
-            for name in self._disk.list(directory):
-                with contextlib.suppress(FileNotFoundError):
-                    size += self._disk.stat(f"{directory}/{name}").size_bytes
-        return size
-
-    def _inode(self, path: str) -> int:
-        """Return the file's inode, or 0 if it does not exist any more."""
-        try:
-            return self._disk.stat(path).inode
-        except FileNotFoundError:
-            return 0
-
-    async def _list(self, directory: str) -> list[str]:
-        return list(await self._io_thread.run(partial(self._disk.list, directory)))
-
-    async def _check_file(
-        self,
-        kind: str,
-        path: str,
-        read: Callable[[], Iterator[int]],
-        rewrite: Callable[[str], bool] | None = None,
-    ) -> None:
-        """Read one file at the limited rate, and handle corruption. A file that is gone was dropped.
-
-        Args:
-            kind: The key under which `progress.scope` counts the file.
-            path: The file.
-            read: Returns an iterator that verifies the file, and yields the size of each piece.
-            rewrite: For a manifest, tries to write it again. Other files are repaired from a peer.
-        """
-        scope = self.progress.scope.setdefault(kind, [0, 0])
-        try:
-            await self._read_throttled(path, read, scope)
-            await self._repair.note_intact(path)
-        except FileNotFoundError:
-            return
-        except OSError as error:
-            await self._handle_corruption(_unreadable(path, error), path, rewrite, may_discard=False)
-        except FormatTooNew as error:
-            await self._handle_corruption(Corrupt(error.message), path, rewrite)
-        except Corrupt as error:
-            await self._handle_corruption(error, path, rewrite)
-        else:
-            scope[0] += 1
-
-    async def _handle_corruption(
-        self,
-        corruption: Corrupt,
-        path: str,
-        rewrite: Callable[[str], bool] | None,
-        *,
-        may_discard: bool = True,
-    ) -> None:
-        corruption.detail = corruption.detail | {"path": path}
-        try:
-            outcome = await self._repair_or_discard(corruption, path, rewrite, may_discard=may_discard)
-        except OSError as error:
-            log.error("%s; the repair failed: %s", corruption.message, error)
-            outcome = "unrepaired"
-        self._record_corruption(corruption, path, outcome)
-
-    def _record_corruption(self, corruption: Corrupt, path: str, outcome: str) -> None:
-        self.progress.corrupt_count += 1
-        self.progress.unrepaired += outcome == "unrepaired"
-        if len(self.progress.corruption) < _LISTED_MAX:
-            self.progress.corruption.append(
-                {
-                    "path": path,
-                    "error": corruption.message,
-                    "offset": corruption.detail.get("offset"),
-                    "first_index": corruption.detail.get("first_index"),
-                    "outcome": outcome,
-                    "remedy": corruption.remedy or REMEDY
-                    if outcome == "unrepaired"
-                    else "nothing is left to do",
-                }
-            )
-
-    async def _repair_or_discard(
-        self, corruption: Corrupt, path: str, rewrite: Callable[[str], bool] | None, *, may_discard: bool
-    ) -> str:
-        """Repair a file, or else remove it if `may_discard` and it is not needed.
-
-        Returns "repaired", "dropped", "set_aside" or "unrepaired".
-        """
-        if rewrite is None:
-            kind = "segment" if path.startswith(self._paths.wal) else "table"
-            result = await self._repair.attempt(corruption)
-            if result is not RepairResult.NOT_FOUND:
-                return "repaired" if result is RepairResult.REPAIRED else "unrepaired"
-        else:
-            kind = "manifest"
-            if await self._io_thread.run(partial(rewrite, path)):
-                self._metrics.count_corruption(kind, "repaired")
-                log.error("%s; rewritten", corruption.message)
-                return "repaired"
-            self._metrics.count_corruption(kind, "unrepaired")
-
-        # There is no good copy.
-        if may_discard and (outcome := await self._corrupt_files.discard(path)):
-            self._metrics.count_corruption(kind, outcome)
-            log.error(
-                "%s; no peer has it, and it is not needed: %s", corruption.message, outcome.replace("_", " ")
-            )
-            return outcome
-        return "unrepaired"
-
-    async def _read_throttled(self, path: str, read: Callable[[], Iterator[int]], scope: list[int]) -> None:
-        """Run `read` to its end in throttled steps, and add the bytes to `scope`."""
-        steps = await self._io_thread.run(read)
-        while True:
-            size, is_done = await self._io_thread.run(partial(_read_step, steps))
-            scope[1] += size
-            await self._throttle(size)
-            if is_done:
-                return
-            # Raises if the file was deleted. A slow pass would otherwise keep its disk space for hours.
-            await self._io_thread.run(partial(self._disk.stat, path))
-
-    async def _throttle(self, read_bytes: int) -> None:
-        rate = self._bytes_per_s()
-        if rate and read_bytes:
-            await asyncio.sleep(read_bytes / rate)
-
-    def _read_table(self, path: str) -> Iterator[int]:
-        table = Table(self._disk, path, None)
-        if names.table_name(table.ref.digest) != path.rpartition("/")[2]:
-            raise Corrupt(f"{path}: holds a different table file, {table.ref.name}")
-        return table.verify_steps()
-
-    def _read_and_note_intact(self, path: str, intact: set[_FileId]) -> Iterator[int]:
-        """Read a table file, and add it to `intact` if it passes."""
-        file_id = posixpath.basename(path), self._inode(path)
-        yield from self._read_table(path)
-        intact.add(file_id)
-
-    def _read_manifest(self, path: str) -> Iterator[int]:
-        data = read_file(self._disk, path)
-        manifest_format.decode(data, path)
-        return iter((len(data),))
-
-    def _read_segment(self, path: str) -> Iterator[int]:
-        return iter((self._segments.read(path.rpartition("/")[2], path).bytes,))
-
-    def _rewrite_manifest(self, path: str) -> bool:
-        """Write a manifest again from memory, and return whether that was possible.
-
-        Only the store's newest manifest and the newest published one are in memory.
-        """
-        # Index and term are in the file's name in store/, and in the directory's name for a snapshot.
-        snapshot = names.parse_snapshot(path.split("/")[-2])
-        wanted = names.parse_manifest(path.rpartition("/")[2]) or snapshot
-        for known in (self._context.store.manifest, self._snapshots.published):
-            if known is not None and (known.point.index, known.point.term) == wanted:
-                write_durable(self._disk, path, manifest_format.encode(known))
-                return True
-        return False
-
-    async def _extend_log(self) -> None:
-        """Add the segments before the log's base again, if the corruption that separated them is repaired."""
-        oldest = self._wal.oldest()
-        front = await self._io_thread.run(partial(read_front, self._wal.files, oldest))
-        if front and self._wal.oldest() is oldest and self._wal.take_front(front):
-            log.info("the log now starts after entry %d", self._wal.base.index)
 
 
 def _read_step(steps: Iterator[int]) -> tuple[int, bool]:
@@ -560,6 +571,14 @@ def _unreadable(path: str, error: OSError) -> Corrupt:
 
 
 @dataclass(slots=True)
+class ReadCount:
+    """How many files of one kind a pass has found intact, and how many bytes it has read."""
+
+    files: int = 0
+    size_bytes: int = 0
+
+
+@dataclass(slots=True)
 class ScrubProgress:
     """The progress and the findings of the running pass, or of the last one.
 
@@ -574,88 +593,8 @@ class ScrubProgress:
     running: bool = False
     begun_ns: int = 0
     expected_bytes: int = 0
-    scope: dict[str, list[int]] = field(default_factory=dict)
+    scope: dict[str, ReadCount] = field(default_factory=dict)
     not_read: list[str] = field(default_factory=list)
     corrupt_count: int = 0
     unrepaired: int = 0
     corruption: list[CorruptionJson] = field(default_factory=list)
-
-
-class CorruptFiles:
-    """Removes corrupt files that no other member has and this node does not need.
-
-    Members keep a table, a segment or a snapshot only while they need it. So the last node that has an old
-    file may find no good copy, and would report the corruption forever.
-
-        file                                        what happens to it
-        a table that only an older manifest names   dropped, with that manifest: the newest replaces it
-        an older manifest                           dropped
-        a published snapshot of this history,       the whole directory goes to aside/, so that nothing lists,
-          older than the newest one                 chooses or copies it any more
-        a final segment                             dropped with the log before it, if a published snapshot
-                                                    has the entries, and the archive too if it is on (R7)
-
-    All other files stay, and the next pass tries again: a newer file is needed, and files of another history
-    or release in raft/snapshots/ belong to a user. During a pause of writes, nothing is removed, because
-    the directory may be being copied. A file that another process removed counts as dropped.
-    """
-
-    def __init__(self, context: Context, snapshots: Snapshots, retention: LogRetention) -> None:
-        self.snapshots = snapshots
-        self._context = context
-        self._disk = context.env.disk
-        self._paths = context.paths
-        self._io_thread = context.io_threads.io
-        self._retention = retention
-
-    async def discard(self, path: str) -> str:
-        """Remove this corrupt file if possible. Returns DROPPED, SET_ASIDE, or NEEDED if it stays."""
-        if self._context.state.pause is not None:
-            return NEEDED
-
-        directory, name = posixpath.split(path)
-        if directory == self._paths.wal:
-            return DROPPED if self._retention.drop_segment(name) else NEEDED
-        if directory != self._paths.store:
-            return str(await self._io_thread.run(partial(self._set_aside, directory)))
-
-        # A file in store/ is a table file or a manifest.
-        digest = names.parse_table(name)
-        if digest is not None:
-            return DROPPED if await self.snapshots.checkpointer.drop_table(digest) else NEEDED
-        if (names.parse_manifest(name) or (0, 0)) >= self.snapshots.manifest.point[:2]:
-            return NEEDED
-        with contextlib.suppress(FileNotFoundError):
-            await self._io_thread.run(partial(self._disk.unlink, path))
-        return DROPPED
-
-    def _set_aside(self, directory: str) -> str:
-        """Move a published snapshot to aside/, if it is an older one of this history. Blocks on the disk."""
-        disk, paths, newest = self._disk, self._paths, self.snapshots.published
-        snapshot_id = posixpath.basename(directory)
-        if newest is None or (names.parse_snapshot(snapshot_id) or newest.point) >= newest.point[:2]:
-            return NEEDED
-        if disk.exists(directory) and not _may_be_of(newest.history, disk, directory):
-            return NEEDED
-
-        aside = f"{paths.aside}/{swap.new_aside_id(disk, paths, self._context.env.clock.wall_ns())}"
-        disk.make_dirs(aside)
-        try:
-            disk.rename(directory, f"{aside}/{snapshot_id}")
-        except FileNotFoundError:
-            disk.remove_tree(aside)
-            return DROPPED
-
-        disk.sync_dir(aside)
-        disk.sync_dir(paths.snapshots)
-        return SET_ASIDE
-
-
-def _may_be_of(history: History, disk: Disk, directory: str) -> bool:
-    """Return whether a snapshot is of this history, or has a corrupt manifest that cannot show that."""
-    try:
-        return read_manifest(disk, f"{directory}/{names.MANIFEST}").history == history
-    except Corrupt:
-        return True
-    except (FileNotFoundError, FormatTooNew):
-        return False
