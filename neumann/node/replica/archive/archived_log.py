@@ -12,7 +12,7 @@ import asyncio
 import posixpath
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from neumann.backup.archive.archiver import PeerSearch
 from neumann.backup.archive.sender import Settings
@@ -36,6 +36,15 @@ from neumann.storage.wal import SegmentInfo
 from neumann.storage.wal.segment_file import scan_segment
 
 _FIND_TIMEOUT_S = 5.0
+
+
+class _PeerSegment(NamedTuple):
+    """A sealed segment that a peer offers."""
+
+    name: str
+    size_bytes: int
+    first_index: int
+    last_index: int
 
 
 class ReplicaLog:
@@ -128,25 +137,36 @@ class ReplicaLog:
 
         Raises Corrupt or Unavailable if a peer has the segment, but it could not be fetched.
         """
-        context, io_thread = self._context, self._io_thread
+        context = self._context
         peers = [m for m in context.raft.configuration.members if m.node_id != context.identity.node_id]
         replies = await asyncio.gather(*(_request_segment(context, peer, first_index) for peer in peers))
-        silent = [p.node_id for p, a in zip(peers, replies, strict=True) if a is None and p.role == VOTER]
-        offers = [(p, *a) for p, a in zip(peers, replies, strict=True) if a]
 
-        for peer, name, size, begin, end in offers:
-            if begin <= first_index:
-                path = f"{context.paths.scratch}/{name}"
-                disk = context.env.disk
-                await io_thread.run(partial(disk.make_dirs, context.paths.scratch))
-                await fetch_segment(context.env.net, peer.address, disk, io_thread, path, name, size)
-                await io_thread.run(partial(_check_segment, context, path, name, end))
-                return PeerSearch(path, name, end)
+        silent_voters = []
+        gone_through = last_index
+        for peer, segment in zip(peers, replies, strict=True):
+            if segment:
+                if segment.first_index <= first_index:
+                    return await self._fetch_from(peer, segment)
+                # The peer has only later entries, so the loss ends before those.
+                gone_through = min(gone_through, segment.first_index - 1)
+            elif segment is None and peer.role == VOTER:
+                silent_voters.append(peer.node_id)
 
-        if silent:
-            return PeerSearch(silent=tuple(silent))
-        # Entries are lost only up to the earliest segment that a peer still has.
-        return PeerSearch(gone_through=min([last_index, *(begin - 1 for _, _, _, begin, _ in offers)]))
+        if silent_voters:
+            return PeerSearch(silent=tuple(silent_voters))
+        return PeerSearch(gone_through=gone_through)
+
+    async def _fetch_from(self, peer: Member, segment: _PeerSegment) -> PeerSearch:
+        """Fetch a peer's segment into scratch/, and check it."""
+        context, io_thread = self._context, self._io_thread
+        disk = context.env.disk
+        name, size_bytes, _, last_index = segment
+        path = f"{context.paths.scratch}/{name}"
+
+        await io_thread.run(partial(disk.make_dirs, context.paths.scratch))
+        await fetch_segment(context.env.net, peer.address, disk, io_thread, path, name, size_bytes)
+        await io_thread.run(partial(_check_segment, context, path, name, last_index))
+        return PeerSearch(path, name, last_index)
 
     def force_snapshot(self) -> None:
         if self._context.leads and self._context.state.pause is None:
@@ -198,9 +218,7 @@ def sealed_segments(context: Context, after_index: int) -> Sequence[SegmentInfo]
     ]
 
 
-async def _request_segment(
-    context: Context, peer: Member, first: int
-) -> tuple[str, int, int, int] | tuple[()] | None:
+async def _request_segment(context: Context, peer: Member, first: int) -> _PeerSegment | tuple[()] | None:
     """Call `find_segment` on a peer. Return its segment, () if it has none, or None if it is silent."""
     identity = context.identity
     params: list[object] = [identity.cluster_id, str(identity.timeline), first]
@@ -210,11 +228,9 @@ async def _request_segment(
         return None
 
     match reply:
-        case (str() as name, int() as size, int() as begin, int() as end) if names.parse_segment(name) == (
-            identity.timeline,
-            begin,
-        ):
-            return name, size, begin, end
+        case (str() as name, int() as size, int() as begin, int() as end):
+            if names.parse_segment(name) == (identity.timeline, begin):
+                return _PeerSegment(name, size, begin, end)
         case () | []:
             return ()
     raise Corrupt(f"invalid response from {peer.node_id} to segment.find: {reply!r:.80}")
@@ -222,15 +238,13 @@ async def _request_segment(
 
 def _check_segment(context: Context, path: str, name: str, end: int) -> None:
     """Raise Corrupt unless the file is the named segment of this log and matches where this log begins."""
-    scanned, identity = scan_segment(read_file(context.env.disk, path), path, bodies=True), context.identity
+    identity = context.identity
+    scanned = scan_segment(read_file(context.env.disk, path), path, bodies=True)
     is_of_this_log = (scanned.header.cluster_id, scanned.header.timeline) == (
         identity.cluster_id,
         identity.timeline,
     )
     base = context.wal.base
-    if (
-        not is_of_this_log
-        or scanned.last.index != end
-        or (scanned.last.index == base.index and scanned.last != base)
-    ):
+    contradicts_base = scanned.last.index == base.index and scanned.last != base
+    if not is_of_this_log or scanned.last.index != end or contradicts_base:
         raise Corrupt(f"{path}: what a peer sent as {name} is not of this log")

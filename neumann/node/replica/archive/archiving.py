@@ -156,7 +156,10 @@ class LeaderArchiving:
     def _excess_backlog(self) -> str:
         """Describe the backlog if it exceeds `archive_backlog_bytes_max`. Otherwise return ""."""
         limit = self._context.config.wal.archive_backlog_bytes_max
-        if not (limit and self._log.archiving().on and (size := self.archiver.lag().bytes) > limit):
+        if not limit or not self._log.archiving().on:
+            return ""
+        size = self.archiver.lag().bytes
+        if size <= limit:
             return ""
         return f"{size} bytes of log wait for the archive, above archive_backlog_bytes_max {limit}"
 
@@ -354,6 +357,7 @@ class LeaderArchiving:
         tasks = [task for task in (self._archiver_task, self._break_task) if task is not None]
         for task in tasks:
             task.cancel()
-        if tasks := tasks + self._cancelled_tasks:
+        tasks += self._cancelled_tasks
+        if tasks:
             await asyncio.wait(tasks)
         self._log.close()

@@ -60,11 +60,17 @@ class CommandTail:
         for segment in replica.wal.segments(after):
             if segment.last_index <= after or segment.first_index > through:
                 continue
+
             is_part = not segment.sealed or segment.last_index > through
-            write = partial(_write_tail, replica, segment.first_index, through)
-            path = await replica.io_threads.io.run(write) if is_part else segment.path
-            if not is_part:  # `cp` would replace a good copy that this node does not know to be archived
+            if is_part:
+                write_part = partial(_write_tail, replica, segment.first_index, through)
+                path = await replica.io_threads.io.run(write_part)
+            else:
+                # The archive may have a good copy that this node does not know of. A command such as `cp`
+                # would replace it, even with a corrupt file.
+                path = segment.path
                 await replica.io_threads.io.run(partial(verify_segment, replica.env.disk, path))
+
             try:
                 if not await self._archiver.push_at_shutdown(path):
                     raise Unavailable(self._archiver.status.last_error)

@@ -31,9 +31,9 @@ from neumann.storage.machine.apply import derive_rows
 
 PAGE_CHANGES = 1000
 _PAGE_BYTES = 1024 * 1024
-_READ_ENTRIES_MAX, _READ_FRAMES_MAX = 5000, 1000
-"""How many entries and frames one `read` looks at, so that a lagging watcher does not block the event
-loop."""
+_READ_ENTRIES_MAX = 5000
+_READ_FRAMES_MAX = 1000
+"""How much one `read` examines, so that a lagging watcher does not block the event loop."""
 
 _FRAME_BYTES = 500
 """What a frame takes in memory besides its data."""
@@ -42,9 +42,12 @@ _TRIM_BYTES = 128 * 1024
 _DECODED_CHANGES_MAX = 50_000
 """How many decoded changes are cached."""
 
-_TURN_S, _TURN_S_MAX, _TURNS_AT_ONCE = 0.005, 0.5, 128
-"""Pacing of responses, so that watchers of a busy table get larger pages: the interval between responses, the
-longest delay, and the burst allowed after a quiet time."""
+_TURN_S = 0.005
+"""The interval between responses to watchers; see `RecentChanges.turn`."""
+_TURN_S_MAX = 0.5
+"""The longest delay of a response."""
+_TURNS_AT_ONCE = 128
+"""The burst of responses that is allowed after a quiet time."""
 _GROUP_S = 0.1
 """Watchers that wait longer take their turns together, at this interval. They then share one page."""
 
@@ -107,7 +110,8 @@ class RecentChanges:
         self._bytes += bytes_in_memory(frame.header)
 
         if skipped:
-            flags, first = self._skipped, self.known_after + 1
+            flags = self._skipped
+            first = self.known_after + 1
             flags += bytes(self.applied - self.known_after - len(flags))
             for index in skipped:
                 flags[index - first] = 1
@@ -193,7 +197,8 @@ class RecentChanges:
             return Page([], self.applied)
 
         end = min(first + _READ_FRAMES_MAX, bisect_left(self._last_indexes, after + _READ_ENTRIES_MAX) + 1)
-        last_indexes, cached = self._last_indexes[first:end], self._decoded.get
+        last_indexes = self._last_indexes[first:end]
+        cached = self._decoded.get
         changes = [  # This runs for each frame of each page, so a cache hit avoids the method call.
             change
             for position, index in enumerate(last_indexes, first)
@@ -278,7 +283,8 @@ class RecentChanges:
         """Drop the oldest frames, many at a time, after waking the watchers that they concern."""
         self._notify_watchers()
 
-        count, kept_bytes = 0, self._bytes_max - min(_TRIM_BYTES, self._bytes_max // 8)
+        count = 0
+        kept_bytes = self._bytes_max - min(_TRIM_BYTES, self._bytes_max // 8)
         while count < len(self._frames) - 1 and self._bytes > kept_bytes:
             frame, _ = self._frames[count]
             self._bytes -= bytes_in_memory(frame.header)

@@ -38,20 +38,22 @@ def read_skipped(
     `headers` are those of the log's frames, oldest first. The result covers no entry if the file is missing
     or corrupt, or does not match the manifest.
     """
-    end = after = manifest.point.index
+    end = manifest.point.index
+    nothing_known = Skipped("", end, end, b"")
     try:
         saved = decode_skipped(read_file(disk, paths.skipped), paths.skipped)
     except FileNotFoundError:
-        return Skipped("", end, end, b"")
+        return nothing_known
     except Corrupt as error:
         log.warning("watches cannot resume before index %d: %s", end, error.message)
-        return Skipped("", end, end, b"")
+        return nothing_known
 
     # Committed entries never change within a timeline, so a file that is ahead of the manifest is valid too.
     if saved.timeline != str(manifest.history.timeline) or not saved.after <= end <= saved.through:
-        return Skipped("", end, end, b"")
+        return nothing_known
 
     # Extend the range backwards by whole frames, as far as the file and `bytes_max` allow.
+    after = end
     for header in reversed(headers):
         if header.first_index <= saved.after or bytes_max <= 0:
             break
@@ -97,12 +99,13 @@ class WatchHistory:
     async def load(self, since: int) -> None:
         """Read the frames from before the start, if a watcher at this index needs them."""
         changes, wal = self._changes, self._context.wal
-        if not max(changes.known_after, wal.base.index) <= since < changes.begin:
+        loadable_after = max(changes.known_after, wal.base.index)
+        if not loadable_after <= since < changes.begin:
             return
 
         if self._loading is None:
             self._loading = asyncio.get_running_loop().create_future()
-            read = partial(wal.read_frames, max(changes.known_after, wal.base.index), changes.begin)
+            read = partial(wal.read_frames, loadable_after, changes.begin)
             self._repair.submit(self._context.io_threads.read, read, self._loaded)
         await asyncio.shield(self._loading)
 

@@ -11,7 +11,7 @@ file may find no good copy, and would report the corruption forever.
     a sealed, committed segment                 dropped with the log before it, if a published snapshot
                                                 has the entries, and the archive too if it is on
 
-All other files stay, and the next pass tries again: a newer file is needed, and files of another history
+All other files stay, and the next scrub tries again: a newer file is needed, and files of another history
 or release in raft/snapshots/ belong to a user. During a pause of writes, nothing is removed, because
 the directory may be being copied. A file that another process removed counts as dropped.
 

@@ -68,7 +68,8 @@ class LogRetention:
         if self._keeps_everything():
             return 0
 
-        segments, limits = self._context.wal.segments(), self._context.config.wal
+        segments = self._context.wal.segments()
+        limits = self._context.config.wal
         last_index = self._context.raft.last.index
         after_transfers = [last_index - index for index in self._snapshots.pruner.indexes_in_transfer()]
         wanted = max([retain_entries, *after_transfers])
@@ -93,16 +94,16 @@ class LogRetention:
         Followers may still need it, but can't get it any more. Returns False if the segment must stay, as
         when a snapshot or the archive needs it.
         """
-        wal, parsed = self._context.wal, names.parse_segment(name)
+        wal = self._context.wal
+        parsed = names.parse_segment(name)
         next_first_index = wal.next_segment_index(parsed[1]) if parsed else None
-        if (
-            next_first_index is None
-            or next_first_index - 1 > unneeded_through(*self._snapshot_and_archive_indexes())
-            or self._keeps_everything()
-        ):
+        if next_first_index is None:
+            return False
+        last_index = next_first_index - 1
+        if last_index > unneeded_through(*self._snapshot_and_archive_indexes()) or self._keeps_everything():
             return False
 
-        self._unlink(wal.drop_all_through(next_first_index - 1))
+        self._unlink(wal.drop_all_through(last_index))
         return True
 
     def _keeps_everything(self) -> bool:

@@ -86,16 +86,10 @@ class Pruner:
         now_ns = self._clock.elapsed_ns()
         in_transfer = _unexpired(self._in_transfer_until_ns, now_ns)
         sizes = {names.table_name(table.ref.digest): table.file_bytes for table in self._context.store.tables}
-        for snapshot_id in prune.prune(
-            self._disk,
-            self._paths,
-            self._policy(),
-            self._ages,
-            now_ns,
-            sizes,
-            {*in_transfer, *self._pins},
-            new_id,
-        ):
+        kept = {*in_transfer, *self._pins}
+
+        pruned = prune.prune(self._disk, self._paths, self._policy(), self._ages, now_ns, sizes, kept, new_id)
+        for snapshot_id in pruned:
             log.info("pruned the published snapshot %s", snapshot_id)
 
     def spare(self, published: Manifest | None) -> list[prune.SpareSnapshot]:

@@ -180,7 +180,8 @@ class FullMerges:
     def _free_space(self) -> None:
         """Take a snapshot if it brings the deletion of table files or log closer."""
         checkpointer, published = self._snapshots.checkpointer, self._snapshots.published
-        tables, published_tables = self._store.manifest.tables, published.tables if published else ()
+        tables = self._store.manifest.tables
+        published_tables = published.tables if published else ()
         has_unpublished_rows = self._store.memtable_bytes or tables != published_tables
 
         if not set(published_tables) <= set(tables):
@@ -341,10 +342,11 @@ class FullMerges:
         if not self._is_merge_due():
             return []
 
-        estimate, level = self._estimate, self._context.state.feature_level
+        estimate = self._estimate
+        level = self._context.state.feature_level
         dead = (
-            f"about {_format_mib(estimate.dead_bytes)} of {_format_mib(estimate.total_bytes)} in table files are "
-            "replaced or deleted rows"
+            f"about {_format_mib(estimate.dead_bytes)} of {_format_mib(estimate.total_bytes)} in table "
+            "files are replaced or deleted rows"
         )
         notes = []
         if level < FULL_MERGE_LEVEL:
@@ -374,14 +376,17 @@ class FullMerges:
         )
 
     def _sample_if_due(self) -> None:
-        tables, now_ns = self._store.manifest.tables, self._clock.monotonic_ns()
+        tables = self._store.manifest.tables
+        now_ns = self._clock.monotonic_ns()
         if self._is_sampling or tables == self._sampled_tables:
             return
         if self._store.disk_bytes < DEAD_BYTES_MIN or _is_compact(tables):
             return
 
         if self._may_have_become_due() or now_ns - self._sampled_ns >= _RESAMPLE_NS:
-            self._sampled_tables, self._sampled_ns, self._is_sampling = tables, now_ns, True
+            self._sampled_tables = tables
+            self._sampled_ns = now_ns
+            self._is_sampling = True
             self._repair.submit(self._context.io_threads.sample, self._prepare_sample(), self._sample_ended)
 
     def _may_have_become_due(self) -> bool:

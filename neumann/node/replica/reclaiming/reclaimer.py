@@ -56,11 +56,13 @@ class Reclaimer:
         if free_bytes >= space.wanted_bytes or self._keeps_everything():
             return 0
 
-        segments, now_ns = self._spare_segments(), context.env.clock.elapsed_ns()
+        segments = self._spare_segments()
+        now_ns = context.env.clock.elapsed_ns()
         inputs = (free_bytes < space.needed_bytes, segments, snapshots.newest, snapshots.pruner.in_use())
         if inputs == self._futile_inputs and now_ns < self._retry_ns:
             return 0
-        self._futile_inputs, self._retry_ns = inputs, now_ns + _RETRY_NS
+        self._futile_inputs = inputs
+        self._retry_ns = now_ns + _RETRY_NS
 
         plan: Plan = await context.io_threads.io.run(partial(self._plan_and_remove, space, segments))
         freed_bytes = sum(snapshot.frees_bytes for snapshot in plan.snapshots)
@@ -119,5 +121,8 @@ class Reclaimer:
         log.warning(
             "dropped %s early: %d bytes were free under %s, and the node keeps its full history only "
             "above %d; to keep more, add disk space (see docs/guides/sizing.md)",
-            *(dropped, space.free_bytes, self._context.paths.root, space.wanted_bytes),
+            dropped,
+            space.free_bytes,
+            self._context.paths.root,
+            space.wanted_bytes,
         )

@@ -69,7 +69,8 @@ def give_up(space: Space, snapshots: Sequence[SpareSnapshot], segments: Sequence
         (space.needed_bytes, [segment for segment in segments if not segment.is_replicated]),
     ]
 
-    free_bytes, log_through = space.free_bytes, 0
+    free_bytes = space.free_bytes
+    log_through = 0
     removed: list[SpareSnapshot] = []
     for target_bytes, candidates in steps:
         for candidate in candidates:
