@@ -5,6 +5,7 @@ in which each written row has a *position*, a byte string to sort by. For a rang
 *address*: table + NUL + key. For a `find`, it is made of the queried fields and the key.
 
 `AppliedWrites` answers for an applied frame, and `ProposedWrites` for commands that are still in flight.
+Both cache their results, and are used on the event loop.
 """
 
 from __future__ import annotations

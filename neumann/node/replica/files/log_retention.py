@@ -4,10 +4,11 @@ storage/wal/retention.py computes how much can be dropped. This module collects 
 
 - The log after the newest published snapshot, and unarchived log while archiving is on (R7 in
   docs/internals/architecture.md).
-- The last `retain_entries` entries, for followers, up to `retain_bytes_max`.
+- The last `retain_entries` entries, for followers, up to `retain_bytes_max`. This part is *spare*: it may be
+  dropped early when disk space is short.
 - The log after a snapshot that a peer is fetching, up to the same size. Otherwise the peer would have to
   fetch the next snapshot, and so on.
-- The log that watches need to resume after a restart.
+- The log that watches need to resume after a restart, unless `retain_entries` is below its default.
 - At times the whole log; see `_keeps_everything`.
 """
 
@@ -119,7 +120,7 @@ class LogRetention:
         return state.pause is not None or is_about_to_archive
 
     def _snapshot_and_archive_indexes(self) -> tuple[int, int | None]:
-        """Return the newest published snapshot's index, and the last archived one (None if not archiving)."""
+        """Return the newest published snapshot's index, and the archived index (None if not archiving)."""
         snapshots, archiving = self._snapshots, self._context.state.archiving
         snapshot_index = min(snapshots.finished_manifest.point.index, snapshots.published_index)
         return snapshot_index, archiving.through if archiving.on else None

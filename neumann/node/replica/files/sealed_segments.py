@@ -1,8 +1,8 @@
 """Checks whether a file is a final segment of a replica's log, byte for byte.
 
-A segment is *final* when it is sealed here and committed to its last entry. It is then identical on all
-members (R4 in docs/internals/architecture.md). A peer's file of the same name may still differ, even if it is
-complete and sealed: a former leader may have sealed a segment whose last entries were never committed.
+A segment is *final* when it is sealed here and committed to its last entry. All final copies of a segment
+are identical (R4 in docs/internals/architecture.md). But a peer's file of the same name may differ, even if
+it is complete and sealed: a former leader may have sealed a segment whose last entries were never committed.
 
 The checksum chain of the frames tells the two apart. The point where a segment ends identifies every frame in
 it, and the next segment begins with that point. Repair, scrub and archive check it here.

@@ -36,7 +36,7 @@ class PolledMember(NamedTuple):
 
 
 class MemberReports:
-    """One replica's findings about the other nodes. All maps are by node id.
+    """One replica's findings about the other nodes. All maps are by node id. Use it on the event loop.
 
     Attributes:
         setups: How the members would archive as the leader.

@@ -9,7 +9,7 @@ from neumann.raft import Raft
 
 
 class ReportedSetups:
-    """The backup settings of the other members, as far as they have reported them.
+    """The backup settings of the other members, as far as they have reported them. Use it on the event loop.
 
     A poll counts only in its Raft term. But a member's last retention limits outlast the term, so that its
     failure does not release the backups that it wanted to keep.
