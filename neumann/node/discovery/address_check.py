@@ -1,4 +1,8 @@
-"""Finds mistakes in `listen`, `advertise` and `peers` that keep running nodes from reaching each other."""
+"""Finds mistakes in `listen`, `advertise` and `peers` that keep running nodes from reaching each other.
+
+It looks for a loopback address that peers cannot dial, and for the HTTP port in place of the port for peers.
+Both are only warnings, because a proxy may forward the connections.
+"""
 
 from __future__ import annotations
 
@@ -13,33 +17,39 @@ from neumann.node.discovery.quorum_loss import Advice
 
 log = logging.getLogger(__name__)
 
-LISTEN = "listen"
-Locate = Callable[[str], Awaitable[Locality]]
+LISTEN = "listen"  # the `Problem.step` of these mistakes
+Locate = Callable[[str], Awaitable[Locality]]  # resolves an address, and returns where it leads
 
 
 async def address_problems(own: NodeConfig, locate: Locate) -> list[tuple[str, Problem]]:
-    """Each probable mistake, with the id of the node that it makes unreachable.
-
-    They are only warnings, because a proxy may forward the connections."""
+    """Return each probable mistake, with the id of the node that it makes unreachable."""
     if not (own.listen and own.others):
         return []
+
     loopback = await _loopback_problem(own, locate)
     return [*([(own.id, loopback)] if loopback else []), *_http_port_problems(own)]
 
 
 def advertises_loopback(own: NodeConfig) -> bool:
-    """A name that is 127.0.1.1 here does not count, because other machines resolve it differently."""
+    """Return whether this node advertises a loopback address, without resolving its name.
+
+    A name that resolves to 127.0.1.1 here does not count, because other machines resolve it differently.
+    """
     return bool(own.advertise) and is_loopback(split_address(own.advertise)[0])
 
 
 async def _loopback_problem(own: NodeConfig, locate: Locate) -> Problem | None:
+    """Return a problem if this node uses a loopback address, but its peers need another interface."""
     listens_on_loopback = await locate(own.listen) is Locality.LOOPBACK
     if not (listens_on_loopback or advertises_loopback(own)):
         return None
+
+    # Loopback is correct for a cluster whose nodes all run on one machine, and dial each other there.
     advertised, *others = await asyncio.gather(*map(locate, [own.advertise, *own.others.values()]))
     is_dialled_elsewhere = advertised in (Locality.THIS_MACHINE, Locality.OTHER_MACHINE)
     if not (is_dialled_elsewhere or Locality.OTHER_MACHINE in others):
         return None
+
     key, address = ("listen", own.listen) if listens_on_loopback else ("advertise", own.advertise)
     verb = "is" if is_loopback(split_address(address)[0]) else "resolves to"
     return Problem(
@@ -50,9 +60,13 @@ async def _loopback_problem(own: NodeConfig, locate: Locate) -> Problem | None:
 
 
 def _http_port_problems(own: NodeConfig) -> list[tuple[str, Problem]]:
-    """The nodes of a cluster usually have the same two ports."""
+    """Return a problem for each node whose address has this node's HTTP port.
+
+    That is probably a mistake, because the nodes of a cluster usually have the same two ports.
+    """
     if not own.admin_listen:
         return []
+
     (_, port), (_, http_port) = split_address(own.listen), split_address(own.admin_listen)
     remedy = f"in `peers` and `advertise`, use the port of [node] listen (here {port}), and restart {own.id}"
     return [
@@ -63,7 +77,7 @@ def _http_port_problems(own: NodeConfig) -> list[tuple[str, Problem]]:
 
 
 class AddressCheck:
-    """The `address_problems` of a running node, without those that a probe has disproved."""
+    """Keeps the `address_problems` of a running node. It is used on the node's event loop."""
 
     def __init__(self) -> None:
         self._checked: NodeConfig | None = None
@@ -71,19 +85,24 @@ class AddressCheck:
         self._reached: set[str] = set()
 
     async def update(self, own: NodeConfig, locate: Locate) -> None:
-        """Check a new configuration, and log its problems. While no peer reaches this node for an unknown
-        reason, check again, because a name may not have resolved before."""
+        """Check a new configuration, and log its problems.
+
+        While no peer reaches this node for an unknown reason, an unchanged configuration is checked again,
+        because a name may not have resolved before.
+        """
         if own == self._checked and (self._found or own.id in self._reached):
             return
+
         self._found, self._checked = await address_problems(own, locate), own
         for _, problem in self._found:
             log.warning("%s", warning_text(problem))
 
     def note_reached(self, node_id: str) -> None:
-        """A probe has reached that node, which may be this one."""
+        """Record that a probe has reached `node_id`, which may be this node."""
         self._reached.add(node_id)
 
     def problems(self) -> list[Problem]:
+        """Return the problems that no successful probe has disproved."""
         return [problem for node_id, problem in self._found if node_id not in self._reached]
 
     def revise(self, reason: str, remedy: Advice | str) -> tuple[str, Advice | str]:
@@ -97,5 +116,5 @@ class AddressCheck:
 
 
 def warning_text(problem: Problem) -> str:
-    """One of the `address_problems` as a line of the log or of a configuration check."""
+    """Format one of the `address_problems` as a line of the log or of a configuration check."""
     return f"{problem.cause}; unless that is intended, as behind a proxy: {problem.remedy}"

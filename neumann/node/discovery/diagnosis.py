@@ -1,4 +1,8 @@
-"""PURE: the problems that probes of the peers reveal, and what they mean for the advice of a node."""
+"""Explains what the probes of the peers have found, and corrects recovery instructions by it. No I/O.
+
+A probe asks a peer for a report about itself (formation.py). Each `of_*` function words one kind of finding
+as a `Problem`, with a cause and a remedy for the operator. `Problem.step` is the stable name of that kind.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +19,22 @@ from neumann.node.discovery.other_cluster import choose_a_cluster
 from neumann.node.discovery.quorum_loss import Advice
 from neumann.remedy import NO_FLAGS, NodeFlags, admin_command
 
+# Values of `Problem.step`. After the first two, the peer may be down; see `is_running`.
 SILENT, UNRESOLVED = "silent", "unresolved"
-"""The steps of a peer that may be down. Any other step means that something runs at its address."""
 BUSY, REFUSED, WRONG_RESPONSE = "busy", "refused", "response"
 LEADER_PORT = "leader-port"
+
+# A step of the remedy for a node that gets no report from any of its peers.
 COPY_PEERS = "in case they were replaced, copy `peers` from the status of a member, and reload"
+
+# An election needs time for about this many disk syncs.
 _SYNCS_PER_ELECTION = 4
 
 
 def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
-    """The problem behind a failed probe. `own` is ID=HOST:PORT of this node."""
+    """Explain a probe that has failed with `error`. `own` is ID=HOST:PORT of this node."""
     where, cause = f"{peer} at {address}", error.detail.get("cause")
+
     if isinstance(error, Unauthorized) or cause == "refused":
         remedy = (
             f"{admin_command('member-add', own)} on {peer}; if this node is a member already, "
@@ -44,17 +53,17 @@ def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
 
 
 def is_running(failure: Problem) -> bool:
-    """Whether this failed probe shows that something runs at the peer's address."""
+    """Return whether this failed probe shows that something runs at the peer's address."""
     return failure.step not in (SILENT, UNRESOLVED)
 
 
 def of_wrong_response(peer: str, address: str, what: str) -> Problem:
-    """The problem of an address at which something other than the peer responds."""
+    """Explain that something other than the peer responds at its address."""
     return Problem(WRONG_RESPONSE, f"{peer} at {address} {what}", f"correct the address of {peer} in `peers`")
 
 
 def of_restored_member(member: str, timeline: Timeline, own: str) -> Problem:
-    """The problem of a leader that a member on a newer timeline refuses. `own` is its ID=HOST:PORT."""
+    """Explain that a member on a newer timeline refuses this leader, whose ID=HOST:PORT is `own`."""
     return Problem(
         REFUSED,
         f"the member {member} serves the newer timeline {timeline}, and refuses this node",
@@ -64,24 +73,28 @@ def of_restored_member(member: str, timeline: Timeline, own: str) -> Problem:
 
 
 def of_other_cluster(own: Mapping[str, bytes], foreign: Mapping[str, bytes]) -> Problem:
-    """The problem of missing nodes that are members of another cluster. Both map node ids to cluster ids."""
+    """Explain that missing nodes are members of another cluster. Both mappings have cluster ids by node."""
     cause = f"another cluster runs on {', '.join(sorted(foreign))}"
     return Problem("other-cluster", cause, choose_a_cluster({**own, **foreign}))
 
 
 def of_other_timeline(is_fenced: Mapping[str, bool]) -> Problem:
-    """The problem of missing nodes that run on another timeline. It never advises `rejoin`: even a fenced
-    node may have the writes to keep, and only its own remedy says what it would give up."""
+    """Explain that missing nodes, the keys of `is_fenced`, run on another timeline.
+
+    This never advises `rejoin`: even a fenced node may have the writes to keep, and only its own remedy says
+    what it would give up.
+    """
     nodes = ", ".join(sorted(is_fenced))
     remedy = f"read /health on {nodes}, and choose the timeline to keep"
     if all(is_fenced.values()):
         return Problem("other-timeline", f"a fenced timeline runs on {nodes}", remedy)
+
     remedy += "; if that side serves, read /health on this side"
     return Problem("other-timeline", f"another timeline runs on {nodes}", remedy)
 
 
 def of_unreachable_leader(node_id: str, leader: str, address: str, failure: Problem) -> Problem:
-    """The problem of a follower that hears its leader, but whose probes of it end in `failure`."""
+    """Explain that a follower hears its leader, but that its probes of the leader end in `failure`."""
     cause = f"{node_id} cannot reach the leader {leader} at {address}"
     if failure.step != SILENT:
         return Problem(LEADER_PORT, f"{cause}: {failure.cause}", f"on {node_id}, {failure.remedy}")
@@ -90,18 +103,19 @@ def of_unreachable_leader(node_id: str, leader: str, address: str, failure: Prob
 
 
 def of_rollback(node_id: str, flags: NodeFlags) -> Problem:
-    """The problem of a member that has forgotten votes or acknowledged entries."""
+    """Explain that a member has forgotten votes or acknowledged entries."""
     cause = f"{node_id} was rolled back to an earlier state, such as an old image of its disk"
     return Problem("rollback", cause, quorum_loss.rejoin(node_id, flags))
 
 
 def of_slow_syncs(syncs_s: Mapping[str, float], election_timeout_ms: int) -> Problem | None:
-    """The problem of the nodes whose syncs are too slow for an election within the timeout, if any."""
+    """Explain which nodes sync too slowly for an election within the timeout, or return None."""
     slow = sorted(
         n for n, sync_s in syncs_s.items() if _SYNCS_PER_ELECTION * sync_s * 1000 >= election_timeout_ms
     )
     if not slow:
         return None
+
     times = ", ".join(f"{syncs_s[node_id]:.2f} s on {node_id}" for node_id in slow)
     return Problem(
         "slow-sync",
@@ -119,17 +133,25 @@ def revise(
     own: History | None,
     flags: NodeFlags = NO_FLAGS,
 ) -> tuple[str, Advice | str]:
-    """Correct the steps of `quorum_loss.recovery_steps`, which takes a peer without a report for stopped and
-    the cluster for down. Beside a cluster that may be running, a restore would discard its newer writes.
-    A peer that has refused the probe needs no start. Returns the reason and the remedy."""
+    """Return the reason and the advice, corrected by what the last probe has found.
+
+    `quorum_loss.recovery_steps` assumes that a peer without a report is stopped, and that the cluster is
+    down. If the cluster is in fact running, the restore that it advises would discard newer writes.
+
+    `unreachable` has the failed probes and `reports` the others, by node id. `own` is this node's history.
+    """
     if isinstance(advice, str) or not (advice.starts_over or advice.silent):
         return reason, advice
+
+    # A peer that runs, such as one that has refused the probe, needs no start.
     problems = [problem for _, problem in sorted(unreachable.items()) if problem.step != SILENT]
     reason = "; ".join(filter(None, [reason, *(problem.cause for problem in problems)]))
     if running := [problem for problem in problems if is_running(problem)]:
         return reason, running[0].remedy
     if not advice.starts_over:
         return reason, advice
+
+    # Do not advise starting over beside another cluster, or beside a peer that serves.
     if choice := remedy_for_two_clusters(own, "this node", reports):
         return reason, choice
     for peer, report in sorted(reports.items()):
@@ -139,6 +161,8 @@ def revise(
             other = f"{peer} serves another cluster or timeline"
             rejoin = flags.add_to(admin_command("rejoin"))
             return reason, f"correct `peers`, because {other}; to join it: {rejoin}"
+
+    # The advice stands, with further steps in case the addresses in `peers` are wrong.
     if advice.silent and unreachable and not reports:
         advice = replace(advice, first=(*advice.first, COPY_PEERS))
     return reason, replace(advice, first=(*(problem.remedy for problem in problems), *advice.first))

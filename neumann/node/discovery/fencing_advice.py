@@ -1,4 +1,8 @@
-"""Explains fencing to the operator: what a node waits for, why a timeline ends, and the remedy. No I/O."""
+"""Explains fencing to the operator: what a node waits for, why a timeline ends, and the remedy. No I/O.
+
+When two timelines of one cluster meet, one of them is fenced, and the other is its *successor*. The *higher*
+timeline comes from a restore, and the *lower* one is older. fencing.py has the rule.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Counts the progress of a restore or a catch-up, so that `open` can tell a slow one from a stalled one."""
+"""Counts the progress of a restore or a catch-up, so that `neumann.open` can tell slow from stalled."""
 
 from __future__ import annotations
 
@@ -14,13 +14,16 @@ _LOG_INTERVAL_NS = 10 * 1_000_000_000
 
 
 class RecoveryProgress:
-    """A counter of which only the growth has a meaning. Any thread may advance it."""
+    """A counter that grows while this node makes progress. Its value has no other meaning.
+
+    Any thread may call `advance`. Peers get the count in this node's response to their probes.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self.marks = HighWaterMarks()
+        self.marks = HighWaterMarks()  # how far the transfer of each file has got
         self._steps = 0
-        self._applied = 0
+        self._applied = 0  # the applied index at the last call of `steps`
         self._own_log_end: int | None = None
         self._logged_ns: int | None = None
 
@@ -29,6 +32,7 @@ class RecoveryProgress:
         self._steps += 1
         if not description:
             return
+
         now_ns = self._clock.monotonic_ns()
         if self._logged_ns is None:
             self._logged_ns = now_ns
@@ -37,23 +41,25 @@ class RecoveryProgress:
             log.info("%s", description)
 
     def fetched(self, done: int, total: int) -> None:
-        """The Progress of a snapshot that comes from the leader."""
+        """Count a step because `done` of the `total` bytes of the leader's snapshot have arrived."""
         self.advance(f"catching up: {done / 1e6:,.0f} of {total / 1e6:,.0f} MB of the leader's snapshot")
 
     def is_replaying(self, replica: Replica) -> bool:
-        """Whether the node has yet to apply some of the log that it had at the first call."""
+        """Return whether the node has yet to apply some of the log that it had at the first call."""
         if self._own_log_end is None:
             self._own_log_end = replica.raft.last.index
         return replica.state.applied.index < min(self._own_log_end, replica.raft.last.index)
 
     def sent(self, name: str, end: int, peer_count: int) -> None:
-        """A peer reads a table file up to `end`. One that joins at its start responds to no probe yet, so it
-        cannot report that progress itself."""
+        """Count it as progress that a peer has read further in the table file `name`, up to the offset `end`.
+
+        A peer that joins at its start responds to no probe yet, so it cannot report that progress itself.
+        """
         if self.marks.advance(f"send {name}", end, peer_count):
             self.advance()
 
     def steps(self, replica: Replica | None) -> int:
-        """The count so far. Applied entries are progress on a node that replays or cannot vote yet."""
+        """Update and return the count. Applied entries count on a node that replays or cannot vote yet."""
         if replica is not None and replica.state.applied.index != self._applied:
             self._applied = replica.state.applied.index
             can_vote = replica.identity.node_id in replica.raft.voters and replica.raft.floor == (0, 0)

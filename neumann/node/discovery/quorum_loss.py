@@ -1,13 +1,13 @@
-"""PURE: builds recovery instructions for a cluster that has lost quorum, as one line of exact steps.
+"""Builds recovery instructions for a cluster that has lost quorum, as one line of exact steps. No I/O.
 
 The input is what each node reported about itself. `/health`, `cluster-status`, `--explain-start` and the log
 print the line that `recovery_steps` builds from it. Every node builds the same line from the same input, so
-it does no harm if several people follow it. Its steps are separated by `; `, and are run in this order:
+it does no harm if several people follow it. Its steps are separated by `; `, and are run in order:
 
-    start n2 at HOST:PORT, n3 at HOST:PORT      the server there; if it runs, correct `peers` here
-    stop n1                                     the server there
-    neumann-admin COMMAND ... on n1             the command on that machine
-    if n2 is permanently lost: STEP; ...        the rest of the line, only if that is so
+    start n2 at HOST:PORT, n3 at HOST:PORT      start those servers; if one runs, correct `peers` here
+    stop n1                                     stop that server
+    neumann-admin COMMAND ... on n1             run the command on that machine
+    if n2 is permanently lost: STEP; ...        run the rest of the line only in that case
 
 `status` prints the same steps one to a line, from `Advice.steps`.
 tests/campaigns/advice runs these lines, and checks what becomes of the cluster.
@@ -24,19 +24,21 @@ from neumann.format.status import RemedyStep
 from neumann.remedy import NO_FLAGS, NodeFlags, admin_command
 
 UNKNOWN = 1 << 63, 0
-"""The end of a member's log that does not report it: it may be the longest."""
+"""The `NodeState.end` of a member that reports none. It sorts last, because that log may be the longest."""
 _FROM_A_BACKUP = "docs/runbook.md, All nodes are lost"
 
 
 class NodeState(NamedTuple):
-    """What a node has. The maximum is the newest state: the highest timeline, then the newest entry.
+    """What one node has on its disk. A newer state compares as greater: by timeline, then by last entry.
 
-    - `timeline`: its counter. `end`: (term, index) of the last entry, (0, 0) for nothing.
-    - `intact`: a cluster can start from it. No table or log is corrupt, as far as the node knows.
-    - `member`: it is a member's state, with a log, and not only a snapshot.
-    - `can_vote`: False for a member whose vote is corrupt, or that the others dial at another address.
-    - `aside`: the id in aside/, if the node has given its state up and nothing has replaced it.
-    - `flags`: the options that a command on this node needs.
+    Attributes:
+        timeline: The counter of its timeline.
+        end: (term, index) of the last entry, or (0, 0) if it has nothing.
+        intact: Whether a cluster can start from it: no table file or log is corrupt, as far as it knows.
+        member: Whether it is a member's state, with a log, and not only a snapshot.
+        can_vote: False for a member whose vote is corrupt, or that the others dial at another address.
+        aside: The id in aside/, if the node has moved its state there and nothing has replaced it.
+        flags: The options that a command on this node needs.
     """
 
     timeline: int = 0
@@ -68,10 +70,11 @@ Step = Command | str
 class Advice:
     """Recovery instructions. They are shown only after `diagnosis.revise` has checked them.
 
-    - `first`: the steps to run in any case.
-    - `silent`: the nodes without a report, which the first step starts.
-    - `if_lost`: the steps to run only if those nodes are permanently lost.
-    - `starts_over`: the steps may start the cluster again from one node's state or from a backup.
+    Attributes:
+        first: The steps to run in any case.
+        starts_over: Whether the steps may start the cluster again from one node's state or from a backup.
+        silent: The nodes without a report, which the first step starts.
+        if_lost: The steps to run only if those nodes are permanently lost.
     """
 
     first: tuple[Step, ...]
@@ -102,33 +105,45 @@ def _as_own_line(step: Step) -> str:
 
 
 def rejoin(node_id: str, flags: NodeFlags, lost: str = "") -> str:
-    """For a node that is of no use as it is, where another node leads. `lost`: see `only_here`."""
+    """Return the remedy for a node whose state is unusable while another leads. For `lost`, see `only_here`."""
     cost = f", without {lost}" if lost else ""
     return flags.add_to(f"neumann-admin rejoin on {node_id}, which sets its state aside and joins{cost}")
 
 
 def only_here(own: History, end_index: int, other: History) -> str:
-    """What a node gives up if it leaves its history, which ends at `end_index`, for another one of the same
-    cluster: "27 entries after index 67", or ""."""
+    """Describe the entries that a node loses if it leaves its history for another one of the same cluster.
+
+    Its log ends at `end_index`. The result is a text such as "27 entries after index 67", or "".
+    """
     shared = sum(ours == theirs for ours, theirs in zip(own.records, other.records, strict=False))
     if not shared:
         return ""
+
+    # There is a range of entries for the last shared timeline, from where `other` leaves it, and one for each
+    # later timeline of `own`. Each range ends at the next fork of `own`, or at the end of the log.
     ends = [*(record.fork_index for record in own.records[shared:]), end_index]
     begins = [record.base_index for record in own.records[shared:]]
     begins.insert(0, other.records[shared].fork_index if len(other.records) > shared else ends[0])
+
     lost = [(begin, end - begin) for begin, end in zip(begins, ends, strict=True) if end > begin]
     return " and ".join(f"{n} {'entries' if n > 1 else 'entry'} after index {begin}" for begin, n in lost)
 
 
 def recovery_steps(states: Mapping[str, NodeState], silent: Mapping[str, str], repo: str) -> Advice:
-    """What to do. `states`: of all nodes that respond, this one included; `silent`: the addresses of the
-    other configured nodes; `repo`: the repository of backups that the configuration names, or ""."""
+    """Return the instructions for a cluster without a leader.
+
+    Args:
+        states: The states of all nodes that respond, including this one.
+        silent: The addresses of the other configured nodes.
+        repo: The configured repository of backups, or "".
+    """
     voting = [n for n, state in states.items() if state.can_vote]
     if 2 * len(voting) > len(states) + len(silent):
         step = f"check the network between {_listed(voting)}: they are a majority, and elect a leader"
         return Advice((step,), starts_over=False)
     if not silent:
         return begin(states, repo)
+
     if_lost = begin(states, repo).first
     if not repo and not any(state.end > (0, 0) for state in states.values()):
         # An empty cluster would replace what the silent nodes may have.
@@ -137,22 +152,27 @@ def recovery_steps(states: Mapping[str, NodeState], silent: Mapping[str, str], r
 
 
 def start_silent(silent: Mapping[str, str]) -> str:
-    """The step that starts the nodes at these addresses."""
+    """Return the step that starts the nodes at these addresses."""
     return "start " + ", ".join(f"{node_id} at {address}" for node_id, address in sorted(silent.items()))
 
 
 def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
-    """Start from the newest state. The others join it: automatically, or their own remedy is then to
-    rejoin. Without a repository, the state of that node must be intact."""
+    """Return the steps that start the cluster again from the node with the newest state.
+
+    Without a repository, that state must be intact. The other nodes then join it, automatically or by
+    `rejoin`.
+    """
     corrupt = [n for n, state in states.items() if not state.intact]
     intact = [n for n, state in states.items() if state.intact and state.end > (0, 0)]
     if corrupt and not intact and not repo:
         step = f"the state of {_listed(corrupt)} is corrupt, so restore a backup: {_FROM_A_BACKUP}"
         return Advice((step,), starts_over=True)
+
     first = max(sorted(states if repo or not corrupt else intact), key=lambda n: states[n])
     own = states[first]
     if own.aside:
         return Advice(run_stopped(first, own.flags, "aside-return", own.aside), starts_over=True)
+
     if repo:
         words = ["restore", "--repo", repo, "--until", "latest"]
         words += ["--include-tail", f"{own.data_dir}/raft/wal"] if own.member else []
@@ -161,6 +181,7 @@ def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
     if (repo or own.member) and own.end != UNKNOWN:
         _, last_index = own.end
         words += ["--if-log-end", str(last_index if own.member else 0)]
+
     remark = "" if repo or own.end > (0, 0) else ", which creates an empty cluster"
     steps = run_stopped(first, own.flags, *words, remark=remark)
     if own.can_vote:
@@ -171,7 +192,7 @@ def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
 
 
 def _rejoin_each(nodes: Mapping[str, NodeFlags]) -> tuple[Step, ...]:
-    """Nodes that need the same command share a step."""
+    """Return the steps that rejoin these nodes. Nodes that need the same command share a step."""
     by_command: dict[str, list[str]] = {}
     for node_id, flags in sorted(nodes.items()):
         by_command.setdefault(flags.add_to(admin_command("rejoin")), []).append(node_id)
@@ -179,7 +200,7 @@ def _rejoin_each(nodes: Mapping[str, NodeFlags]) -> tuple[Step, ...]:
 
 
 def run_stopped(node_id: str, flags: NodeFlags, *words: str, remark: str = "") -> tuple[Step, ...]:
-    """The steps that run a command on a node while its server is stopped."""
+    """Return the steps that stop a node, run a command of neumann-admin there, and start it again."""
     return (
         f"stop {node_id}",
         Command(flags.add_to(admin_command(*words)), node_id, remark),

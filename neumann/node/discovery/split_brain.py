@@ -1,15 +1,21 @@
-"""Split-brain detection: a leader checks whether its peers serve another timeline, and which one is fenced.
+"""Detects split brain: a leader looks for peers on another timeline, and fences its own if that one wins.
 
-fencing.py has the rule. A leader probes at its first leadership, before it serves, then once a second.
-It probes its silent members, and the configured peers that are not members: they may be on another timeline.
+A restore creates a *higher* timeline, and nodes of the old, *lower* one may come back. fencing.py decides
+which of the two ends. `TimelineGuard` gathers the evidence, and acts on it.
 
-One working direction suffices, because a leader also calls the timelines that it finds: a higher one sends
-its history (fencing.ABOVE), and a lower one reports that it keeps running (fencing.BESIDE).
+lifecycle/peer_watch.py calls `TimelineGuard.probe` at a node's first leadership, before it serves, and then
+once a second. In each such *round*, the leader:
+
+1. Probes the nodes that may be on another timeline: its silent members, and the configured peers that are not
+   members.
+2. Applies the rule, and so serves, waits, or commits the entry `Ended`.
+3. Calls the timelines that it has found, so that a link which works in one direction suffices. A higher
+   timeline sends its history (`on_above`), and a lower one reports that it keeps running (`on_beside`).
 
 With TLS, a restored member refuses a leader that its `peers` lacks. Unless that member sends its history, the
-timelines cannot be compared. So this one is not fenced, but does not serve meanwhile.
+timelines cannot be compared. So the leader's timeline is not fenced, but does not serve meanwhile.
 
-Feature level 2 brings the entry `Ended`. At level 1, decision.decide compares the timelines once per start.
+`Ended` needs feature level 2. At level 1, `decision.decide` compares the timelines once per start.
 """
 
 from __future__ import annotations
@@ -36,7 +42,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_HEARD_NS = 1_000_000_000
+_HEARD_NS = 1_000_000_000  # A member that was heard within this time is not probed.
 _SENT_HISTORY_NS = 5_000_000_000  # After this time, its sender may have been stopped or fenced.
 _NOTIFY_TIMEOUT_S = 1.0
 _HELLO_TIMEOUT_S = 2.0
@@ -58,10 +64,14 @@ class _SentHistory(NamedTuple):
 
 
 class TimelineGuard:
-    """One node's view of the timelines beside its own. Only this class decides whether the node may serve.
+    """One node's view of the other timelines of its cluster, which decides whether the node may serve.
 
-    serves          False until the peers have responded, and while this timeline may have to end
-    has_evaluated   a leader has probed them since this node's start
+    It is used on the node's event loop, and outlives each replica. One round runs at a time, but the calls of
+    other nodes may arrive during it.
+
+    Attributes:
+        serves: False until the peers have responded, and while this timeline may have to end.
+        has_evaluated: Whether this node has applied the rule as the leader since its start.
     """
 
     def __init__(self, formation: Formation) -> None:
@@ -81,20 +91,23 @@ class TimelineGuard:
 
     @property
     def is_ending(self) -> bool:
-        """Whether this timeline is about to end, so that other timelines must not end for it. Only the
-        current leader knows that."""
+        """Whether this timeline is about to end, so that other timelines must not end for it.
+
+        Only the current leader knows that.
+        """
         if self._leadership is None or not self._is_ending:
             return False
         replica, term = self._leadership
         return replica.raft.term == term and replica.raft.role == "leader" and not replica.has_ended
 
     def on_open(self, replica: Replica) -> None:
-        """Even if `peers` is empty, another member may serve another timeline, and must be probed first."""
+        """Withhold service from a newly opened replica whose other members have yet to be probed."""
+        # Even if `peers` is empty, another member may serve another timeline.
         if replica.raft.memberships.others and not (self._formation.peers or self.has_evaluated):
             self.serves = False
 
     def follow(self, leader: str) -> None:
-        """A follower serves once it knows a leader, because that one probes the peers."""
+        """Let a follower serve once it knows a leader, because the leader probes the peers."""
         if leader:
             self.serves = True
 
@@ -104,7 +117,7 @@ class TimelineGuard:
             self._led_until_ns[replica.identity.timeline, replica.raft.leader] = replica.state.time_ns
 
     def on_start_confirmed(self) -> None:
-        """At feature level 1, nothing is fenced. The leader serves if its peers' reports allow it to run."""
+        """Let a leader at feature level 1 serve, after its peers' reports have allowed it to run."""
         self.serves = True
 
     def _enter_term(self, replica: Replica) -> None:
@@ -118,8 +131,7 @@ class TimelineGuard:
             self._higher_callers = {}
 
     def reason(self, replica: Replica) -> tuple[str, str]:
-        """(why this timeline does not serve, what to do), or empty texts if no other timeline is the
-        reason."""
+        """Return why this timeline does not serve and what to do, or empty texts if no other is the cause."""
         node = replica.config.node
         own_entry = f"{node.id}={node.advertise}"
         if self._restored_members and replica.raft.role == "leader":
@@ -138,6 +150,7 @@ class TimelineGuard:
 
         if not self._beside or self._beside[0].timeline == replica.identity.timeline:  # it has rejoined
             return "", ""
+
         other = self._beside[0]
         own = fencing.describe(replica.manifest.history)
         lost = quorum_loss.only_here(replica.manifest.history, replica.raft.last.index, other.history)
@@ -268,6 +281,7 @@ class TimelineGuard:
             for node_id, member in self._restored_members.items()
             if node_id not in reports and member.silent < _RESTORED_ROUNDS
         }
+
         for node_id, address in self._unheard(replica).items():
             failure = self._formation.unreachable.get(node_id)
             # Each refusal closes the connection. With slow lookups, the next probes time out instead.
@@ -305,8 +319,11 @@ class TimelineGuard:
             await self._notify_lower_timeline(replica, probed)
 
     async def _notify_higher_timelines(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
-        """Report that this timeline still runs. Their nodes may be unable to probe. A timeline that is about
-        to end reports that it has ended, and needs to hear it once more."""
+        """Tell the leaders of higher timelines that this one still runs. They may be unable to probe it.
+
+        That includes timelines which report that they have ended: one that is only about to end reports the
+        same, and needs to hear this once more.
+        """
         own = replica.manifest.history
         known = self._unheard(replica)
         leaders = set()
@@ -341,7 +358,7 @@ class TimelineGuard:
         """Accept the history of the higher timeline that `node_id` leads, or pass it on to the leader.
 
         Returns whether the sender is a copy: a member with its id has run here since the restore.
-        Raises WrongHistory unless it is a higher timeline of this cluster (R11).
+        Raises WrongHistory unless it is a higher timeline of this cluster (R11 in architecture.md).
         """
         history = decode(data, f"the history that {node_id} sent")
         own = replica.manifest.history
@@ -384,14 +401,18 @@ class TimelineGuard:
         return seen_ns - fencing.CLOCKS_APART_NS > time_ns
 
     async def announce_stop(self, replica: Replica) -> None:
-        """A stopping follower has its leader log that the term has lasted until now, and waits briefly for
-        that entry. When the whole cluster stops, the leader's own entry may come too late for a quorum."""
+        """On a stopping follower, have the leader log that the term has lasted until now, and wait briefly.
+
+        That entry is evidence that the timeline was active. When the whole cluster stops, the entry that the
+        leader logs at its own stop may come too late for a quorum.
+        """
         raft = replica.raft
         limit_s = replica.config.raft.election_timeout_ms / 2000
         address = replica.address_of(raft.leader)
         is_follower = raft.role != "leader" and raft.node_id in raft.voters and not replica.has_ended
         if not (is_follower and address and replica.state.feature_level >= FENCING_LEVEL):
             return
+
         params: list[object] = [raft.node_id, encode(replica.manifest.history)]
         try:
             async with asyncio.timeout(limit_s):
@@ -402,14 +423,17 @@ class TimelineGuard:
             log.info("stopping without a last entry from the leader: %r", error)
 
     def on_beside(self, replica: Replica, node_id: str, data: bytes) -> int:
-        """The leader of a lower timeline calls. It counts like a report if the caller is a configured peer,
-        or leads a timeline from which this one was restored. It must not be a member here, because a copy of
-        a member's old disk may call too.
+        """Handle a node's call that its timeline still runs, and return the last index of the log.
 
-        With this node's own history, the call is an `announce_stop`. Returns the last index of the log."""
+        The caller is the leader of a lower timeline, or a follower of this one in `announce_stop`.
+        """
         history = decode(data, f"the history that {node_id} sent")
         if history == replica.manifest.history and replica.state.pause is None:
             replica.record_activity()
+
+        # The call counts like a report if the caller is a configured peer, or leads a timeline from which
+        # this one was restored. It must not be a member here, because a copy of a member's old disk may call
+        # too.
         is_known = (
             node_id in self._formation.peers or relation(replica.manifest.history, history) == "ancestor"
         )
@@ -423,22 +447,25 @@ class TimelineGuard:
         """Commit the last entry of this timeline. If that fails, the next round evaluates it again."""
         self._is_ending = True
         self.serves = False
+
         if lost := quorum_loss.only_here(
             replica.manifest.history, replica.raft.last.index, successor.history
         ):
             why += f", which discards {lost} of this one"
         log.warning("timeline %s ends: %s", replica.identity.timeline, why)
+
         try:
             await replica.proposer.submit_special(Ended(successor.timeline, why))
         except NeumannError as error:
             log.warning("timeline %s has not ended yet: %s", replica.identity.timeline, error)
 
     def _unheard(self, replica: Replica) -> dict[str, str]:
-        """The addresses of the members and peers that this leader has not heard on its timeline lately."""
+        """Return the addresses of the members and peers that were not heard on this timeline lately."""
         now = replica.env.clock.monotonic_ns()
         states = replica.peers.states
         heard = {node_id for node_id, state in states.items() if now - state.heard_ns <= _HEARD_NS}
         heard.add(replica.identity.node_id)
+
         members = {member.node_id: member.address for member in replica.raft.configuration.members}
         return {n: at for n, at in {**members, **self._formation.peers}.items() if at and n not in heard}
 
@@ -472,7 +499,7 @@ async def _notify(
 
 
 def _foreign_members(cluster_id: bytes, reports: Mapping[str, PeerReport]) -> dict[str, bytes]:
-    """The peers that are members of another cluster than this one, each with the id of its cluster."""
+    """Return the cluster id of each peer that is a member of another cluster."""
     return {
         node_id: report.history.cluster_id
         for node_id, report in reports.items()
@@ -481,7 +508,10 @@ def _foreign_members(cluster_id: bytes, reports: Mapping[str, PeerReport]) -> di
 
 
 async def _served_timeline(replica: Replica, node_id: str, address: str) -> Timeline | None:
-    """The timeline of this cluster that a node serves, according to the greeting that every client gets."""
+    """Return the timeline of this cluster that a node serves, or None if it does not report one.
+
+    This uses the greeting that every client gets, so it works on a node that refuses probes.
+    """
     params: list[object] = [rpc.PROTOCOL_VERSION, "", replica.identity.cluster_id, None]
     try:
         hello: HelloReply = await replica.env.net.call_separately(address, "hello", params, _HELLO_TIMEOUT_S)

@@ -4,9 +4,10 @@ The log is written through an open file, which keeps working without a name. Suc
 acknowledged, and no later start would find them. Everything else goes by path, and would reach the files of
 whatever is there now.
 
-The directory, `store/`, `raft/wal/` and the open segment must still be the ones that the node opened. It
-checks twice a second, or once if it is idle, and checks the directories before it changes any name. A failed
-lookup is not a deletion.
+`DataDirectory` therefore checks by their inodes that the directory, `store/`, `raft/wal/` and the open
+segment are still the ones that the node opened. Otherwise the directory is *lost*, and the node fails.
+`DirectoryWatch` runs that check twice a second, or once on an idle node, and `_GuardedDisk` checks the
+directories before any name in them changes. A lookup that fails with an I/O error is not a deletion.
 """
 
 from __future__ import annotations
@@ -32,12 +33,20 @@ log = logging.getLogger(__name__)
 
 _CHECK_S = 0.5
 _OVERDUE_NS = 1_500_000_000
+
+# The methods of `Disk` that create, rename or delete a name.
 _CHANGES = frozenset({"link", "make_dir", "make_dirs", "remove_tree", "rename", "symlink", "unlink"})
 
 
 class DataDirectory:
-    """A node's hold on its directory. `disk` refuses to change anything in it once it is lost, and `error`
-    says why. That is final, even if the directory comes back."""
+    """Locks a node's data directory, and checks that it is still in place.
+
+    The checks run on whichever thread changes a file, so `_inodes` is replaced, and never changed in place.
+
+    Attributes:
+        disk: The disk for the node to use. It refuses to change anything in a lost directory.
+        error: Why the directory is lost. That is final, even if the directory comes back.
+    """
 
     def __init__(self, disk: Disk, paths: Paths) -> None:
         self.disk = cast(Disk, _GuardedDisk(disk, f"{paths.root}/", self._guard))
@@ -45,8 +54,8 @@ class DataDirectory:
         self._disk = disk
         self._paths = paths
         self._lock: Lock | None = None
-        self._inodes: dict[str, int] = {}
-        self._segments: dict[str, int] = {}
+        self._inodes: dict[str, int] = {}  # the expected inode of each watched directory, by path
+        self._segments: dict[str, int] = {}  # the same for the open segment
         self._has_warned = False
 
     def lock(self) -> None:
@@ -64,26 +73,31 @@ class DataDirectory:
             lock.release()
 
     def watch_state(self, wal: Log) -> None:
-        """A replica was opened: its directories and its open segment must stay too."""
+        """Start to watch the directories and the open segment of a replica that was just opened."""
         paths = self._paths
         self._inodes = self._inodes | {path: self._disk.stat(path).inode for path in (paths.wal, paths.store)}
         self._check_segment(wal)
 
     def forget_state(self) -> None:
-        """The replica was closed: an install or a rejoin may move its directories."""
+        """Stop watching the files of a closed replica, because an install or a rejoin may move them."""
         root = self._paths.root
         self._inodes = {path: inode for path, inode in self._inodes.items() if path == root}
         self._segments = {}
 
     def check(self, wal: Log | None) -> None:
-        """Set `error` if the directory or the open segment is lost. The log must not be written concurrently,
-        because a truncation deletes segments."""
+        """Set `error` if the directory or the open segment is lost.
+
+        The log must not be written concurrently, because a truncation deletes segments.
+        """
         self._check_directories()
         if wal is not None:
             self._check_segment(wal)
 
     def check_and_renew_lock(self, wal: Log | None) -> None:
-        """The periodic check. Never run two at once: one would find the other's new lock file taken."""
+        """Run `check`, and create the lock file again if it was deleted.
+
+        Never run two calls at once: one would find the other's new lock file taken.
+        """
         self.check(wal)
         if self._lock is not None and self.error is None:
             try:
@@ -94,6 +108,7 @@ class DataDirectory:
                 self._warn(error)
 
     def _guard(self, path: str) -> None:
+        """Raise StorageFailed if the directory is lost. `disk` calls this before it changes `path`."""
         self._segments.pop(path, None)  # after a truncation, the node itself may create a segment again
         self._check_directories()
         if self.error is not None:
@@ -111,9 +126,13 @@ class DataDirectory:
                 self._segments = {path: inode}
 
     def _look_up(self, path: str, expected: int | None) -> int | None:
-        """The inode of this path. None if it is missing or the lookup failed, which is not a deletion."""
+        """Return the inode of `path`, and set `error` if it is missing or has another inode than `expected`.
+
+        Returns None if the path is missing, the lookup has failed, or the directory was already lost.
+        """
         if self.error is not None:
             return None
+
         try:
             inode = self._disk.stat(path).inode
         except (FileNotFoundError, NotADirectoryError):
@@ -122,6 +141,7 @@ class DataDirectory:
         except OSError as error:
             self._warn(error)
             return None
+
         if expected not in (None, inode):
             self.error = directory_lost(self._paths.root, f"{path} was replaced")
         return inode
@@ -133,7 +153,10 @@ class DataDirectory:
 
 
 class DirectoryWatch:
-    """Checks the directory periodically, and calls `fail` when it is lost. `replica` returns the open one."""
+    """Schedules the checks from the node's event loop, and calls `fail` when the directory is lost.
+
+    `replica` returns the replica that is open at that time, if any.
+    """
 
     def __init__(
         self,
@@ -160,8 +183,11 @@ class DirectoryWatch:
             await self.check()
 
     def check_if_overdue(self) -> None:
-        """Call it before a write in an in-process store, whose application may have blocked the loop and so
-        the periodic check. Without other members, the log is never truncated."""
+        """Check on the calling thread, if the periodic check is late.
+
+        Call this before a write in an in-process store, whose application may have blocked the event loop. It
+        is safe off the log's thread, because without other members the log is never truncated.
+        """
         now_ns = self._clock.monotonic_ns()
         if now_ns - self._checked_ns > _OVERDUE_NS:
             replica = self._replica()
@@ -169,8 +195,11 @@ class DirectoryWatch:
             self._checked(now_ns)
 
     async def check_at_stop(self) -> None:
-        """Raise if the directory is lost. A stop must not look clean if the last writes went into deleted
-        files, and during a handover nothing waits for the node's failure any more."""
+        """Check a last time, and raise StorageFailed if the directory is lost.
+
+        A stop must not look clean if the last writes went into deleted files, and during a handover nothing
+        waits for the node's failure any more.
+        """
         await self.check()
         if self._directory.error is not None:
             raise self._directory.error
@@ -180,7 +209,7 @@ class DirectoryWatch:
         return None if replica is None else replica.wal.synced
 
     async def check(self) -> None:
-        """Check now."""
+        """Check now. While a replica is open, that runs on its log's thread, so that no write interferes."""
         replica = self._replica()
         started_ns = self._clock.monotonic_ns()
         io_thread = self._io_thread if replica is None else replica.io_threads.wal
@@ -192,6 +221,7 @@ class DirectoryWatch:
         self._checked(started_ns)
 
     def _checked(self, started_ns: int) -> None:
+        """Record the time of a check, and fail the replica and the node if the directory is lost."""
         self._checked_ns = started_ns
         if (error := self._directory.error) is not None:
             if (replica := self._replica()) is not None:

@@ -1,4 +1,4 @@
-"""The report of `neumann --explain-start`."""
+"""Builds the report of `neumann --explain-start`, a dry run of the decision in discovery/decision.py."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
     env = replace(real_env(), net=PatientNet(tls_of(config.security)))
     paths = Paths(config.node.data_dir)
     formation = Formation(env, config, paths, 0)
+
     on_disk = look(env.disk, paths, config.node.id, config.node.advertise)._replace(flags=config.node_flags)
     reports = await formation.probe()
     peers = formation.peers
@@ -34,6 +35,7 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
     decision = restoring.check_repository(env, config, decision, bootstrap=bootstrap)
     formation.close()
     await env.net.close()
+
     lines = [f"here: {_disk_text(on_disk)}"]
     for peer in sorted(peers):
         problem = formation.unreachable.get(peer)
@@ -45,6 +47,7 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
 
 
 def _disk_text(on_disk: DiskState) -> str:
+    """Summarize the data directory. "A vote" is a member's state, and "data" a snapshot without it."""
     parts = [
         "a restore that was interrupted" if on_disk.journal else "",
         f"what is not ours ({', '.join(on_disk.foreign)})" if on_disk.foreign else "",

@@ -20,8 +20,10 @@ _CALLS = 3
 
 
 async def check_leader(replica: Replica, reply: Callable[[bytes], None]) -> None:
-    """The leader's connection, to which `reply` wrote, was closed. Give up the leader unless it responds or
-    connects again."""
+    """Tell Raft that the leader is lost, unless it responds to a call or connects again.
+
+    Call this when the leader's connection has closed. `reply`, which wrote to that connection, identifies it.
+    """
     leader, timeout_s = replica.raft.leader, replica.config.raft.election_timeout_ms / 1000
     for _ in range(_CALLS):
         if not (address := replica.leader_elsewhere):
@@ -31,10 +33,12 @@ async def check_leader(replica: Replica, reply: Callable[[bytes], None]) -> None
             return
         except NeumannError as error:
             failure = error
+
         if not replica.peers.follows_through(reply):
             return
         if not isinstance(failure, OutcomeUnknown):
             break
+
     log.warning("the leader %s closed its connection and does not respond: %s", leader, failure.message)
     with replica.fail_on_error:
         replica.raft.leader_lost()

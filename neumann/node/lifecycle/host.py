@@ -1,6 +1,10 @@
-"""`Host`: holds a data directory and the replica that runs in it, until the node stops.
+"""`Host` holds a node's data directory, the replica that runs in it, and its background tasks.
 
-It does not decide when a replica is opened or closed. The parts that lifecycle/wiring.py lists do that.
+A node outlives its replicas. It has none while it waits to become a member, and closes its replica to install
+a snapshot or to rejoin. Other code therefore asks the host for the current replica, or for the reason why the
+node does not serve.
+
+The host does not decide when a replica is opened or closed. The parts that lifecycle/wiring.py lists do that.
 """
 
 from __future__ import annotations
@@ -64,7 +68,23 @@ class ReplicaEvents(Protocol):
 
 
 class Host:
-    """The owner of a data directory and of the replica in it. `failed` gets the error that ended the node."""
+    """The owner of a data directory and of the replica in it.
+
+    It is used on the node's event loop, and runs blocking disk work on `io_thread`. Other code reads its
+    attributes, but changes them only through its methods.
+
+    Attributes:
+        replica: The open replica, if any. It may be another one after each `await`.
+        page: In a shared store, the page that validates the rows which applications have cached.
+        decision: What the node does or waits for. While no replica runs, this has the reason.
+        on_disk: What was last read from the directory. `state_of` adds what a running replica knows.
+        was_in_service: Whether the node started as a member, or has been ready since (readiness.py).
+        formation: Probes the peers, and keeps their last reports.
+        failed: Gets the error that ends the node, as its result.
+        guard: Decides whether the node may serve beside other timelines of its cluster.
+        transition: Held while a part opens or closes the replica. The install of a snapshot takes long, so it
+            sets `is_installing` instead.
+    """
 
     def __init__(self, config: Config, env: Env, events: ReplicaEvents) -> None:
         self.config = config
@@ -73,22 +93,22 @@ class Host:
         self.env = env = replace(env, disk=self.directory.disk)
         self.metrics = Metrics()
         self.waiters = Waiters()
+
         self.replica: Replica | None = None
         self.protector: Protector | None = None
         self.page: ChangePage | None = None
         self.decision = Decision(Action.WAIT, "starting")
-        """While no replica runs, this has the reason."""
         self.on_disk = DiskState()
         self.was_in_service = False
-        """Whether it started as a member, or has been ready since (lifecycle/readiness.py)."""
+
         self.formation = Formation(env, config, self.paths, env.entropy.randrange(1 << 32))
         self.io_thread = env.io_thread("node")
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.guard = TimelineGuard(self.formation)
         self.transition = asyncio.Lock()
-        """Held while a part opens or closes the replica. An install takes long, so it sets a flag instead."""
         self.is_installing = False
         self.is_stopped = False
+
         self._events = events
         self._tasks: set[asyncio.Task[Any]] = set()
         self._directory_watch = DirectoryWatch(
@@ -126,8 +146,10 @@ class Host:
         self.on_disk = self.on_disk._replace(unopened=message, end=log_end)
 
     def refuse_member_of_cluster(self) -> None:
-        """Raise ConfigError if the cluster has other voters. An embedded node without peers would advise a
-        new timeline while that cluster runs."""
+        """Raise ConfigError if the directory belongs to a cluster with other voters.
+
+        An embedded node without peers would otherwise advise a new timeline while that cluster runs.
+        """
         if others := self.on_disk.other_voters:
             raise ConfigError(
                 f"{self.paths.root} belongs to a cluster with {', '.join(others)}",
@@ -172,6 +194,7 @@ class Host:
         self.on_disk = self.on_disk._replace(unopened="")
         for kind, outcome in opened.corruption:
             self.metrics.count_corruption(kind, outcome)
+
         replica = Replica(self.env, self.config, self.paths, opened, self.metrics, self)
         self.replica = replica
         replica.use_page(self.page)
@@ -180,11 +203,13 @@ class Host:
             self.formation.responding.keys(), self.formation.unreachable, self.formation.addresses.problems
         )
         self.env.net.bind(replica.peers)
+
         try:
             self.directory.watch_state(replica.wal)
             await replica.start()
         except (NeumannError, OSError) as error:
             await end_all(partial(self.close_replica, hand_over=False), failed=error)
+
         self.spawn(self._audit(replica))
         self._events.opened(replica)
 
@@ -208,12 +233,17 @@ class Host:
         first: tuple[End, ...] = (replica.archiving.close,)
         if hand_over:
             first = (flush, *first, replica.hand_over)
+
+        # Each step runs even if an earlier one fails.
         await end_all(
             *first, forget, replica.stop, partial(self._note_commit, replica), self.directory.forget_state
         )
 
     async def _note_commit(self, replica: Replica) -> None:
-        """A store without a port needs no note, because `open` waits until it has applied its log."""
+        """Write down how far the log is committed, for the next start (replica/commit_note.py).
+
+        A store without a port needs no note, because `open` waits until it has applied its log.
+        """
         raft = replica.raft
         point = raft.log.end_at(min(raft.commit_index, raft.durable_index))
         if self.config.node.listen and point is not None and not (replica.failure or self.failed.done()):
@@ -221,6 +251,7 @@ class Host:
             await self.io_thread.run(partial(commit_note.write, self.env.disk, self.paths, timeline, point))
 
     async def _audit(self, replica: Replica) -> None:
+        """Audit the snapshots and measure the disk usage periodically, until this replica is closed."""
         while self.replica is replica:
             await replica.snapshots.audit()
             measure = partial(usage_of, self.env.disk, self.paths, replica.wal.disk_bytes)
@@ -242,16 +273,18 @@ class Host:
         self.protector = protector
 
     def take_config(self, config: Config) -> None:
+        """Continue with a reloaded configuration."""
         self.config = self.formation.config = config
         if self.replica is not None:
             self.replica.take_config(config)
             self.replica_changed()
 
     def replica_changed(self) -> None:
-        """The replica may call it before its constructor has returned."""
+        """React to a change of the replica's state, such as a new role or a failure."""
         replica = self.replica
-        if replica is None:
+        if replica is None:  # The replica may call this before its constructor has returned.
             return
+
         if replica.failure is not None:
             self.fail(replica.failure)
         replica.archiving.update()
@@ -261,10 +294,10 @@ class Host:
         self._events.needs_snapshot(leader, offer)
 
     def on_message(self, payload: bytes, reply: Callable[[bytes], None], name: str = "") -> None:
-        """No replica runs yet; once one does, its Peers take the messages."""
+        """Ignore a peer's message. The network delivers here only until the first replica runs."""
 
     def on_reply(self, address: str, payload: bytes, name: str = "") -> None:
-        """Ignored, like `on_message`."""
+        """Ignore a peer's reply, like `on_message`."""
 
     # --- whether it serves ------------------------------------------------------------------------
 
@@ -273,20 +306,21 @@ class Host:
         self.was_in_service = True
 
     def running_replica(self) -> Replica:
-        """The replica that runs here; Unavailable says why there is none, or why it has failed."""
+        """Return the replica, or raise Unavailable with the reason why there is none, or why it failed."""
         if self.replica is None or self.replica.failure is not None:
             raise self.not_serving()
         return self.replica
 
     def note_snapshot_use(self, snapshot_id: str, *, is_transfer: bool = False) -> None:
-        """This published snapshot is being read, so it stays even if disk space is short."""
+        """Record that this published snapshot is being read, so that it is kept even if space is short."""
         if self.replica is not None:
             self.replica.snapshots.pruner.note_use(snapshot_id, is_transfer=is_transfer)
 
     def serving(self, *, is_anonymous: bool = False) -> tuple[bool, str, str]:
-        """Return whether it serves, and else why not and what to do.
+        """Return (whether the node serves, the reason if it does not, the remedy).
 
-        An anonymous caller gets no text from a backend."""
+        An anonymous caller gets no text from a backend.
+        """
         serves, reason, advice = self.diagnose(is_anonymous=is_anonymous)
         return serves, reason, str(advice)
 
@@ -297,10 +331,12 @@ class Host:
             if is_anonymous and self.decision.public_reason:
                 return False, self.decision.public_reason, "see the node's log, or run neumann-admin status"
             return False, *self.formation.addresses.revise(self.decision.reason, self.decision.advice)
+
         if replica.failure is not None:
             return False, str(replica.failure), "see the node's log"
         if (ended := replica.timeline_error()) is not None:
             return False, ended.message, ended.remedy
+
         reason, remedy = self.guard.reason(replica)
         if not replica.raft.leader:
             if not reason and (problem := self._disk_problem(replica)):
@@ -321,26 +357,31 @@ class Host:
         return self.replica.reports.follower_problem if self.replica is not None else None
 
     def not_serving(self, *, is_anonymous: bool = False) -> NeumannError:
-        """The error for a request that this node can't serve now."""
+        """Return the error for a request that this node can't serve now."""
         _, reason, remedy = self.serving(is_anonymous=is_anonymous)
         return Unavailable(f"this node does not serve: {reason}", remedy=remedy)
 
     def _disk_problem(self, replica: Replica) -> Problem | None:
-        """A full or slow disk explains a missing leader if a quorum responds, and none of them knows one."""
+        """Return the problem of a full or slow disk, if that explains why there is no leader."""
         reports, voters = self.formation.responding, replica.raft.voters
         syncs_s = {node_id: report.sync_s for node_id, report in reports.items() if report.can_vote}
         syncs_s[self.config.node.id] = replica.durability.vote_sync_s
+
+        # A disk is the explanation only if a quorum responds, and no peer knows a leader.
         if len(syncs_s.keys() & voters) < majority(len(voters)) or any(r.leader for r in reports.values()):
             return None
+
         if replica.wal.waits_for_space:
             cause = f"not enough disk space to extend the log in {self.paths.wal}"
             return Problem("disk-space", cause, FREE_SPACE_AND_WAIT)
         return diagnosis.of_slow_syncs(syncs_s, self.config.raft.election_timeout_ms)
 
     def _remedy_without_leader(self, replica: Replica) -> Advice | str:
+        """Return recovery instructions from the replica's state and the last reports of its peers."""
         last = replica.raft.last
         lost = "" if replica.raft.floor == (0, 0) else "the log lost entries"
         on_disk = self.state_of(replica)._replace(end=(last.term, last.index), corruption=lost)
+
         peers = self.peers_and_voters(replica)
         reports = self.formation.responding
         if peers.keys() - reports.keys() - self.formation.unreachable.keys():
@@ -349,7 +390,7 @@ class Host:
         return remedy_without_leader(on_disk, self.config.node.id, peers, reports, self.config.backup.repo)
 
     def peers_and_voters(self, replica: Replica) -> dict[str, str]:
-        """A voter counts for the quorum even if `peers` no longer lists it."""
+        """Return the addresses of the peers, and of voters outside `peers`, which count for the quorum too."""
         voters = {n: replica.address_of(n) for n in replica.raft.voters if n != self.config.node.id}
         return voters | dict(self.formation.peers)
 
@@ -393,7 +434,8 @@ class Host:
     async def upload_before_exit(self, is_exiting: Callable[[], bool] = lambda: True) -> None:
         """Do for the archive what `stop` would, and keep serving; see `LeaderArchiving.upload_before_exit`.
 
-        A node that has failed does nothing, and leaves the report of that failure to its stop."""
+        A node that has failed does nothing, and leaves the report of that failure to its stop.
+        """
         await self._directory_watch.check()
         if self.replica is not None and not self.failed.done():
             await self.replica.archiving.upload_before_exit(is_exiting)
@@ -403,9 +445,11 @@ class Host:
         if self.is_stopped:
             return
         self.is_stopped = True
+
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
+
         await end_all(
             lambda: asyncio.wait(tasks) if tasks else None,
             self._directory_watch.check_at_stop,
@@ -420,7 +464,7 @@ class Host:
 
 
 def failure_of(error: BaseException) -> BaseException:
-    """Return an error of the disk as StorageFailed (R9), and any other error as it is."""
+    """Return an error of the disk as StorageFailed (R9 in architecture.md), and any other error as it is."""
     if not isinstance(error, OSError):
         return error
     return StorageFailed(f"the node stops: {error}", remedy="check the disk, then restart the node")

@@ -27,7 +27,7 @@ _INSTALL_AGAIN_S = 1.0
 
 
 class Installer:
-    """Runs one install at a time."""
+    """Runs one install at a time, in a background task on the node's event loop."""
 
     def __init__(self, host: Host, starter: Starter) -> None:
         self._host = host
@@ -41,12 +41,14 @@ class Installer:
             host.spawn(self._install(host.replica, leader, offer))
 
     async def _install(self, replica: Replica, leader: str, offer: SnapshotOffer) -> None:
-        """If the fetch fails, a later offer tries again. A replica that has failed meanwhile stays as it is:
-        one that has diverged is neither replaced nor opened again (R5)."""
+        """Fetch the snapshot, and reopen the replica on it. If the fetch fails, a later offer tries again."""
         host = self._host
         try:
             fetched = await self._fetch(replica, leader, offer)
             point = fetched.manifest.point
+
+            # A failed replica stays as it is: one that has diverged must be neither replaced nor opened again
+            # (R5 in docs/internals/architecture.md). One whose log has reached the snapshot needs no install.
             if replica.failure is not None or replica.holds(point):
                 return
             host.wait_because(f"installing the snapshot of {leader}", "wait")
@@ -77,7 +79,7 @@ class Installer:
             host.end_install()
 
     async def _fetch(self, replica: Replica, leader: str, offer: SnapshotOffer) -> install.FetchedSnapshot:
-        """Try each source in turn. The error of the last one reaches the caller."""
+        """Fetch the snapshot from the first source that works, or raise the error of the last source."""
         host = self._host
 
         async def fetch(address: str) -> install.FetchedSnapshot:
@@ -103,12 +105,16 @@ class Installer:
         return await fetch(last)
 
     def _sources(self, replica: Replica, leader: str) -> list[str]:
-        """The leader may have moved by an entry that this replica lacks, so `peers` is the second choice.
+        """Return the addresses from which to fetch, in order and without duplicates.
 
-        The other members publish the same snapshots (R5). They matter if the leader's copy is corrupt or its
-        port is closed, because it may need this very node to commit."""
+        1. The leader, at the address that the replica knows.
+        2. The leader's address in `peers`, because it may have moved by an entry that this replica lacks.
+        3. The other members, which publish the same snapshots. They matter if the leader's copy is corrupt or
+           its port is closed, because the leader may need this very node to commit.
+        """
         if not (known := replica.address_of(leader)):
             raise Unavailable(f"the address of the leader {leader} is unknown", remedy="add it to node.peers")
+
         own = self._host.config.node
         members = [m.address for m in replica.raft.configuration.members if m.node_id != own.id and m.address]
         return [*dict.fromkeys([known, own.peers.get(leader, known), *members])]

@@ -23,14 +23,18 @@ WAIT_S_MAX = 15.0
 
 
 async def finish(replica: Replica) -> None:
-    """Wait for an overdue merge and install it, or warn that it takes too long. Call it after the log has
-    been archived, which is more urgent."""
+    """Wait for an overdue merge and install it, or warn that it takes too long.
+
+    Call this after the log has been archived, which is more urgent.
+    """
     if not _is_overdue(replica):
         return
+
     expected_s = compaction.expected_s(compaction.inputs_of(replica.store.manifest))
     if expected_s > WAIT_S_MAX and not replica.snapshots.checkpointer.finished_compaction:
         _warn(replica)
         return
+
     log.info("waiting up to %g s for a merge that earlier runs did not finish", WAIT_S_MAX)
     loop = asyncio.get_running_loop()
     began_s = loop.time()
@@ -43,19 +47,24 @@ async def finish(replica: Replica) -> None:
 
 
 def _is_overdue(replica: Replica) -> bool:
-    """Whether a large merge of an earlier run holds back enough newer files for another merge."""
+    """Return whether a large merge of an earlier run holds back enough newer files for another merge.
+
+    It is never overdue on a node that could not install its result.
+    """
     checkpointer = replica.snapshots.checkpointer
     is_unhindered = isinstance(replica.write_gate(), DiskFull | None) and not checkpointer.merge_lacks_space
     may_install = replica.leads and replica.raft.is_sole_voter and is_unhindered
     if not may_install or not checkpointer.inherited_compaction:
         return False
+
     manifest = replica.store.manifest
     inputs = compaction.inputs_of(manifest)
-    newer_files = manifest.tables.index(inputs[0])
+    newer_files = manifest.tables.index(inputs[0])  # The manifest lists the newest file first.
     return newer_files >= compaction.FAN and not compaction.is_small(inputs)
 
 
 async def _install(replica: Replica) -> None:
+    """Wait until the merge has finished, and then take the snapshot that puts its result to use."""
     checkpointer = replica.snapshots.checkpointer
     await replica.waiters.until(lambda: checkpointer.finished_compaction or not _is_overdue(replica))
     if _is_overdue(replica):

@@ -90,7 +90,7 @@ _EVERY_START = (1 << 63) - 1
 
 
 class Rejoin:
-    """The steps of a running node that gives its state up."""
+    """Carries out `rejoin` on a running node. It runs on the event loop, and holds `Host.transition`."""
 
     def __init__(self, host: Host, starter: Starter) -> None:
         self._host = host
@@ -100,7 +100,8 @@ class Rejoin:
         """Set this node's state aside, join as new, and return the id of the directory in `aside/`.
 
         Raises RefusedByState if the cluster may need the state, and NotFound if there is none. The work
-        continues if the caller is cancelled, because the replica may already be closed."""
+        continues if the caller is cancelled, because the replica may already be closed.
+        """
         task = self._host.create_task(self._rejoin())
         try:
             await asyncio.wait([task])  # On Python 3.14, `asyncio.shield` would log a failure twice.
@@ -133,8 +134,11 @@ class Rejoin:
             return await self._set_aside()
 
     async def _leave(self, peer: PeerReport | None) -> None:
-        """Close the replica, so that no quorum counts on it, and ask the leader that `peer` knows for its
-        final consent. If the leader refuses, the replica is opened again."""
+        """Close the replica, so that no quorum counts on it, and get the leader's final consent.
+
+        `peer` knows that leader, or is None if no consent is needed. After a refusal, the replica is opened
+        again.
+        """
         host = self._host
         host.wait_because("waiting for the leader to confirm that this node's state can be set aside")
         replica = host.replica
@@ -146,10 +150,12 @@ class Rejoin:
             await host.read_disk()
         except (NeumannError, OSError) as error:
             raise self._rejoin_failed(error) from error
+
         if replica is not None:
             departure = departure.at_least(replica.durability.vote.start_number, replica.raft.term)
         if host.on_disk.moved:
             departure = departure._replace(address=host.config.node.advertise)
+
         if peer is not None:
             try:
                 await request_consent(host.env.net, peer, departure)
@@ -158,7 +164,7 @@ class Rejoin:
                 raise
 
     async def _set_aside(self) -> str:
-        """Set the state of the closed replica aside."""
+        """Move the state of the closed replica to aside/, start to join, and return the id in aside/."""
         host = self._host
         try:
             host.formation.renew()  # first, because the node may notice only later that its state has gone
@@ -169,19 +175,23 @@ class Rejoin:
             await host.read_disk()
         except (NeumannError, OSError) as error:
             raise self._rejoin_failed(error) from error
+
         log.warning("set aside as %s/%s: this node joins as new", host.paths.aside, aside_id)
         host.wait_because("its state was set aside, and it joins as new")
         self._starter.start_probing()
         return aside_id
 
     def _rejoin_failed(self, error: Exception) -> BaseException:
-        """The error for a rejoin that failed after the replica was closed. After DiskFull the node waits for
-        disk space; then it finishes the rejoin or runs as before. Any other error, such as StorageFailed,
-        ends the node."""
+        """Handle a failure after the replica was closed, and return the error to raise.
+
+        After DiskFull the node waits for disk space; then it finishes the rejoin or runs as before. Any other
+        error, such as StorageFailed, ends the node.
+        """
         if not is_full(error):
             failure = failure_of(error)
             self._host.fail(failure)
             return failure
+
         self._starter.wait_for_space(error)
         self._starter.start_probing()
         return DiskFull(self._host.decision.reason, remedy=_REJOIN_AGAIN)
@@ -197,10 +207,12 @@ def _log_failure(task: asyncio.Task[str]) -> None:
 
 
 def strays(on_disk: DiskState, reports: Mapping[str, PeerReport]) -> list[str]:
-    """The peers that are the only voter of another cluster and do not list this node, as after a start
-    without `peers`. Their leadership says nothing about whether the other voters need this node.
+    """Return the peers that are the only voter of another cluster, and do not list this node.
 
-    There are none for a node that no other voter counts on: it may itself be the mistake."""
+    That happens after a start without `peers`. Their leadership says nothing about whether the other voters
+    need this node.
+    """
+    # If no other voter counts on this node, it may itself be the mistake.
     if on_disk.history is None or not on_disk.has_member_state or on_disk.sole_voter:
         return []
     return [
@@ -214,7 +226,7 @@ def strays(on_disk: DiskState, reports: Mapping[str, PeerReport]) -> list[str]:
 def refusal(
     on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport], *, is_stopped: bool
 ) -> RefusedByState | None:
-    """Why this node has to keep its state; None if it may give it up."""
+    """Return why this node has to keep its state, or None if it may give it up."""
     needed_by = ""
     for report in reports.values():
         if not report.leader or report.leader == node_id or report.history is None or report.ended:
@@ -226,6 +238,7 @@ def refusal(
         needed_by = report.leader
     if needed_by and was_removed(on_disk, node_id, reports) is not None:
         return None
+
     if on_disk.sole_voter:
         reason = "only_voter"
         text = f"{node_id} is the only voter of its cluster: its state may be the only one"
@@ -264,8 +277,11 @@ def _refusal_when_fenced(
 def consenting_leader(
     on_disk: DiskState, node_id: str, reports: Mapping[str, PeerReport]
 ) -> PeerReport | None:
-    """The peer that knows the leader whose consent is needed, for a state that is not refused. None if no
-    consent is needed: the state has no vote, another history is served, or the whole cluster is stopped."""
+    """Return the report of the peer that knows the leader whose consent is needed, once `refusal` has passed.
+
+    Returns None if no consent is needed: the state is not a member's, another history is served, or the whole
+    cluster is stopped.
+    """
     leading = [a for a in reports.values() if a.leader not in ("", node_id) and a.history is not None]
     leading = [a for a in leading if not a.ended]  # as in `refusal`
     if not on_disk.has_member_state or any(a.history != on_disk.history for a in leading):
@@ -274,9 +290,15 @@ def consenting_leader(
 
 
 class Departure(NamedTuple):
-    """The node that wants to leave. An empty `storage_id` means that its identity can't be read; the leader
-    then takes the one in the configuration. `term` is the newest in which the node responded. `address` is
-    where the node lives now if the configuration has another address for it, else ""."""
+    """A node's request to leave. Its fields are the parameters of the RPC `leave`.
+
+    Attributes:
+        storage_id: The id of its disk. It is empty if the node's identity can't be read, and the leader then
+            takes the one in the configuration.
+        start_number: The newest start of the node that the leader must ignore from now on.
+        term: The newest term in which the node has responded.
+        address: Where the node runs now, if the configuration has another address for it.
+    """
 
     node_id: str
     storage_id: bytes
@@ -285,13 +307,15 @@ class Departure(NamedTuple):
     address: str = ""
 
     def at_least(self, start_number: int, term: int) -> Departure:
-        """The same with what the process remembers, which can be newer than a corrupt disk."""
+        """Return a copy raised to what the process remembers, which can be newer than a corrupt disk."""
         return self._replace(start_number=max(start_number, self.start_number), term=max(term, self.term))
 
 
 def departure_of_disk(disk: Disk, paths: Paths, node_id: str) -> Departure:
-    """The departure of the node whose directory this is; its replica is closed. If the vote record can't be
-    read, no start of the node counts any more."""
+    """Read the departure of a node from its directory. Its replica must be closed.
+
+    If the vote record can't be read, the departure covers every start of the node.
+    """
     try:
         storage_id = read_identity(disk, paths).storage_id
     except (FileNotFoundError, NeumannError):
@@ -304,15 +328,20 @@ def departure_of_disk(disk: Disk, paths: Paths, node_id: str) -> Departure:
 
 
 async def with_recorded_peers(env: Env, config: Config) -> Config:
-    """For a stopped node whose configuration is unknown: take the members that its directory records as
-    `peers`. Without any peer to ask, a running cluster would count as stopped."""
+    """Return `config` with the members that the directory records as its `peers`.
+
+    This is for a stopped node whose configuration is unknown. Without any peer to ask, a running cluster
+    would count as stopped.
+    """
     own, paths = config.node, Paths(config.node.data_dir)
     on_disk = look(env.disk, paths, own.id)
     if not on_disk.has_member_state or on_disk.sole_voter:
         return config
+
     cluster_id = on_disk.history.cluster_id if on_disk.history is not None else b""
     peers = recorded_members(env, paths)
     address = peers.pop(own.id, "")
+
     # Without the identity, `own.id` is only a default, and the leader would retire another member.
     if not peers or not env.disk.exists(paths.identity):
         raise RefusedByState(
@@ -320,19 +349,23 @@ async def with_recorded_peers(env: Env, config: Config) -> Config:
             f"{paths.root}; nothing was changed",
             remedy="give --config FILE with this node's `id` and `peers`",
         )
+
     # After its consent, the leader would ignore the running original.
     if address and (await query_peers(env.net, Roster({own.id: address}), cluster_id)).serving:
         raise RefusedByState(
             f"{own.id} serves at {address} from another directory than {paths.root}; nothing was changed",
             remedy="check --data-dir; to add a node, start it with an empty directory instead of a copy",
         )
+
     # The default address would tell the leader that this node has moved there.
     return replace(config, node=replace(own, peers=peers, listen="", advertise=""))
 
 
 async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
-    """Ask whether the state of this stopped node may go, and return notes for the operator. RefusedByState or
-    Unavailable if it has to stay."""
+    """Ask the cluster whether this stopped node may give up its state, and return notes for the operator.
+
+    Raises RefusedByState or Unavailable if the node has to keep its state.
+    """
     own = config.node
     paths = Paths(config.node.data_dir)
     formation = Formation(env, config, paths, 0)
@@ -340,9 +373,11 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
         on_disk = look(env.disk, paths, own.id, own.advertise)
         if not on_disk.has_member_state:
             return ()
+
         cluster_id = on_disk.history.cluster_id if on_disk.history is not None else b""
         roster = await find_roster(env, config)
         responding = await formation.probe_after_wait(roster.addresses)
+
         peers = dict(formation.peers)
         reports = {node_id: report for node_id, report in responding.items() if node_id in peers}
         for stray in strays(on_disk, reports):
@@ -350,6 +385,7 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
         for node_id, report in responding.items():  # A member outside `peers` counts only if it serves.
             if report.serves and report.history is not None and report.history.cluster_id == cluster_id:
                 reports[node_id] = report
+
         refused = refusal(on_disk, own.id, reports, is_stopped=True)
         if refused is not None:
             if any(report.ended and report.history == on_disk.history for report in reports.values()):
@@ -357,6 +393,7 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
             raise refused
         if not reports:
             await _refuse_unless_all_down(env.net, peers)
+
         peer = consenting_leader(on_disk, own.id, reports)
         if peer is not None:
             departure = departure_of_disk(env.disk, paths, own.id)
@@ -369,7 +406,7 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
 
 
 async def _refuse_unless_all_down(net: Net, peers: Mapping[str, str]) -> None:
-    """A peer without a usable report may be running, for example with other certificates."""
+    """Raise RefusedByState if a peer runs although it gave no report, as with other certificates."""
     replies = await query_peers(net, Roster(peers), b"")
     if running := replies.denying or sorted(peers.keys() - replies.silent):
         raise RefusedByState(
@@ -381,8 +418,10 @@ async def _refuse_unless_all_down(net: Net, peers: Mapping[str, str]) -> None:
 
 
 async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> None:
-    """Ask the leader that `peer` knows for its consent. RefusedByState or Unavailable if the state has to
-    stay."""
+    """Ask the leader that `peer` knows for its consent.
+
+    Raises RefusedByState or Unavailable if the node has to keep its state.
+    """
     # A leader of the first release does not know the last field.
     params = [*departure] if departure.address else [*departure[:-1]]
     try:
@@ -393,6 +432,7 @@ async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> N
             "nothing was changed",
             remedy="try again",
         ) from error
+
     match response:
         case {"text": ""}:
             return
@@ -404,9 +444,7 @@ async def request_consent(net: Net, peer: PeerReport, departure: Departure) -> N
 
 
 async def respond_to_departure(replica: Replica, departure: Departure) -> LeaveReply:
-    """The leader's response. `text` is "" for consent, or else the reason against it. The leader first waits
-    half an election timeout for the reason to pass. It waits no longer, because it may need this very node to
-    continue to lead."""
+    """As the leader, consent to a departure or refuse it. `text` is "" for consent, or else the objection."""
     check_leads(replica)
     raft = replica.raft
     node_id = departure.node_id
@@ -414,10 +452,14 @@ async def respond_to_departure(replica: Replica, departure: Departure) -> LeaveR
     storage_id = departure.storage_id or (named.storage_id if named is not None else b"")
     wait_s = replica.config.raft.election_timeout_ms / 2000
     departure = departure._replace(storage_id=storage_id)
+
+    # The objection may pass. Wait no longer than half an election timeout, because this leader may need the
+    # departing node in order to continue to lead.
     await replica.wait_until(lambda: not replica.leads or not _objection(replica, departure), wait_s)
     check_leads(replica)
     if text := _objection(replica, departure):
         return {"text": text}
+
     if departure.address and named is not None:
         await replica.membership.move(named, departure.address)
     raft.retire(node_id, Incarnation(storage_id, departure.start_number))
@@ -425,6 +467,7 @@ async def respond_to_departure(replica: Replica, departure: Departure) -> LeaveR
 
 
 def _objection(replica: Replica, departure: Departure) -> str:
+    """Return why the node must not leave now, or "". The text continues "X is the leader, and ..."."""
     raft = replica.raft
     if departure.term > raft.term:
         return (
@@ -435,6 +478,7 @@ def _objection(replica: Replica, departure: Departure) -> str:
         return "is that node itself"
     if raft.configuration_pending:
         return "a membership change is in progress"
+
     named = raft.configuration.member(departure.node_id)
     if named is None or named.storage_id != departure.storage_id:
         return ""  # another storage has replaced it, or it was removed: no quorum counts on it
@@ -443,6 +487,7 @@ def _objection(replica: Replica, departure: Departure) -> str:
             f"{departure.node_id} still responds at {named.address}: what is at {departure.address} is a "
             "copy of its disk, and can be deleted"
         )
+
     voters = raft.configuration.voters
     there = [v for v in voters if v != departure.node_id and replica.membership.has_all(v)]
     if len(there) < majority(len(voters)):

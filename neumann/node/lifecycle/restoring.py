@@ -1,7 +1,12 @@
-"""An empty cluster and its repository: looks for backups, and restores them for `restore_if_missing`.
+"""Checks the repository before an empty cluster starts, and restores its backups for `restore_if_missing`.
 
-A helper process builds the state in scratch/, so the node keeps responding, and a stop ends the restore.
-Nothing counts until `swap_in`, which lifecycle/starter.py calls after it has probed the peers again.
+`check_repository` amends the decision of a starting node (discovery/decision.py) by what the repository in
+`[backup] protect` holds. If the result is RESTORE, lifecycle/starter.py takes three steps:
+
+1. `stage` has a helper process build the state in scratch/. So the node keeps responding, and a stop ends the
+   restore.
+2. It probes the peers again, to confirm that they all respond and still have no state.
+3. `swap_in` makes the result the node's state. Nothing counts before that.
 """
 
 from __future__ import annotations
@@ -65,10 +70,11 @@ def depends_on_repository(config: Config, decision: Decision) -> bool:
 
 
 def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap: bool) -> Decision:
-    """Amend a start decision by what `[backup] protect` holds. Blocks.
+    """Amend a start decision by what the repository holds. This blocks on I/O.
 
     If it has backups, all disks were lost, and an empty cluster must not take the place of the old one. If it
-    has none, it may not be mounted, so `require_backups` forbids an empty cluster then too."""
+    has none, it may not be mounted, so `require_backups` forbids an empty cluster then too.
+    """
     repo = config.backup.protect
     if not repo or not depends_on_repository(config, decision):
         return decision
@@ -94,6 +100,8 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
     if not has_backups:
         remedy = f"correct protect; for a new cluster: {admin_command('init-cluster', '--bootstrap')}"
         return waiting(f"no node has data, and {repo} has no backups", config.node_flags.add_to(remedy))
+
+    # There are backups. The node restores them itself, or waits for an operator to do that.
     if restores:
         reason = f"no node has data: restoring the latest state from {repo}"
         return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
@@ -105,9 +113,11 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
 
 
 def refusal_of_unused_store(env: Env, config: Config) -> Decision | None:
-    """Return the WAIT with which `require_backups` refuses a store that never held a row, or None. Blocks.
+    """Return the WAIT with which `require_backups` refuses a store that never held a row, or None.
 
-    Such a store starts only beside backups of its own cluster. For others, the repository is not read."""
+    Such a store starts only beside backups of its own cluster. For other stores, the repository is not read.
+    This blocks on I/O.
+    """
     root = config.node.data_dir
     repo = config.backup.protect
     cluster_id = unused_cluster_id(env.disk, Paths(root), config.node.id)
@@ -143,7 +153,10 @@ def _wait_for_access(repo: str, error: Exception) -> Decision:
 
 
 def warn_of_empty_start(config: Config) -> None:
-    """`restore_if_missing` cannot tell a first start from one whose repository is not mounted yet."""
+    """Warn that `restore_if_missing` has found no backups.
+
+    It cannot tell a first start from one whose repository is not mounted yet.
+    """
     _empty_start_log.warning(
         "%s has no backups, so an empty store starts; if this is not its first start, stop it, "
         "mount the repository or correct protect, and move %s elsewhere",
@@ -153,6 +166,7 @@ def warn_of_empty_start(config: Config) -> None:
 
 
 def _read_contents(env: Env, config: Config) -> _Contents:
+    """Classify the repository. A *claim* is the files in records/claim/, which name its owner."""
     repo = config.backup.protect
     roots = repo, f"{repo}/{names.ENCRYPTED}"  # a wrong or missing key must not hide backups
     records = {name for root in roots for name in env.backends.list(f"{root}/{names.CLAIM}")}
@@ -166,9 +180,11 @@ def _read_contents(env: Env, config: Config) -> _Contents:
 
 
 def _shows_backups(env: Env, root: str) -> bool:
-    """An interrupted copy may have nothing but the records, which sort first."""
+    """Return whether `root` has log files or snapshots, or records of them."""
     if any(has_content(env.backends.list(f"{root}/{folder}")) for folder in (names.WAL, names.SNAPSHOTS)):
         return True
+
+    # An interrupted copy may have nothing but the records, which sort first.
     kinds = [kind for kind in env.backends.list(f"{root}/{RECORDS}") if kind in (BACKUP, CHECK, LOG)]
     return any(has_content(env.backends.list(f"{root}/{RECORDS}/{kind}")) for kind in kinds)
 
@@ -179,22 +195,26 @@ def _is_unused(env: Env, config: Config) -> bool:
 
 
 def waiting(reason: str, remedy: Advice | str) -> Decision:
-    """WAIT because of the repository."""
+    """Return the decision to wait because of the repository."""
     return Decision(Action.WAIT, reason, remedy, is_about_repository=True)
 
 
 def failed(reason: str, cause: str, remedy: str) -> Decision:
-    """WAIT because of an error. Its `cause` may quote a backend, which can name accounts, hosts and keys."""
+    """Return the decision to wait because of an error.
+
+    Anonymous callers do not see `cause`: it may quote a backend, which can name accounts, hosts and keys.
+    """
     return waiting(f"{reason}: {cause}", remedy)._replace(public_reason=reason)
 
 
 async def stage(
     env: Env, config: Config, paths: Paths, io_thread: IoThread, advanced: Callable[[str], None]
 ) -> tuple[Paths, list[str]]:
-    """Restore `latest` below scratch/. Returns where, and what an operator should know. The directory has a
-    new name each time, because the helper of a killed node may still be writing.
+    """Restore `latest` below scratch/, and return its directory and the notes for the operator.
 
-    While the restore makes progress, `advanced` gets a line that describes it."""
+    While the restore makes progress, `advanced` gets a line that describes it.
+    """
+    # The name is new each time, because the helper of a killed node may still be writing.
     root = f"{swap.staging(paths).root}/{env.entropy.token(8).hex()}"
     following = asyncio.get_running_loop().create_task(_follow(env.disk, root, io_thread, advanced))
     try:
@@ -207,7 +227,7 @@ async def stage(
 
 
 async def _follow(disk: Disk, root: str, io_thread: IoThread, advanced: Callable[[str], None]) -> None:
-    """A helper sends nothing but its result, so its progress is read from the disk."""
+    """Report the helper's progress until cancelled. It sends only its result, so this polls the disk."""
     last = None
     while True:
         await asyncio.sleep(_POLL_S)
@@ -218,18 +238,18 @@ async def _follow(disk: Disk, root: str, io_thread: IoThread, advanced: Callable
 
 
 def _read_progress(disk: Disk, root: str) -> tuple[str, int]:
-    """The helper's last report, and the size of its files, which also grows during a merge."""
+    """Return the helper's last report, and the size of its files, which also grows during a merge."""
     return read_file(disk, _progress_path(root)).decode(errors="replace"), swap.tree_bytes(disk, root)
 
 
 def _progress_path(root: str) -> str:
-    """The first line of this file has the number of a report, and its text."""
+    """Return the path of the progress file. Its first line has the number of a report, and then its text."""
     return f"{root}.progress"
 
 
 @EnvJob
 def restore_latest(env: Env, params: RestoreLatestRequest) -> RestoreLatestResult:
-    """The helper's side of `stage`."""
+    """Run the restore of `stage` in the helper process, and keep the progress file up to date."""
     config, root, numbers = decode_config(params["config"]), params["to"], itertools.count()
     env.disk.make_dirs(root)
     with contextlib.closing(env.disk.open(_progress_path(root), write=True, create=True)) as file:
@@ -248,6 +268,7 @@ def swap_in(disk: Disk, paths: Paths, staged: Paths, now_ns: int) -> None:
     disk.rename(staged.store, fresh.store)
     if disk.exists(note := downloaded.note_path(staged)):
         disk.rename(note, downloaded.note_path(paths))
+
     for directory in (staged.root, fresh.root, paths.scratch, paths.root):
         disk.sync_dir(directory)
     swap.swap_in(disk, paths, "restore", now_ns)

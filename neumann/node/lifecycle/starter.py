@@ -1,8 +1,12 @@
-"""`Starter`: gets a node from its disk to a running replica, at its start and after the replica was closed.
+"""`Starter` gets a node from its disk to a running replica, at its start and after the replica was closed.
 
-It probes the peers until the node may run, form a cluster, adopt its data, restore or join.
-discovery/decision.py decides which. While the node waits, it serves nothing, and `Host.decision` has
-the reason.
+It repeats three steps until a replica runs:
+
+1. Probe the peers, which report their state.
+2. Let discovery/decision.py choose an action. restoring.py may amend it by what the repository holds.
+3. Carry that out: wait, run, form a cluster, adopt the data on disk, restore, or join a leader.
+
+While the node waits, it serves nothing, and `Host.decision` has the reason.
 """
 
 from __future__ import annotations
@@ -49,17 +53,23 @@ _OPEN_AGAIN_S = 1.5  # each attempt writes a new start number to the disk
 
 
 class Starter:
-    """Carries out the decisions of discovery/decision.py."""
+    """Carries out the decisions of discovery/decision.py, on the node's event loop.
+
+    At most one background task probes the peers, and it holds `Host.transition` while it acts.
+
+    Attributes:
+        reports: What the peers reported at the last probe without a leader.
+        was_full: Whether a full disk has interrupted a step, which may be half done.
+    """
 
     def __init__(self, host: Host, state_check: StateCheck, *, bootstrap: bool) -> None:
         self.reports: dict[str, PeerReport] = {}
-        """What the peers reported at the last probe without a leader."""
         self.was_full = False
-        """Whether a full disk has interrupted a step, which may be half done."""
+
         self._host = host
         self._state_check = state_check
         self._bootstrap = bootstrap
-        self._announced = ""
+        self._announced = ""  # the decision that was logged last
         self._is_probing = False
         self._failed_restores = 0
         self._join_error: Unavailable | None = None
@@ -116,8 +126,7 @@ class Starter:
             self._is_probing = False
 
     async def _act(self, reports: dict[str, PeerReport]) -> bool:
-        """Decide and carry it out. Return whether the peers have to be probed again. A full disk makes the
-        node wait."""
+        """Make one attempt to start, and return whether another is needed. A full disk makes the node wait."""
         self._retry_s = _PROBE_INTERVAL_S
         try:
             if self.was_full:
@@ -131,11 +140,14 @@ class Starter:
             return True
 
     def wait_for_space(self, error: Exception) -> None:
-        """Wait, and remember that a step may be half done. It is finished or undone before the next
-        decision."""
+        """Record that the node waits for disk space.
+
+        The interrupted step may be half done. It is finished or undone before the next decision.
+        """
         host = self._host
         self.was_full = True
         self._retry_s = _OPEN_AGAIN_S
+
         reason = f"{host.paths.root}: not enough disk space: {error}"
         decision = Decision(Action.WAIT, reason, FREE_SPACE_AND_WAIT)
         if decision != host.decision:
@@ -143,10 +155,13 @@ class Starter:
         host.record_decision(decision)
 
     async def _execute(self, reports: dict[str, PeerReport]) -> bool:
+        """Decide, carry the decision out, and return whether the peers have to be probed again."""
         host = self._host
         on_disk = host.on_disk
         self.reports = reports
         self._state_check.update(is_led=any(report.leader for report in reports.values()))
+
+        # `planned` follows from the disk and the peers alone, so a second probe can confirm it.
         planned = decision = self.decide(reports, on_disk)
         if restoring.depends_on_repository(host.config, planned):
             decision = await host.io_thread.run(
@@ -155,6 +170,7 @@ class Starter:
             if decision.action is Action.WAIT:
                 self._retry_s = _REPOSITORY_RETRY_S
         self._announce(decision)
+
         match decision.action:
             case Action.REFUSE:
                 raise RefusedByState(decision.reason, remedy=decision.remedy)
@@ -163,8 +179,8 @@ class Starter:
             case Action.RUN:
                 return await self.open_replica()
             case Action.RESTORE:
-                # The start must not wait for a long restore, because the ports are not open yet. One that
-                # replaces FORM has no data.
+                # The start must not wait for a long restore, because the ports are not open yet. So the
+                # background task does it. A restore that replaces FORM has no data, and is short.
                 if planned.action is Action.RESTORE and not self._is_probing:
                     return True
                 await self._restore(planned)
@@ -180,16 +196,20 @@ class Starter:
                 await self._join(decision, on_disk)
             case Action.FINISH_RESTORE:
                 raise AssertionError("finished when the directory was taken")
+
         await host.read_disk()
         return await self.open_replica() if host.on_disk.has_member_state else True
 
     async def _join(self, decision: Decision, on_disk: DiskState) -> None:
-        """The last error stays in the reason, because the next attempt may take long to fail the same way."""
+        """Join the leader that `decision` names."""
         assert decision.leader is not None
+
+        # The last error stays in the reason, because this attempt may take long to fail the same way.
         reason, remedy = f"joining: {decision.reason}", ""
         if (last := self._join_error) is not None:
             reason, remedy = f"joining again, because {last.message}", last.remedy
         self._host.record_decision(decision._replace(reason=reason, advice=remedy))
+
         try:
             await self._host.formation.join(on_disk, decision.leader)
         except Unavailable as error:
@@ -221,6 +241,7 @@ class Starter:
                 self._announce(
                     Decision(Action.WAIT, "the restore is discarded: a peer has state or is silent")
                 )
+
         await host.io_thread.run(partial(swap.finish_or_undo, disk, host.paths.root))
 
     def _advanced(self, description: str) -> None:
@@ -228,7 +249,10 @@ class Starter:
             self._host.formation.progress.advance(description)
 
     def _announce(self, decision: Decision) -> None:
-        """node/change_log.py logs the remedy, if the node has to wait for longer than a moment."""
+        """Record the decision, and log it if it is new.
+
+        node/change_log.py logs the remedy, if the node has to wait for longer than a moment.
+        """
         if (line := f"{decision.action}: {decision.reason}") != self._announced:
             self._announced = line
             # An embedded store reacts to `has_backups` at once: it restores, or raises an error.
@@ -237,7 +261,7 @@ class Starter:
         self._host.record_decision(decision)
 
     async def _is_confirmed(self, decision: Decision) -> bool:
-        """Probe the peers again immediately before forming a cluster. The decision has to be the same."""
+        """Probe the peers again just before starting a cluster, and return whether the action is the same."""
         host = self._host
         if not host.formation.peers:
             return True
@@ -257,14 +281,18 @@ class Starter:
         return self._revised(decision)
 
     def _revised(self, decision: Decision) -> Decision:
+        """Return the decision with its reason and advice corrected by the last probe."""
         reason, remedy = self._host.formation.revise(
             decision.reason, decision.advice, self._host.on_disk.history
         )
         return decision._replace(reason=reason, advice=remedy)
 
     async def open_replica(self) -> bool:
-        """Open the replica. Return whether that has to be tried again, as for a corrupt table file that no
-        peer can supply yet. If an operator has put other state here, the node stays up but serves nothing."""
+        """Open the replica, and return whether that has to be tried again.
+
+        A retry is needed, for example, for a corrupt table file that no peer can supply yet. If an operator
+        has put other state here, the node stays up but serves nothing.
+        """
         host = self._host
         try:
             opened = await opening.open_with_repair(
@@ -294,5 +322,6 @@ class Starter:
             host.record_decision(self._revised(Decision(Action.WAIT, error.message, remedy)))
             self._retry_s = _OPEN_AGAIN_S
             return True
+
         await host.run_replica(opened)
         return False

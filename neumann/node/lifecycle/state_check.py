@@ -1,7 +1,8 @@
 """Finds out whether a cluster could be bootstrapped from this node's state.
 
-Without a leader, that may be the advice to the operator. A running replica is no proof: a member may run with
-a corrupt table file, because it reads only what it needs, and a cluster with a leader repairs the file.
+When there is no leader, the recovery instructions may advise that (discovery/quorum_loss.py), so a helper
+process tests the files. A running replica is no proof: a member may run with a corrupt table file, because it
+reads only what it needs, and a cluster with a leader repairs the file.
 """
 
 from __future__ import annotations
@@ -25,15 +26,18 @@ _RETRY_S = 5.0
 
 
 class StateCheck:
-    """Keeps `Host.on_disk.intact` up to date."""
+    """Keeps `Host.on_disk.intact` up to date. It is used on the node's event loop."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._is_led = True
-        self._check_at_ns = 0
+        self._check_at_ns = 0  # when the next check is due, or 0 if none is scheduled
 
     def update(self, *, is_led: bool) -> None:
-        """Check the state once after the leader was lost, and again later unless it was found intact."""
+        """Note whether the cluster has a leader, and start a check if one is due. Call this regularly.
+
+        The state is checked once after the leader was lost, and again later unless it was found intact.
+        """
         host = self._host
         now_ns = host.env.clock.monotonic_ns()
         if is_led != self._is_led:
@@ -45,14 +49,18 @@ class StateCheck:
             host.spawn(self._try_state(host.on_disk.history))
 
     async def _try_state(self, history: History | None) -> None:
+        """Run the check in a helper process, and record its result or schedule another attempt."""
         host = self._host
         failure = None
         try:
             await host.env.jobs.run(CHECK, CheckStateRequest(data_dir=host.paths.root), is_idle=True)
         except NeumannError as error:
             failure = error
+
+        # The result is outdated if a leader has appeared meanwhile, or the node has another history now.
         if self._is_led or host.on_disk.history != history:
             return
+
         if failure is None:
             host.record_state_check(is_intact=True)
         elif failure.detail.get(TRANSIENT):
@@ -60,7 +68,7 @@ class StateCheck:
             # state and lose writes, whereas init-cluster refuses a state that turns out to be corrupt.
             log.warning("the state of this node could not be checked, retrying: %s", failure.message)
             self._check_after(_RETRY_S)
-        elif isinstance(failure, InternalError):  # Neither does a bug, but it will not pass soon.
+        elif isinstance(failure, InternalError):  # A bug says nothing about the files either, but lasts.
             log.error("the state of this node could not be checked: %s", failure)
             self._check_after(_CHECK_AGAIN_S)
         else:

@@ -16,7 +16,10 @@ from neumann.node.replica.responses import end_all
 
 
 class LifeCycle:
-    """A host and the parts that act on it. `Host.stop` ends all of their work."""
+    """A host and the parts that act on it. `Host.stop` ends all of their work.
+
+    It implements `ReplicaEvents`, so that the host need not know those parts.
+    """
 
     def __init__(self, config: Config, env: Env, *, bootstrap: bool) -> None:
         self.host = host = Host(config, env, self)
@@ -27,8 +30,10 @@ class LifeCycle:
         self.rejoin = Rejoin(host, self.starter)
 
     async def start(self) -> None:
-        """Take the directory, and open the replica or begin to wait. A NeumannError means that the node
-        refused to start and changed nothing."""
+        """Lock the data directory, and open the replica or begin to wait for the peers.
+
+        A NeumannError means that the node refused to start and changed nothing.
+        """
         host = self.host
         try:
             await host.take_directory()
