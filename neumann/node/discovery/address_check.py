@@ -80,9 +80,9 @@ class AddressCheck:
     """Keeps the `address_problems` of a running node. It is used on the node's event loop."""
 
     def __init__(self) -> None:
-        self._checked: NodeConfig | None = None
-        self._found: list[tuple[str, Problem]] = []
-        self._reached: set[str] = set()
+        self._checked_config: NodeConfig | None = None
+        self._problems: list[tuple[str, Problem]] = []
+        self._reached_nodes: set[str] = set()
 
     async def update(self, own: NodeConfig, locate: Locate) -> None:
         """Check a new configuration, and log its problems.
@@ -90,20 +90,20 @@ class AddressCheck:
         While no peer reaches this node for an unknown reason, an unchanged configuration is checked again,
         because a name may not have resolved before.
         """
-        if own == self._checked and (self._found or own.id in self._reached):
+        if own == self._checked_config and (self._problems or own.id in self._reached_nodes):
             return
 
-        self._found, self._checked = await address_problems(own, locate), own
-        for _, problem in self._found:
+        self._problems, self._checked_config = await address_problems(own, locate), own
+        for _, problem in self._problems:
             log.warning("%s", warning_text(problem))
 
     def note_reached(self, node_id: str) -> None:
         """Record that a probe has reached `node_id`, which may be this node."""
-        self._reached.add(node_id)
+        self._reached_nodes.add(node_id)
 
     def problems(self) -> list[Problem]:
         """Return the problems that no successful probe has disproved."""
-        return [problem for node_id, problem in self._found if node_id not in self._reached]
+        return [problem for node_id, problem in self._problems if node_id not in self._reached_nodes]
 
     def revise(self, reason: str, remedy: Advice | str) -> tuple[str, Advice | str]:
         """Add the problems to the explanation of a node that does not serve."""

@@ -168,25 +168,25 @@ def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
         step = f"the state of {_listed(corrupt)} is corrupt, so restore a backup: {_FROM_A_BACKUP}"
         return Advice((step,), starts_over=True)
 
-    first = max(sorted(states if repo or not corrupt else intact), key=lambda n: states[n])
-    own = states[first]
-    if own.aside:
-        return Advice(run_stopped(first, own.flags, "aside-return", own.aside), starts_over=True)
+    newest_id = max(sorted(states if repo or not corrupt else intact), key=lambda n: states[n])
+    newest = states[newest_id]
+    if newest.aside:
+        return Advice(run_stopped(newest_id, newest.flags, "aside-return", newest.aside), starts_over=True)
 
     if repo:
         words = ["restore", "--repo", repo, "--until", "latest"]
-        words += ["--include-tail", f"{own.data_dir}/raft/wal"] if own.member else []
+        words += ["--include-tail", f"{newest.data_dir}/raft/wal"] if newest.member else []
     else:
-        words = ["init-cluster", "--bootstrap", *(["--new-timeline"] if own.member else [])]
-    if (repo or own.member) and own.end != UNKNOWN:
-        _, last_index = own.end
-        words += ["--if-log-end", str(last_index if own.member else 0)]
+        words = ["init-cluster", "--bootstrap", *(["--new-timeline"] if newest.member else [])]
+    if (repo or newest.member) and newest.end != UNKNOWN:
+        _, last_index = newest.end
+        words += ["--if-log-end", str(last_index if newest.member else 0)]
 
-    remark = "" if repo or own.end > (0, 0) else ", which creates an empty cluster"
-    steps = run_stopped(first, own.flags, *words, remark=remark)
-    if own.can_vote:
+    remark = "" if repo or newest.end > (0, 0) else ", which creates an empty cluster"
+    steps = run_stopped(newest_id, newest.flags, *words, remark=remark)
+    if newest.can_vote:
         steps += _rejoin_each(
-            {n: state.flags for n, state in states.items() if state.can_vote and n != first}
+            {n: state.flags for n, state in states.items() if state.can_vote and n != newest_id}
         )
     return Advice(steps, starts_over=True)
 

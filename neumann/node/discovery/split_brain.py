@@ -81,7 +81,7 @@ class TimelineGuard:
         self._is_probing = False
         self._formation = formation
         self._meeting: Meeting | None = None
-        self._beside: list[PeerTimeline] = []
+        self._other_timelines: list[PeerTimeline] = []
         self._unproven_lower: PeerTimeline | None = None  # Its log shows no activity during the restore.
         self._lower_callers: dict[str, History] = {}
         self._higher_callers: dict[str, _SentHistory] = {}
@@ -142,16 +142,20 @@ class TimelineGuard:
         # A sole voter that has stepped down, as after a stall, is about to continue the meeting.
         decides = replica.raft.role == "leader" or replica.raft.configuration.voters == (node.id,)
         if decides and self._meeting and self._meeting.lower.timeline < replica.identity.timeline:
-            old_nodes = [one.node_id for one in self._beside if one.timeline == self._meeting.lower.timeline]
+            old_nodes = [
+                one.node_id for one in self._other_timelines if one.timeline == self._meeting.lower.timeline
+            ]
             is_copy = self._timeline_of_original == self._meeting.lower.timeline
             if is_copy and self._meeting.verdict is Verdict.INACTIVE:
                 return fencing_advice.beside_original(self._meeting.lower, node.id)
             return fencing_advice.while_waiting(self._meeting, old_nodes, own_entry)
 
-        if not self._beside or self._beside[0].timeline == replica.identity.timeline:  # it has rejoined
+        if (
+            not self._other_timelines or self._other_timelines[0].timeline == replica.identity.timeline
+        ):  # it has rejoined
             return "", ""
 
-        other = self._beside[0]
+        other = self._other_timelines[0]
         own = fencing.describe(replica.manifest.history)
         lost = quorum_loss.only_here(replica.manifest.history, replica.raft.last.index, other.history)
         both = f"{other.node_id} serves {fencing.describe(other.history)}, and this node is of {own}"
@@ -164,7 +168,7 @@ class TimelineGuard:
 
     def observe(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         """Remember the timelines that others lead, and update the remedy if this one is fenced."""
-        self._beside = fencing.other_timelines(replica.manifest.history, reports)
+        self._other_timelines = fencing.other_timelines(replica.manifest.history, reports)
         meeting = fencing.meet(replica.manifest.history, reports, before=None)
         self._unproven_lower = None
         if meeting is not None and meeting.verdict in (Verdict.OPEN, Verdict.INACTIVE):
@@ -185,7 +189,9 @@ class TimelineGuard:
 
         steps = []
         if not fencing.members_beside(replica.manifest.history, reports):  # A mere caller is not among them.
-            steps = fencing_advice.to_reach_successor(self._formation.unreachable, self._unheard(replica))
+            steps = fencing_advice.to_reach_successor(
+                self._formation.unreachable, self._addresses_to_probe(replica)
+            )
         replica.record_steps_to_reach_successor(steps)
 
     async def probe(self, replica: Replica) -> dict[str, PeerReport]:
@@ -198,7 +204,7 @@ class TimelineGuard:
             reports = await self._collect_reports(replica)
             self.observe(replica, self._with_callers(replica, reports))
 
-            if self._beside and (not replica.is_settled or self._winner(replica)):
+            if self._other_timelines and (not replica.is_settled or self._winner(replica)):
                 return await self._confirm_and_evaluate(replica, reports)
             if replica.raft.role == "leader" and not replica.has_ended:
                 await self._evaluate(replica, reports)
@@ -208,7 +214,7 @@ class TimelineGuard:
 
     async def _collect_reports(self, replica: Replica) -> dict[str, PeerReport]:
         """Probe the nodes that may be on another timeline, and note for the status what they belong to."""
-        reports = await self._formation.probe(self._unheard(replica))
+        reports = await self._formation.probe(self._addresses_to_probe(replica))
         # With a slow name server, only an occasional probe would reach the nodes of another timeline.
         reports |= await self._probe_again(replica, replica.reports.other_timeline.keys() - reports.keys())
 
@@ -220,7 +226,7 @@ class TimelineGuard:
         return reports
 
     async def _probe_again(self, replica: Replica, node_ids: Collection[str]) -> dict[str, PeerReport]:
-        addresses = {n: address for n, address in self._unheard(replica).items() if n in node_ids}
+        addresses = {n: address for n, address in self._addresses_to_probe(replica).items() if n in node_ids}
         return await self._formation.probe_again(addresses) if addresses else {}
 
     def _with_callers(self, replica: Replica, reports: Mapping[str, PeerReport]) -> dict[str, PeerReport]:
@@ -267,7 +273,7 @@ class TimelineGuard:
         """Return the higher timeline for which this one has yet to end, if there is any."""
         if replica.state.ended is not None:
             return None
-        return fencing.winner(replica.manifest.history, _activity(replica), self._beside)
+        return fencing.winner(replica.manifest.history, _activity(replica), self._other_timelines)
 
     def _set_serves(self, replica: Replica, *, serves: bool) -> None:
         if self.serves != serves:
@@ -282,7 +288,7 @@ class TimelineGuard:
             if node_id not in reports and member.silent < _RESTORED_ROUNDS
         }
 
-        for node_id, address in self._unheard(replica).items():
+        for node_id, address in self._addresses_to_probe(replica).items():
             failure = self._formation.unreachable.get(node_id)
             # Each refusal closes the connection. With slow lookups, the next probes time out instead.
             has_refused = node_id in restored or (failure is not None and failure.step == diagnosis.REFUSED)
@@ -325,13 +331,13 @@ class TimelineGuard:
         same, and needs to hear this once more.
         """
         own = replica.manifest.history
-        known = self._unheard(replica)
+        addresses_by_node = self._addresses_to_probe(replica)
         leaders = set()
         for other in fencing.led_beside(own, reports):
             if other.timeline > own.timeline and _verdict(replica, other.history) is not Verdict.INACTIVE:
                 _record_evidence(replica, other.history)
                 report = reports[other.node_id]
-                leaders.add(known.get(report.leader, report.leader_address))
+                leaders.add(addresses_by_node.get(report.leader, report.leader_address))
         await _notify(replica, leaders, fencing.BESIDE, [replica.identity.node_id, encode(own)])
 
     async def _notify_lower_timeline(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
@@ -340,9 +346,9 @@ class TimelineGuard:
         if meeting is None or meeting.is_lost or meeting.verdict is Verdict.ACTIVE:
             return
 
-        known = self._unheard(replica)
+        addresses_by_node = self._addresses_to_probe(replica)
         addresses = {
-            known.get(node_id, "")
+            addresses_by_node.get(node_id, "")
             for node_id, report in reports.items()
             if report.history == meeting.lower.history and report.activity  # Earlier releases lack the RPC.
         }
@@ -380,7 +386,7 @@ class TimelineGuard:
         _record_evidence(replica, history)
         # The call replaces a probe, so it counts only from a node that this leader probes. That excludes an
         # unknown node, and a restored copy of a member whose original still follows this leader.
-        if node_id not in self._unheard(replica):
+        if node_id not in self._addresses_to_probe(replica):
             return replica.raft.configuration.member(node_id) is not None
         if self._has_run_since(replica, node_id, history.records[-1].time_ns):
             return True  # The original may only be restarting.
@@ -459,7 +465,7 @@ class TimelineGuard:
         except NeumannError as error:
             log.warning("timeline %s has not ended yet: %s", replica.identity.timeline, error)
 
-    def _unheard(self, replica: Replica) -> dict[str, str]:
+    def _addresses_to_probe(self, replica: Replica) -> dict[str, str]:
         """Return the addresses of the members and peers that were not heard on this timeline lately."""
         now = replica.env.clock.monotonic_ns()
         states = replica.peers.states

@@ -35,7 +35,7 @@ _CHECK_S = 0.5
 _OVERDUE_NS = 1_500_000_000
 
 # The methods of `Disk` that create, rename or delete a name.
-_CHANGES = frozenset({"link", "make_dir", "make_dirs", "remove_tree", "rename", "symlink", "unlink"})
+_CHANGING_METHODS = frozenset({"link", "make_dir", "make_dirs", "remove_tree", "rename", "symlink", "unlink"})
 
 
 class DataDirectory:
@@ -105,7 +105,7 @@ class DataDirectory:
             except InUse as error:
                 self.error = directory_lost(self._paths.root, f"its lock file was deleted: {error.message}")
             except OSError as error:
-                self._warn(error)
+                self._warn_once(error)
 
     def _guard(self, path: str) -> None:
         """Raise StorageFailed if the directory is lost. `disk` calls this before it changes `path`."""
@@ -116,16 +116,16 @@ class DataDirectory:
 
     def _check_directories(self) -> None:
         for path, inode in self._inodes.items():
-            self._look_up(path, inode)
+            self._check_inode(path, inode)
 
     def _check_segment(self, wal: Log) -> None:
         first_index = wal.synced.segment_first
         if not wal.has_dropped(first_index):
             path = f"{self._paths.wal}/{names.segment_name(wal.timeline, first_index)}"
-            if (inode := self._look_up(path, self._segments.get(path))) is not None:
+            if (inode := self._check_inode(path, self._segments.get(path))) is not None:
                 self._segments = {path: inode}
 
-    def _look_up(self, path: str, expected: int | None) -> int | None:
+    def _check_inode(self, path: str, expected: int | None) -> int | None:
         """Return the inode of `path`, and set `error` if it is missing or has another inode than `expected`.
 
         Returns None if the path is missing, the lookup has failed, or the directory was already lost.
@@ -139,14 +139,14 @@ class DataDirectory:
             self.error = directory_lost(self._paths.root, f"{path} was deleted or moved")
             return None
         except OSError as error:
-            self._warn(error)
+            self._warn_once(error)
             return None
 
         if expected not in (None, inode):
             self.error = directory_lost(self._paths.root, f"{path} was replaced")
         return inode
 
-    def _warn(self, error: OSError) -> None:
+    def _warn_once(self, error: OSError) -> None:
         if not self._has_warned:
             self._has_warned = True
             log.warning("can't check that %s is still in place: %s", self._paths.root, error)
@@ -192,7 +192,7 @@ class DirectoryWatch:
         if now_ns - self._checked_ns > _OVERDUE_NS:
             replica = self._replica()
             self._directory.check(None if replica is None else replica.wal)
-            self._checked(now_ns)
+            self._finish_check(now_ns)
 
     async def check_at_stop(self) -> None:
         """Check a last time, and raise StorageFailed if the directory is lost.
@@ -218,9 +218,9 @@ class DirectoryWatch:
             await io_thread.run(partial(self._directory.check, wal))
         else:
             await io_thread.run(partial(self._directory.check_and_renew_lock, wal))
-        self._checked(started_ns)
+        self._finish_check(started_ns)
 
-    def _checked(self, started_ns: int) -> None:
+    def _finish_check(self, started_ns: int) -> None:
         """Record the time of a check, and fail the replica and the node if the directory is lost."""
         self._checked_ns = started_ns
         if (error := self._directory.error) is not None:
@@ -269,7 +269,7 @@ class _GuardedDisk:
 
     def __getattr__(self, name: str) -> Any:
         call = getattr(self._disk, name)
-        return partial(self._change, call) if name in _CHANGES else call
+        return partial(self._change, call) if name in _CHANGING_METHODS else call
 
     def open(self, path: str, **mode: bool) -> Any:
         return self._change(self._disk.open, path, **mode) if mode else self._disk.open(path)

@@ -127,11 +127,11 @@ class Host:
 
     async def read_disk(self) -> None:
         """Bring `on_disk` up to date."""
-        self.on_disk = await self.io_thread.run(self._look)
+        self.on_disk = await self.io_thread.run(self._read_state)
 
     async def recover_disk(self) -> None:
         """Finish or undo an interrupted swap of the state, and bring `on_disk` up to date."""
-        self.on_disk = await self.io_thread.run(self._finish_and_look)
+        self.on_disk = await self.io_thread.run(self._recover_and_read_state)
 
     def record_state_check(self, *, is_intact: bool) -> None:
         """Record whether a cluster could be bootstrapped from the state on disk, as far as is known."""
@@ -160,15 +160,15 @@ class Host:
     def _lock_directory(self) -> None:
         with explaining_errors(self.paths):
             self.directory.lock()
-            self.on_disk = self._finish_and_look()
+            self.on_disk = self._recover_and_read_state()
 
-    def _finish_and_look(self) -> DiskState:
+    def _recover_and_read_state(self) -> DiskState:
         finished = swap.finish_or_undo(self.env.disk, self.paths.root)
         if finished:
             log.warning("%s", finished)
-        return self._look()
+        return self._read_state()
 
-    def _look(self) -> DiskState:
+    def _read_state(self) -> DiskState:
         on_disk = look(self.env.disk, self.paths, self.config.node.id, self.config.node.advertise)
         return on_disk._replace(flags=self.config.node_flags)
 
@@ -418,9 +418,9 @@ class Host:
         """Run a coroutine in the background. If it fails, the node fails."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("a background task failed", exc_info=error)

@@ -149,7 +149,7 @@ class Rejoin:
             )
             await host.read_disk()
         except (NeumannError, OSError) as error:
-            raise self._rejoin_failed(error) from error
+            raise self._handle_failure(error) from error
 
         if replica is not None:
             departure = departure.at_least(replica.durability.vote.start_number, replica.raft.term)
@@ -174,14 +174,14 @@ class Rejoin:
             )
             await host.read_disk()
         except (NeumannError, OSError) as error:
-            raise self._rejoin_failed(error) from error
+            raise self._handle_failure(error) from error
 
         log.warning("set aside as %s/%s: this node joins as new", host.paths.aside, aside_id)
         host.wait_because("its state was set aside, and it joins as new")
         self._starter.start_probing()
         return aside_id
 
-    def _rejoin_failed(self, error: Exception) -> BaseException:
+    def _handle_failure(self, error: Exception) -> BaseException:
         """Handle a failure after the replica was closed, and return the error to raise.
 
         After DiskFull the node waits for disk space; then it finishes the rejoin or runs as before. Any other
@@ -282,11 +282,15 @@ def consenting_leader(
     Returns None if no consent is needed: the state is not a member's, another history is served, or the whole
     cluster is stopped.
     """
-    leading = [a for a in reports.values() if a.leader not in ("", node_id) and a.history is not None]
-    leading = [a for a in leading if not a.ended]  # as in `refusal`
-    if not on_disk.has_member_state or any(a.history != on_disk.history for a in leading):
+    leading = [
+        report
+        for report in reports.values()
+        if report.leader not in ("", node_id) and report.history is not None
+    ]
+    leading = [report for report in leading if not report.ended]  # as in `refusal`
+    if not on_disk.has_member_state or any(report.history != on_disk.history for report in leading):
         return None
-    return max(leading, key=lambda a: node_id in a.spares, default=None)
+    return max(leading, key=lambda report: node_id in report.spares, default=None)
 
 
 class Departure(NamedTuple):
@@ -448,8 +452,8 @@ async def respond_to_departure(replica: Replica, departure: Departure) -> LeaveR
     check_leads(replica)
     raft = replica.raft
     node_id = departure.node_id
-    named = raft.configuration.member(node_id)
-    storage_id = departure.storage_id or (named.storage_id if named is not None else b"")
+    member = raft.configuration.member(node_id)
+    storage_id = departure.storage_id or (member.storage_id if member is not None else b"")
     wait_s = replica.config.raft.election_timeout_ms / 2000
     departure = departure._replace(storage_id=storage_id)
 
@@ -460,8 +464,8 @@ async def respond_to_departure(replica: Replica, departure: Departure) -> LeaveR
     if text := _objection(replica, departure):
         return {"text": text}
 
-    if departure.address and named is not None:
-        await replica.membership.move(named, departure.address)
+    if departure.address and member is not None:
+        await replica.membership.move(member, departure.address)
     raft.retire(node_id, Incarnation(storage_id, departure.start_number))
     return {"text": ""}
 
@@ -479,17 +483,17 @@ def _objection(replica: Replica, departure: Departure) -> str:
     if raft.configuration_pending:
         return "a membership change is in progress"
 
-    named = raft.configuration.member(departure.node_id)
-    if named is None or named.storage_id != departure.storage_id:
+    member = raft.configuration.member(departure.node_id)
+    if member is None or member.storage_id != departure.storage_id:
         return ""  # another storage has replaced it, or it was removed: no quorum counts on it
     if departure.address and replica.silent_ns(departure.node_id) < _MOVED_SILENT_NS:
         return (
-            f"{departure.node_id} still responds at {named.address}: what is at {departure.address} is a "
+            f"{departure.node_id} still responds at {member.address}: what is at {departure.address} is a "
             "copy of its disk, and can be deleted"
         )
 
     voters = raft.configuration.voters
-    there = [v for v in voters if v != departure.node_id and replica.membership.has_all(v)]
-    if len(there) < majority(len(voters)):
-        return f"without {departure.node_id} only {len(there)} of {len(voters)} voters are up with everything"
+    caught_up = [v for v in voters if v != departure.node_id and replica.membership.has_all(v)]
+    if len(caught_up) < majority(len(voters)):
+        return f"without {departure.node_id} only {len(caught_up)} of {len(voters)} voters are up with everything"
     return ""

@@ -99,14 +99,16 @@ def check_repository(env: Env, config: Config, decision: Decision, *, bootstrap:
         return decision._replace(action=Action.FORM)
     if not has_backups:
         remedy = f"correct protect; for a new cluster: {admin_command('init-cluster', '--bootstrap')}"
-        return waiting(f"no node has data, and {repo} has no backups", config.node_flags.add_to(remedy))
+        return _wait_for_repository(
+            f"no node has data, and {repo} has no backups", config.node_flags.add_to(remedy)
+        )
 
     # There are backups. The node restores them itself, or waits for an operator to do that.
     if restores:
         reason = f"no node has data: restoring the latest state from {repo}"
         return Decision(Action.RESTORE, reason, "wait", is_about_repository=True)
     steps = run_stopped(config.node.id, config.node_flags, "restore", "--repo", repo, "--until", "latest")
-    return waiting(
+    return _wait_for_repository(
         f"no node has data, and {repo} has backups of a cluster; a new one needs another repository",
         Advice(steps, starts_over=True),
     )._replace(has_backups=True)
@@ -134,14 +136,14 @@ def refusal_of_unused_store(env: Env, config: Config) -> Decision | None:
 
     if cluster_id in owners:
         return None
-    return waiting(
+    return _wait_for_repository(
         f"require_backups forbids the empty store in {root}, because the backups in {repo} are not its own",
         f"correct protect; or, to restore them, stop this node, move {root} elsewhere, and start it again",
     )
 
 
 def _wait_for_backups(repo: str) -> Decision:
-    return waiting(
+    return _wait_for_repository(
         f"{repo} has no backups, and require_backups forbids an empty store",
         "mount the repository, or correct protect; only for the first start, unset require_backups",
     )
@@ -149,7 +151,7 @@ def _wait_for_backups(repo: str) -> Decision:
 
 def _wait_for_access(repo: str, error: Exception) -> Decision:
     reason = f"{repo} may have backups, and can't be read"
-    return failed(reason, str(error), f"restore access to {repo}, or correct protect")
+    return wait_after_error(reason, str(error), f"restore access to {repo}, or correct protect")
 
 
 def warn_of_empty_start(config: Config) -> None:
@@ -194,17 +196,17 @@ def _is_unused(env: Env, config: Config) -> bool:
     return claim.unused_history(repository.files, repository.location) is not None
 
 
-def waiting(reason: str, remedy: Advice | str) -> Decision:
+def _wait_for_repository(reason: str, remedy: Advice | str) -> Decision:
     """Return the decision to wait because of the repository."""
     return Decision(Action.WAIT, reason, remedy, is_about_repository=True)
 
 
-def failed(reason: str, cause: str, remedy: str) -> Decision:
+def wait_after_error(reason: str, cause: str, remedy: str) -> Decision:
     """Return the decision to wait because of an error.
 
     Anonymous callers do not see `cause`: it may quote a backend, which can name accounts, hosts and keys.
     """
-    return waiting(f"{reason}: {cause}", remedy)._replace(public_reason=reason)
+    return _wait_for_repository(f"{reason}: {cause}", remedy)._replace(public_reason=reason)
 
 
 async def stage(
@@ -216,7 +218,7 @@ async def stage(
     """
     # The name is new each time, because the helper of a killed node may still be writing.
     root = f"{swap.staging(paths).root}/{env.entropy.token(8).hex()}"
-    following = asyncio.get_running_loop().create_task(_follow(env.disk, root, io_thread, advanced))
+    following = asyncio.get_running_loop().create_task(_follow_progress(env.disk, root, io_thread, advanced))
     try:
         request = RestoreLatestRequest(config=encode_config(config), to=root)
         result = await env.jobs.run(RESTORE_LATEST, request)
@@ -226,7 +228,9 @@ async def stage(
     return Paths(root), [*result["notes"]]
 
 
-async def _follow(disk: Disk, root: str, io_thread: IoThread, advanced: Callable[[str], None]) -> None:
+async def _follow_progress(
+    disk: Disk, root: str, io_thread: IoThread, advanced: Callable[[str], None]
+) -> None:
     """Report the helper's progress until cancelled. It sends only its result, so this polls the disk."""
     last = None
     while True:

@@ -80,7 +80,7 @@ class Starter:
         peers = self._host.formation.peers
         reports = await self._host.formation.probe() if peers else {}
         try:
-            again = await self._act(reports)
+            again = await self._attempt_start(reports)
         except (Unavailable, OutcomeUnknown) as error:
             log.info("not a member yet: %s", error)
             again = True
@@ -114,7 +114,7 @@ class Starter:
                 try:
                     reports = await host.formation.probe()
                     async with host.transition:
-                        again = host.replica is None and await self._act(reports)
+                        again = host.replica is None and await self._attempt_start(reports)
                 except (Unavailable, OutcomeUnknown) as error:
                     host.record_decision(host.decision._replace(reason=error.message, advice=error.remedy))
                     log.debug("not a member yet: %s", error)
@@ -125,14 +125,14 @@ class Starter:
         finally:
             self._is_probing = False
 
-    async def _act(self, reports: dict[str, PeerReport]) -> bool:
+    async def _attempt_start(self, reports: dict[str, PeerReport]) -> bool:
         """Make one attempt to start, and return whether another is needed. A full disk makes the node wait."""
         self._retry_s = _PROBE_INTERVAL_S
         try:
             if self.was_full:
                 await self._host.recover_disk()
                 self.was_full = False
-            return await self._execute(reports)
+            return await self._decide_and_act(reports)
         except (DiskFull, OSError) as error:
             if not is_full(error):
                 raise
@@ -154,7 +154,7 @@ class Starter:
             log.error("%s; %s", decision.reason, decision.remedy)
         host.record_decision(decision)
 
-    async def _execute(self, reports: dict[str, PeerReport]) -> bool:
+    async def _decide_and_act(self, reports: dict[str, PeerReport]) -> bool:
         """Decide, carry the decision out, and return whether the peers have to be probed again."""
         host = self._host
         on_disk = host.on_disk
@@ -224,12 +224,12 @@ class Starter:
         config = host.config
         try:
             staged, notes = await restoring.stage(
-                host.env, config, host.paths, host.io_thread, self._advanced
+                host.env, config, host.paths, host.io_thread, self._count_restore_progress
             )
         except NeumannError as error:
             self._failed_restores += 1
             reason = f"the restore from {config.backup.protect} has failed, and is retried"
-            self._announce(restoring.failed(reason, error.message, error.remedy))
+            self._announce(restoring.wait_after_error(reason, error.message, error.remedy))
             self._retry_s = _REPOSITORY_RETRY_S if isinstance(error, Unavailable) else _RESTORE_AGAIN_S
         else:
             await host.read_disk()
@@ -244,7 +244,7 @@ class Starter:
 
         await host.io_thread.run(partial(swap.finish_or_undo, disk, host.paths.root))
 
-    def _advanced(self, description: str) -> None:
+    def _count_restore_progress(self, description: str) -> None:
         if self._failed_restores < _RESTORES_AWAITED:
             self._host.formation.progress.advance(description)
 

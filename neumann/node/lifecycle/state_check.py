@@ -20,7 +20,7 @@ from neumann.node.lifecycle.host import Host
 
 log = logging.getLogger(__name__)
 
-_UNLED_S = 2.0  # most elections are over by then
+_FIRST_CHECK_S = 2.0  # most elections are over by then
 _CHECK_AGAIN_S = 60.0
 _RETRY_S = 5.0
 
@@ -42,13 +42,13 @@ class StateCheck:
         now_ns = host.env.clock.monotonic_ns()
         if is_led != self._is_led:
             self._is_led = is_led
-            self._check_after(_UNLED_S)
+            self._check_after(_FIRST_CHECK_S)
             host.record_state_check(is_intact=True)
         elif not is_led and 0 < self._check_at_ns <= now_ns and host.on_disk.has_member_state:
             self._check_at_ns = 0
-            host.spawn(self._try_state(host.on_disk.history))
+            host.spawn(self._check_state(host.on_disk.history))
 
-    async def _try_state(self, history: History | None) -> None:
+    async def _check_state(self, history: History | None) -> None:
         """Run the check in a helper process, and record its result or schedule another attempt."""
         host = self._host
         failure = None
