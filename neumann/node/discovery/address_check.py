@@ -27,7 +27,8 @@ async def address_problems(own: NodeConfig, locate: Locate) -> list[tuple[str, P
         return []
 
     loopback = await _loopback_problem(own, locate)
-    return [*([(own.id, loopback)] if loopback else []), *_http_port_problems(own)]
+    loopback_problems = [(own.id, loopback)] if loopback else []
+    return loopback_problems + _http_port_problems(own)
 
 
 def advertises_loopback(own: NodeConfig) -> bool:
@@ -67,7 +68,8 @@ def _http_port_problems(own: NodeConfig) -> list[tuple[str, Problem]]:
     if not own.admin_listen:
         return []
 
-    (_, port), (_, http_port) = split_address(own.listen), split_address(own.admin_listen)
+    _, port = split_address(own.listen)
+    _, http_port = split_address(own.admin_listen)
     remedy = f"in `peers` and `advertise`, use the port of [node] listen (here {port}), and restart {own.id}"
     return [
         (node_id, Problem(LISTEN, f"the address of {node_id}, {address}, has the HTTP port", remedy))
@@ -93,7 +95,8 @@ class AddressCheck:
         if own == self._checked_config and (self._problems or own.id in self._reached_nodes):
             return
 
-        self._problems, self._checked_config = await address_problems(own, locate), own
+        self._problems = await address_problems(own, locate)
+        self._checked_config = own
         for _, problem in self._problems:
             log.warning("%s", warning_text(problem))
 

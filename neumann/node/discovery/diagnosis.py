@@ -33,7 +33,8 @@ _SYNCS_PER_ELECTION = 4
 
 def of_error(peer: str, address: str, error: NeumannError, own: str) -> Problem:
     """Explain a probe that has failed with `error`. `own` is ID=HOST:PORT of this node."""
-    where, cause = f"{peer} at {address}", error.detail.get("cause")
+    where = f"{peer} at {address}"
+    cause = error.detail.get("cause")
 
     if isinstance(error, Unauthorized) or cause == "refused":
         remedy = (

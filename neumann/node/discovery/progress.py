@@ -6,6 +6,7 @@ import logging
 
 from neumann.env.interfaces import Clock
 from neumann.node.replica.replica import Replica
+from neumann.raft.state import NO_FLOOR
 from neumann.storage.snapshot.fetch import HighWaterMarks
 
 log = logging.getLogger(__name__)
@@ -62,7 +63,7 @@ class RecoveryProgress:
         """Update and return the count. Applied entries count on a node that replays or cannot vote yet."""
         if replica is not None and replica.state.applied.index != self._applied:
             self._applied = replica.state.applied.index
-            can_vote = replica.identity.node_id in replica.raft.voters and replica.raft.floor == (0, 0)
+            can_vote = replica.identity.node_id in replica.raft.voters and replica.raft.floor == NO_FLOOR
             if self.is_replaying(replica) or not can_vote:
                 self.advance(f"catching up: applied the log up to index {self._applied}")
         return self._steps

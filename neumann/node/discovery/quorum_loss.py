@@ -168,20 +168,14 @@ def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
         step = f"the state of {_listed(corrupt)} is corrupt, so restore a backup: {_FROM_A_BACKUP}"
         return Advice((step,), starts_over=True)
 
-    newest_id = max(sorted(states if repo or not corrupt else intact), key=lambda n: states[n])
+    # Among equal states, every node chooses the one with the smallest node id.
+    candidates = sorted(states if repo or not corrupt else intact)
+    newest_id = max(candidates, key=lambda node_id: states[node_id])
     newest = states[newest_id]
     if newest.aside:
         return Advice(run_stopped(newest_id, newest.flags, "aside-return", newest.aside), starts_over=True)
 
-    if repo:
-        words = ["restore", "--repo", repo, "--until", "latest"]
-        words += ["--include-tail", f"{newest.data_dir}/raft/wal"] if newest.member else []
-    else:
-        words = ["init-cluster", "--bootstrap", *(["--new-timeline"] if newest.member else [])]
-    if (repo or newest.member) and newest.end != UNKNOWN:
-        _, last_index = newest.end
-        words += ["--if-log-end", str(last_index if newest.member else 0)]
-
+    words = _recovery_command(newest, repo)
     remark = "" if repo or newest.end > (0, 0) else ", which creates an empty cluster"
     steps = run_stopped(newest_id, newest.flags, *words, remark=remark)
     if newest.can_vote:
@@ -189,6 +183,24 @@ def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
             {n: state.flags for n, state in states.items() if state.can_vote and n != newest_id}
         )
     return Advice(steps, starts_over=True)
+
+
+def _recovery_command(state: NodeState, repo: str) -> list[str]:
+    """Return the arguments of neumann-admin that start a cluster on the node with this state."""
+    if repo:
+        words = ["restore", "--repo", repo, "--until", "latest"]
+        if state.member:
+            words += ["--include-tail", f"{state.data_dir}/raft/wal"]
+    else:
+        words = ["init-cluster", "--bootstrap"]
+        if state.member:
+            words.append("--new-timeline")
+
+    # This makes the command refuse if the instructions are outdated by the time that it runs.
+    if (repo or state.member) and state.end != UNKNOWN:
+        _, last_index = state.end
+        words += ["--if-log-end", str(last_index if state.member else 0)]
+    return words
 
 
 def _rejoin_each(nodes: Mapping[str, NodeFlags]) -> tuple[Step, ...]:

@@ -76,16 +76,23 @@ class TimelineGuard:
 
     def __init__(self, formation: Formation) -> None:
         self.serves = not formation.peers
-        self._is_ending = self.has_evaluated = False
-        self._leadership: tuple[Replica, int] | None = None
-        self._is_probing = False
+        self.has_evaluated = False
         self._formation = formation
-        self._meeting: Meeting | None = None
-        self._other_timelines: list[PeerTimeline] = []
+        self._is_probing = False
+
+        # What the last reports have shown.
+        self._other_timelines: list[PeerTimeline] = []  # They have a leader, and have not ended.
         self._unproven_lower: PeerTimeline | None = None  # Its log shows no activity during the restore.
-        self._lower_callers: dict[str, History] = {}
-        self._higher_callers: dict[str, _SentHistory] = {}
+
+        # What one leadership, a replica in one term, has found. `_enter_term` resets all of it.
+        self._leadership: tuple[Replica, int] | None = None
+        self._is_ending = False
+        self._meeting: Meeting | None = None
+        self._lower_callers: dict[str, History] = {}  # from `on_beside`, by node id
+        self._higher_callers: dict[str, _SentHistory] = {}  # from `on_above`, by node id
         self._restored_members: dict[str, _RestoredMember] = {}
+
+        # These tell a restored member from a restored *copy*, whose original still runs.
         self._timeline_of_original: Timeline | None = None  # Another node runs there with this node's id.
         self._led_until_ns: dict[tuple[Timeline, str], int] = {}  # The last log time seen under each leader.
 
@@ -154,11 +161,14 @@ class TimelineGuard:
             not self._other_timelines or self._other_timelines[0].timeline == replica.identity.timeline
         ):  # it has rejoined
             return "", ""
+        return self._reason_beside(replica, self._other_timelines[0])
 
-        other = self._other_timelines[0]
+    def _reason_beside(self, replica: Replica, other: PeerTimeline) -> tuple[str, str]:
+        """Return the reason and remedy of a node that sees another timeline, but cannot apply the rule."""
         own = fencing.describe(replica.manifest.history)
         lost = quorum_loss.only_here(replica.manifest.history, replica.raft.last.index, other.history)
         both = f"{other.node_id} serves {fencing.describe(other.history)}, and this node is of {own}"
+
         if replica.raft.leader:
             return f"{both}; one of them ends once this one has committed an entry", "wait"
         if self._unproven_lower and len(replica.raft.voters) > 1:
@@ -174,16 +184,20 @@ class TimelineGuard:
         if meeting is not None and meeting.verdict in (Verdict.OPEN, Verdict.INACTIVE):
             self._unproven_lower = meeting.lower
 
-        if replica.state.ended is None:
-            return
+        if replica.state.ended is not None:
+            self._update_fenced_remedy(replica, replica.state.ended.successor, reports)
 
+    def _update_fenced_remedy(
+        self, replica: Replica, successor: Timeline, reports: Mapping[str, PeerReport]
+    ) -> None:
+        """Tell a fenced replica what to advise if its successor is fenced too, or is unreachable."""
         own = PeerReport(
             replica.identity.node_id,
             history=replica.manifest.history,
             leader=replica.raft.leader,
             peers=frozenset({*self._formation.peers, *replica.raft.configuration.voters}),
             flags=replica.config.node_flags,
-            successor=replica.state.ended.successor,
+            successor=successor,
         )
         replica.record_remedy_if_both_fenced(fencing_advice.if_both_fenced(own, reports))
 
@@ -204,6 +218,7 @@ class TimelineGuard:
             reports = await self._collect_reports(replica)
             self.observe(replica, self._with_callers(replica, reports))
 
+            # Do not decide on these reports if the leader must first commit an entry, or would end.
             if self._other_timelines and (not replica.is_settled or self._winner(replica)):
                 return await self._confirm_and_evaluate(replica, reports)
             if replica.raft.role == "leader" and not replica.has_ended:
@@ -454,9 +469,8 @@ class TimelineGuard:
         self._is_ending = True
         self.serves = False
 
-        if lost := quorum_loss.only_here(
-            replica.manifest.history, replica.raft.last.index, successor.history
-        ):
+        lost = quorum_loss.only_here(replica.manifest.history, replica.raft.last.index, successor.history)
+        if lost:
             why += f", which discards {lost} of this one"
         log.warning("timeline %s ends: %s", replica.identity.timeline, why)
 
@@ -473,7 +487,10 @@ class TimelineGuard:
         heard.add(replica.identity.node_id)
 
         members = {member.node_id: member.address for member in replica.raft.configuration.members}
-        return {n: at for n, at in {**members, **self._formation.peers}.items() if at and n not in heard}
+        addresses = {**members, **self._formation.peers}
+        return {
+            node_id: address for node_id, address in addresses.items() if address and node_id not in heard
+        }
 
 
 def _activity(replica: Replica) -> Activity:

@@ -18,7 +18,7 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
     """Describe the data directory, the state of the peers, and what a start would do. Changes nothing."""
     env = replace(real_env(), net=PatientNet(tls_of(config.security)))
     paths = Paths(config.node.data_dir)
-    formation = Formation(env, config, paths, 0)
+    formation = Formation(env, config, paths, start_number=0)
 
     on_disk = look(env.disk, paths, config.node.id, config.node.advertise)._replace(flags=config.node_flags)
     reports = await formation.probe()
@@ -41,22 +41,24 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
         problem = formation.unreachable.get(peer)
         lines.append(f"{peer}: {problem.cause if problem else _report_text(reports[peer])}")
     lines.append(f"start: {decision.action} ({decision.reason})")
-    if remedy := formation.revise("", decision.advice, on_disk.history)[1]:
+    _, remedy = formation.revise("", decision.advice, on_disk.history)
+    if remedy:
         lines.append(f"remedy: {remedy}")
     return "\n".join(lines) + "\n"
 
 
 def _disk_text(on_disk: DiskState) -> str:
     """Summarize the data directory. "A vote" is a member's state, and "data" a snapshot without it."""
-    parts = [
-        "a restore that was interrupted" if on_disk.journal else "",
-        f"what is not ours ({', '.join(on_disk.foreign)})" if on_disk.foreign else "",
-        "a vote" if on_disk.has_member_state else "",
-        f"data of timeline {on_disk.data.timeline} up to {on_disk.data.index}, no vote"
-        if on_disk.data
-        else "",
-    ]
-    return ", ".join(part for part in parts if part) or "nothing"
+    parts = []
+    if on_disk.journal:
+        parts.append("a restore that was interrupted")
+    if on_disk.foreign:
+        parts.append(f"what is not ours ({', '.join(on_disk.foreign)})")
+    if on_disk.has_member_state:
+        parts.append("a vote")
+    if on_disk.data:
+        parts.append(f"data of timeline {on_disk.data.timeline} up to {on_disk.data.index}, no vote")
+    return ", ".join(parts) or "nothing"
 
 
 def _report_text(report: PeerReport) -> str:

@@ -24,7 +24,8 @@ async def check_leader(replica: Replica, reply: Callable[[bytes], None]) -> None
 
     Call this when the leader's connection has closed. `reply`, which wrote to that connection, identifies it.
     """
-    leader, timeout_s = replica.raft.leader, replica.config.raft.election_timeout_ms / 1000
+    leader = replica.raft.leader
+    timeout_s = replica.config.raft.election_timeout_ms / 1000
     for _ in range(_CALLS):
         if not (address := replica.leader_elsewhere):
             return

@@ -50,6 +50,7 @@ from neumann.node.replica.replica import Replica
 from neumann.node.replica.responses import End, end_all
 from neumann.node.replica.waiters import Waiters
 from neumann.raft.quorum import majority
+from neumann.raft.state import NO_FLOOR
 
 log = logging.getLogger("neumann.node.host")
 
@@ -339,12 +340,7 @@ class Host:
 
         reason, remedy = self.guard.reason(replica)
         if not replica.raft.leader:
-            if not reason and (problem := self._disk_problem(replica)):
-                return False, f"no leader: {problem.cause}", problem.remedy
-            advice = remedy or self._remedy_without_leader(replica)
-            history = replica.manifest.history
-            reason, advice = self.formation.revise(reason or "no leader", advice, history)
-            return False, *self.formation.addresses.revise(reason, advice)
+            return False, *self._explain_missing_leader(replica, reason, remedy)
         if not self.guard.serves:
             return False, reason or "checking the peers for other timelines", remedy or "try again"
         if (problem := self.follower_problem) is not None:
@@ -361,9 +357,19 @@ class Host:
         _, reason, remedy = self.serving(is_anonymous=is_anonymous)
         return Unavailable(f"this node does not serve: {reason}", remedy=remedy)
 
+    def _explain_missing_leader(self, replica: Replica, reason: str, remedy: str) -> tuple[str, Advice | str]:
+        """Return why there is no leader, and what to do. `reason` and `remedy` are the guard's, or empty."""
+        if not reason and (problem := self._disk_problem(replica)):
+            return f"no leader: {problem.cause}", problem.remedy
+
+        advice = remedy or self._remedy_without_leader(replica)
+        reason, advice = self.formation.revise(reason or "no leader", advice, replica.manifest.history)
+        return self.formation.addresses.revise(reason, advice)
+
     def _disk_problem(self, replica: Replica) -> Problem | None:
         """Return the problem of a full or slow disk, if that explains why there is no leader."""
-        reports, voters = self.formation.responding, replica.raft.voters
+        reports = self.formation.responding
+        voters = replica.raft.voters
         syncs_s = {node_id: report.sync_s for node_id, report in reports.items() if report.can_vote}
         syncs_s[self.config.node.id] = replica.durability.vote_sync_s
 
@@ -379,7 +385,7 @@ class Host:
     def _remedy_without_leader(self, replica: Replica) -> Advice | str:
         """Return recovery instructions from the replica's state and the last reports of its peers."""
         last = replica.raft.last
-        lost = "" if replica.raft.floor == (0, 0) else "the log lost entries"
+        lost = "" if replica.raft.floor == NO_FLOOR else "the log lost entries"
         on_disk = self.state_of(replica)._replace(end=(last.term, last.index), corruption=lost)
 
         peers = self.peers_and_voters(replica)

@@ -51,32 +51,42 @@ class Installer:
             # (R5 in docs/internals/architecture.md). One whose log has reached the snapshot needs no install.
             if replica.failure is not None or replica.holds(point):
                 return
-            host.wait_because(f"installing the snapshot of {leader}", "wait")
-            await host.close_replica(hand_over=False)
-            if host.failed.done():  # while the archiver was closed
-                return
-            # It has acknowledged frames until it was closed. Keep those after the snapshot.
-            if not replica.holds(point):
-                segment_bytes = host.config.wal.segment_bytes_max
-                await host.io_thread.run(
-                    lambda: install.activate(host.env.disk, host.paths, fetched, segment_bytes)
-                )
-                log.info("installed snapshot %s of %s", fetched.manifest.snapshot_id, leader)
-            if await self._starter.open_replica():
-                self._starter.start_probing()
+            await self._reopen_on(fetched, replica, leader)
         except (NeumannError, OSError) as error:
+            # Once the replica is closed, only a full disk can be waited out. Other errors end the node.
             if host.replica is None:
                 if not is_full(error):
                     raise
                 self._starter.wait_for_space(error)
                 self._starter.start_probing()
                 return
+
             if isinstance(error, FormatTooNew):
                 raise
             log.warning("snapshot %d could not be fetched: %s", offer.index, error)
             await asyncio.sleep(_INSTALL_AGAIN_S)
         finally:
             host.end_install()
+
+    async def _reopen_on(self, fetched: install.FetchedSnapshot, replica: Replica, leader: str) -> None:
+        """Close the replica, put the snapshot in place if it is still needed, and open a new replica."""
+        host = self._host
+        host.wait_because(f"installing the snapshot of {leader}", "wait")
+        await host.close_replica(hand_over=False)
+        if host.failed.done():  # The node has failed while the archiver was being closed.
+            return
+
+        # The replica has acknowledged frames until it was closed. Keep those after the snapshot.
+        if not replica.holds(fetched.manifest.point):
+            segment_bytes = host.config.wal.segment_bytes_max
+            await host.io_thread.run(
+                lambda: install.activate(host.env.disk, host.paths, fetched, segment_bytes)
+            )
+            log.info("installed snapshot %s of %s", fetched.manifest.snapshot_id, leader)
+
+        must_retry = await self._starter.open_replica()
+        if must_retry:
+            self._starter.start_probing()
 
     async def _fetch(self, replica: Replica, leader: str, offer: SnapshotOffer) -> install.FetchedSnapshot:
         """Fetch the snapshot from the first source that works, or raise the error of the last source."""

@@ -10,6 +10,8 @@ from neumann.format.ids import voters_wanted
 from neumann.node.lifecycle.host import Host
 from neumann.node.status import missing_nodes
 from neumann.node.status.members import heard_lately
+from neumann.raft.quorum import majority
+from neumann.raft.state import NO_FLOOR
 
 _REDUNDANT_VOTERS = 3
 
@@ -21,20 +23,22 @@ def problem(host: Host, *, is_embedded: bool) -> Unavailable | None:
         return Unavailable(reason, remedy=remedy)
 
     # The cluster must know this very disk, and the node must have made up for any state that it lost.
-    raft, own = host.replica.raft, host.config.node
-    configuration, voters = raft.configuration, raft.configuration.voters
+    raft = host.replica.raft
+    own = host.config.node
+    configuration = raft.configuration
     member = configuration.member(own.id)
     is_listed = member is not None and member.storage_id == host.replica.identity.storage_id
-    if not is_listed or own.id in configuration.replaced or raft.floor != (0, 0):
+    if not is_listed or own.id in configuration.replaced or raft.floor != NO_FLOOR:
         return Unavailable(f"{own.id} can't vote until it has caught up", remedy="wait")
 
     # The quorum must be as large as it will be once all intended voters have joined. Only an embedded cluster
     # lets an even number of peers vote.
+    voters = configuration.voters
     peers = {own.id, *own.peers} - {*configuration.removed, *configuration.held}
     wanted = len(peers) if is_embedded else voters_wanted(len(peers))
     # A cluster that is growing has as few voters as one that is forming, but was in service before.
     is_growing = host.was_in_service and own.id in voters and len(voters) >= _REDUNDANT_VOTERS
-    if len(voters) // 2 < wanted // 2 and not is_growing:
+    if majority(len(voters)) < majority(wanted) and not is_growing:
         return Unavailable(
             f"writes would not reach a majority of peers: the only voters are {', '.join(voters)}",
             remedy=missing_nodes.remedy_for_few_voters(host.replica, heard_lately(host.replica)),

@@ -29,11 +29,12 @@ class RecoveryWatch:
     async def run(self, is_waiting: Callable[[], bool]) -> None:
         """Probe the peers whenever this node is waiting, until cancelled."""
         formation = self._host.formation
-        seen: dict[str, int] = {}
+        seen: dict[str, int] = {}  # the progress that each peer reported last
         while True:
             if is_waiting():
                 for node_id, report in (await formation.probe_each(formation.peers)).items():
                     if isinstance(report, PeerReport):
-                        self._peer_steps += report.progress > seen.get(node_id, report.progress)
+                        if node_id in seen and report.progress > seen[node_id]:
+                            self._peer_steps += 1
                         seen[node_id] = report.progress
             await asyncio.sleep(_PROBE_INTERVAL_S)

@@ -117,6 +117,7 @@ class Rejoin:
             on_disk = host.state_of(host.replica) if host.replica is not None else host.on_disk
             if not on_disk.has_member_state and on_disk.data is None:
                 raise NotFound("this node has no state", remedy="it joins automatically")
+
             two_clusters = remedy_for_two_clusters(on_disk.history, host.config.node.id, reports)
             for stray in strays(on_disk, reports):
                 del reports[stray]
@@ -126,10 +127,12 @@ class Rejoin:
                     refused = _refusal_when_fenced(refused, on_disk, reports, host.formation)
                 refused.remedy = two_clusters or refused.remedy
                 raise refused
+
             if host.is_installing:
                 raise Unavailable("a snapshot is being installed here", remedy="try again")
             if self._starter.was_full:
                 raise DiskFull(host.decision.reason, remedy=host.decision.remedy)
+
             await self._leave(consenting_leader(on_disk, host.config.node.id, reports))
             return await self._set_aside()
 
@@ -337,7 +340,8 @@ async def with_recorded_peers(env: Env, config: Config) -> Config:
     This is for a stopped node whose configuration is unknown. Without any peer to ask, a running cluster
     would count as stopped.
     """
-    own, paths = config.node, Paths(config.node.data_dir)
+    own = config.node
+    paths = Paths(config.node.data_dir)
     on_disk = look(env.disk, paths, own.id)
     if not on_disk.has_member_state or on_disk.sole_voter:
         return config
@@ -372,7 +376,7 @@ async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:
     """
     own = config.node
     paths = Paths(config.node.data_dir)
-    formation = Formation(env, config, paths, 0)
+    formation = Formation(env, config, paths, start_number=0)
     try:
         on_disk = look(env.disk, paths, own.id, own.advertise)
         if not on_disk.has_member_state:
@@ -495,5 +499,8 @@ def _objection(replica: Replica, departure: Departure) -> str:
     voters = raft.configuration.voters
     caught_up = [v for v in voters if v != departure.node_id and replica.membership.has_all(v)]
     if len(caught_up) < majority(len(voters)):
-        return f"without {departure.node_id} only {len(caught_up)} of {len(voters)} voters are up with everything"
+        return (
+            f"without {departure.node_id} only {len(caught_up)} of {len(voters)} voters are up "
+            "with everything"
+        )
     return ""

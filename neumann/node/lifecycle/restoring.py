@@ -238,7 +238,10 @@ async def _follow_progress(
         with contextlib.suppress(OSError):  # the helper has not begun, or has just renamed a file
             if (current := await io_thread.run(partial(_read_progress, disk, root))) != last:
                 last = current
-                advanced(current[0].partition(" ")[2].partition("\n")[0])
+                report, _ = current
+                _, _, text = report.partition(" ")
+                line, _, _ = text.partition("\n")  # The rest is left over from a longer report.
+                advanced(line)
 
 
 def _read_progress(disk: Disk, root: str) -> tuple[str, int]:
@@ -254,7 +257,10 @@ def _progress_path(root: str) -> str:
 @EnvJob
 def restore_latest(env: Env, params: RestoreLatestRequest) -> RestoreLatestResult:
     """Run the restore of `stage` in the helper process, and keep the progress file up to date."""
-    config, root, numbers = decode_config(params["config"]), params["to"], itertools.count()
+    config = decode_config(params["config"])
+    root = params["to"]
+    numbers = itertools.count()
+
     env.disk.make_dirs(root)
     with contextlib.closing(env.disk.open(_progress_path(root), write=True, create=True)) as file:
 

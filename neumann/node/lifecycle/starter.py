@@ -308,20 +308,28 @@ class Starter:
             log.error("%s", error)
             return False
         except Corrupt as error:
-            own = host.config.node.id
-            repo = host.config.backup.repo
-            if host.on_disk.sole_voter or not host.formation.peers:
-                raise with_remedy(error, host.on_disk, own, repo) from error
-            if not repair.is_of_table(host.paths, error):
-                await host.read_disk()
-                host.record_corruption(error.message)
-                return True
-            end = await host.io_thread.run(partial(log_end, host.env.disk, host.paths))
-            host.record_corrupt_table(error.message, end)
-            remedy = remedy_for_corruption(host.on_disk, own, host.formation.peers, self.reports, repo)
-            host.record_decision(self._revised(Decision(Action.WAIT, error.message, remedy)))
-            self._retry_s = _OPEN_AGAIN_S
+            await self._wait_with_corruption(error)
             return True
 
         await host.run_replica(opened)
         return False
+
+    async def _wait_with_corruption(self, error: Corrupt) -> None:
+        """Record the corruption that keeps the replica from opening, or raise it if no peer can help."""
+        host = self._host
+        own = host.config.node.id
+        repo = host.config.backup.repo
+        if host.on_disk.sole_voter or not host.formation.peers:
+            raise with_remedy(error, host.on_disk, own, repo) from error
+
+        if not repair.is_of_table(host.paths, error):
+            await host.read_disk()
+            host.record_corruption(error.message)  # The next decision is to wait for an operator.
+            return
+
+        # A peer may supply the table file later, so the node keeps trying to open the replica.
+        end = await host.io_thread.run(partial(log_end, host.env.disk, host.paths))
+        host.record_corrupt_table(error.message, end)
+        remedy = remedy_for_corruption(host.on_disk, own, host.formation.peers, self.reports, repo)
+        host.record_decision(self._revised(Decision(Action.WAIT, error.message, remedy)))
+        self._retry_s = _OPEN_AGAIN_S
