@@ -44,7 +44,7 @@ def is_stopped_store(call: Call) -> bool:
     # Imported here, because a client needs none of these, and cannot load them on Windows.
     from neumann.env.disk import RealDisk
     from neumann.env.lock import lock_holder
-    from neumann.node.discovery.decision import look
+    from neumann.node.discovery.local_disk import look
 
     paths = Paths(settings.absolute(call.node_dir))
     return (

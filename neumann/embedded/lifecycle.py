@@ -38,7 +38,8 @@ from neumann.errors import (
     Unavailable,
 )
 from neumann.format.names import Paths
-from neumann.node.discovery.decision import Action, decide, look
+from neumann.node.discovery.decision import Action, decide
+from neumann.node.discovery.local_disk import look
 from neumann.node.discovery.progress import RecoveryProgress
 from neumann.node.lifecycle.restoring import check_repository, warn_of_empty_start
 from neumann.node.node import Node

@@ -33,7 +33,7 @@ from neumann.env.io_thread import RealIoThread
 from neumann.errors import ConfigError, Corrupt, InUse, NeumannError, Unavailable
 from neumann.format import rpc
 from neumann.format.names import Paths
-from neumann.node.discovery.decision import look
+from neumann.node.discovery.local_disk import look
 from neumann.node.lifecycle.restoring import refusal_of_unused_store
 from neumann.runtime import file_env
 from neumann.server import access

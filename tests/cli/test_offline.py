@@ -13,7 +13,7 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.errors import NotFound, StorageFailed
 from neumann.format.names import Paths
-from neumann.node.discovery.decision import look
+from neumann.node.discovery.local_disk import look
 from tests.cli.replaying import make_one_of_two
 from tests.support.bits import flip
 from tests.support.cli import Admin, files, find, run_admin

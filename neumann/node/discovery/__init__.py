@@ -1,11 +1,20 @@
 """Decides which cluster and timeline a node belongs to, from its disk and the reports of its peers.
 
-decision.py       what a starting node does: a pure decision table
-formation.py      probes the peers, and forms or joins a cluster
-progress.py       counts the progress of a restore or a catch-up, which probes report
-diagnosis.py      explains a failed probe
-quorum_loss.py    recovery instructions after a loss of quorum
-other_cluster.py  the remedy for peers that belong to different clusters
-split_brain.py    split-brain detection; fencing.py has the fencing rule
-fencing_advice.py the reasons and remedies that fencing prints
+A *probe* is a call of the RPC `who`, and a *report* is the peer's response. A *silent* peer sent none.
+
+states.py          what a node knows about its own disk and about each peer
+local_disk.py      reads the state of the data directory
+formation.py       probes the peers, and forms or joins a cluster
+decision.py        what a starting node does: a pure decision table
+progress.py        counts the progress of a restore or a catch-up, which probes report
+
+split_brain.py     detects another timeline of the same cluster
+fencing.py         the rule that decides which timeline ends
+fencing_advice.py  the reasons and remedies that fencing prints
+
+remedies.py        chooses the remedy for a node that cannot serve
+quorum_loss.py     recovery instructions after a loss of quorum
+other_cluster.py   the remedy for peers that belong to different clusters
+diagnosis.py       explains a failed probe
+address_check.py   finds mistakes in the configured addresses
 """

@@ -14,9 +14,10 @@ from neumann.format.history import History
 from neumann.format.ids import Timeline
 from neumann.format.status import Problem
 from neumann.node.discovery import quorum_loss
-from neumann.node.discovery.decision import PeerReport, remedy_for_two_clusters
 from neumann.node.discovery.other_cluster import choose_a_cluster
 from neumann.node.discovery.quorum_loss import Advice
+from neumann.node.discovery.remedies import remedy_for_two_clusters
+from neumann.node.discovery.states import PeerReport
 from neumann.remedy import NO_FLAGS, NodeFlags, admin_command
 
 # Values of `Problem.step`. After the first two, the peer may be down; see `is_running`.

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from neumann.format.status import Problem
-from neumann.node.discovery.decision import PeerReport
 from neumann.node.discovery.diagnosis import SILENT
 from neumann.node.discovery.fencing import (
     LIMIT_ROUNDS,
@@ -19,6 +18,7 @@ from neumann.node.discovery.fencing import (
     describe,
     members_beside,
 )
+from neumann.node.discovery.states import PeerReport
 from neumann.remedy import admin_command
 
 

@@ -32,9 +32,9 @@ from neumann.format.ids import Timeline
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.special import Ended
 from neumann.node.discovery import diagnosis, fencing, fencing_advice, quorum_loss
-from neumann.node.discovery.decision import Activity, PeerReport
 from neumann.node.discovery.fencing import Meeting, PeerTimeline, Verdict
 from neumann.node.discovery.formation import Formation
+from neumann.node.discovery.states import Activity, PeerReport
 from neumann.node.replica.replica import Replica
 
 if TYPE_CHECKING:

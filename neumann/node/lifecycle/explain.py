@@ -8,8 +8,10 @@ from neumann.config import Config
 from neumann.env.net import PatientNet
 from neumann.env.tls import tls_of
 from neumann.format.names import Paths
-from neumann.node.discovery.decision import DiskState, PeerReport, decide, look
+from neumann.node.discovery.decision import decide
 from neumann.node.discovery.formation import Formation
+from neumann.node.discovery.local_disk import look
+from neumann.node.discovery.states import DiskState, PeerReport
 from neumann.node.lifecycle import restoring
 from neumann.runtime import real_env
 

@@ -31,16 +31,13 @@ from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths
 from neumann.format.status import Problem
 from neumann.node.discovery import diagnosis
-from neumann.node.discovery.decision import (
-    Action,
-    Decision,
-    DiskState,
-    look,
-    remedy_without_leader,
-)
+from neumann.node.discovery.decision import Action, Decision
 from neumann.node.discovery.formation import Formation
+from neumann.node.discovery.local_disk import look
 from neumann.node.discovery.quorum_loss import Advice
+from neumann.node.discovery.remedies import remedy_without_leader
 from neumann.node.discovery.split_brain import TimelineGuard
+from neumann.node.discovery.states import DiskState
 from neumann.node.lifecycle import overdue_merge
 from neumann.node.lifecycle.directory import DataDirectory, DirectoryWatch, explaining_errors
 from neumann.node.replica import commit_note, opening

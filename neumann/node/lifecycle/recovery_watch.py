@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from neumann.node.discovery.decision import PeerReport
+from neumann.node.discovery.states import PeerReport
 from neumann.node.lifecycle.host import Host
 
 _PROBE_INTERVAL_S = 0.5

@@ -65,14 +65,11 @@ from neumann.format.ids import Incarnation
 from neumann.format.names import Paths
 from neumann.format.peer_replies import LeaveReply
 from neumann.node.discovery import fencing, fencing_advice
-from neumann.node.discovery.decision import (
-    DiskState,
-    PeerReport,
-    look,
-    remedy_for_two_clusters,
-    was_removed,
-)
+from neumann.node.discovery.decision import was_removed
 from neumann.node.discovery.formation import Formation, find_roster, recorded_members
+from neumann.node.discovery.local_disk import look
+from neumann.node.discovery.remedies import remedy_for_two_clusters
+from neumann.node.discovery.states import DiskState, PeerReport
 from neumann.node.leader_operations import check_leads
 from neumann.node.lifecycle.host import Host, failure_of
 from neumann.node.lifecycle.starter import Starter

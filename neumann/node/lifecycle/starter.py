@@ -27,15 +27,9 @@ from neumann.errors import (
     RefusedByState,
     Unavailable,
 )
-from neumann.node.discovery.decision import (
-    Action,
-    Decision,
-    DiskState,
-    PeerReport,
-    decide,
-    remedy_for_corruption,
-    with_remedy,
-)
+from neumann.node.discovery.decision import Action, Decision, decide
+from neumann.node.discovery.remedies import remedy_for_corruption, with_remedy
+from neumann.node.discovery.states import DiskState, PeerReport
 from neumann.node.lifecycle import restoring
 from neumann.node.lifecycle.host import Host
 from neumann.node.lifecycle.state_check import StateCheck

@@ -11,7 +11,7 @@ from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, NeumannError
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
-from neumann.node.discovery.decision import look
+from neumann.node.discovery.local_disk import look
 from neumann.storage.store.manifests import load_newest
 
 

@@ -29,7 +29,8 @@ from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByStat
 from neumann.format import node_files
 from neumann.format.names import Paths
 from neumann.format.node_files import SyncMark
-from neumann.node.discovery.decision import Action, decide, look
+from neumann.node.discovery.decision import Action, decide
+from neumann.node.discovery.local_disk import look
 from neumann.storage.snapshot.publish import open_published
 from neumann.storage.store.manifests import load_newest, write_manifest
 from neumann.storage.wal.slots import TwoSlotFile

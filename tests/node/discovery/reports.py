@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Timeline
-from neumann.node.discovery.decision import Data, Decision, DiskState, PeerReport, decide
+from neumann.node.discovery.decision import Decision, decide
+from neumann.node.discovery.states import Data, DiskState, PeerReport
 
 CLUSTER, OTHER = b"c" * 16, b"o" * 16
 ROOT = HistoryRecord(Timeline(1, 11), None, 0, 0, 0, 0, 1, "bootstrap")

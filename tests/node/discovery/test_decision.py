@@ -11,7 +11,9 @@ from neumann.env.disk import RealDisk
 from neumann.env.interfaces import File
 from neumann.format.ids import Configuration, Timeline
 from neumann.format.names import Paths
-from neumann.node.discovery.decision import Action, Data, DiskState, PeerReport, decide, look
+from neumann.node.discovery.decision import Action, decide
+from neumann.node.discovery.local_disk import look
+from neumann.node.discovery.states import Data, DiskState, PeerReport
 from neumann.node.lifecycle.rejoin import refusal
 from tests.node.discovery.reports import (
     ALL,

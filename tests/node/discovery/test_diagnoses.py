@@ -11,8 +11,8 @@ from neumann.config import BackupConfig, SecurityConfig
 from neumann.format.status import Problem
 from neumann.node import change_log
 from neumann.node.discovery import diagnosis
-from neumann.node.discovery.decision import PeerReport
 from neumann.node.discovery.quorum_loss import Advice, NodeState, recovery_steps
+from neumann.node.discovery.states import PeerReport
 from neumann.node.status import verdict as status_verdict
 from neumann.server.running import running
 from tests.server.authority import Authority

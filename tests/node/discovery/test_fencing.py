@@ -13,8 +13,8 @@ from neumann.format.ids import Timeline
 from neumann.format.limits import TERM_GAPS_MAX
 from neumann.format.manifest import TermGap
 from neumann.node.discovery import fencing
-from neumann.node.discovery.decision import Activity, PeerReport
 from neumann.node.discovery.fencing import LIMIT_ROUNDS, Meeting, Verdict
+from neumann.node.discovery.states import Activity, PeerReport
 
 CLUSTER = b"c" * 16
 MINUTE_NS = 60 * 10**9

@@ -13,7 +13,9 @@ from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.config import Config
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
-from neumann.node.discovery.decision import Action, DiskState, PeerReport, look
+from neumann.node.discovery.decision import Action
+from neumann.node.discovery.local_disk import look
+from neumann.node.discovery.states import DiskState, PeerReport
 from neumann.runtime import real_env
 from tests.node.discovery.reports import OLD, choose, leader
 from tests.support.nodes import (

@@ -6,8 +6,10 @@ import shlex
 
 import pytest
 
-from neumann.node.discovery.decision import Action, DiskState, GivenUp, PeerReport, remedy_elsewhere
+from neumann.node.discovery.decision import Action
 from neumann.node.discovery.quorum_loss import NodeState, begin, only_here, recovery_steps
+from neumann.node.discovery.remedies import remedy_elsewhere
+from neumann.node.discovery.states import DiskState, GivenUp, PeerReport
 from neumann.remedy import NodeFlags
 from tests.node.discovery.reports import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
 

@@ -8,8 +8,8 @@ import pytest
 
 from neumann.format.ids import Timeline
 from neumann.node.discovery import fencing
-from neumann.node.discovery.decision import DiskState, PeerReport
 from neumann.node.discovery.split_brain import TimelineGuard
+from neumann.node.discovery.states import DiskState, PeerReport
 from neumann.node.lifecycle import rejoin
 from tests.support.nodes import config_of, leads, one_node
 from tests.support.polling import until

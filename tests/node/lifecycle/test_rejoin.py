@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from neumann.errors import BadInput
-from neumann.node.discovery.decision import DiskState, PeerReport
+from neumann.node.discovery.states import DiskState, PeerReport
 from neumann.node.lifecycle import rejoin
 from neumann.node.lifecycle.rejoin import consenting_leader, refusal
 from neumann.node.replica.peers import SILENT_TIMEOUTS

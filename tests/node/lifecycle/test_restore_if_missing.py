@@ -7,7 +7,8 @@ import pytest
 
 from neumann.backup.data_directory import swap
 from neumann.format import names
-from neumann.node.discovery.decision import Action, DiskState, PeerReport, decide
+from neumann.node.discovery.decision import Action, decide
+from neumann.node.discovery.states import DiskState, PeerReport
 from tests.campaigns.protection.booting import PEERS, boot, is_ready, until
 from tests.campaigns.protection.world import TABLE, Host, World
 from tests.sim.loop import SimLoop
