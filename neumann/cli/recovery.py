@@ -38,8 +38,8 @@ from neumann.env.owner import give_to_owner
 from neumann.env.tls import load_certificates, tls_of
 from neumann.errors import BadInput, ConfigError, Corrupt, InUse
 from neumann.format.names import Paths
-from neumann.node.discovery.formation import find_roster, recorded_members, remedy_elsewhere
-from neumann.node.lifecycle.rejoin import request_consent_offline, with_recorded_peers
+from neumann.node.discovery.stopped_node import find_roster, recorded_members, remedy_elsewhere
+from neumann.node.lifecycle.rejoin_offline import request_consent_offline, with_recorded_peers
 from neumann.runtime import real_env
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ import pytest
 from neumann.format import peer_replies
 from neumann.format.data_replies import HelloReply, LimitsJson
 from neumann.format.peer_replies import AnnounceReply, DescribeSnapshotReply, LeaveReply, WhoReply
-from neumann.node.discovery.formation import _parse_report
+from neumann.node.discovery.report_parsing import parse_report
 from tests.support.nodes import configs_of, start
 
 # The required keys of each reply, which never change, and its optional keys, which may only grow.
@@ -54,7 +54,7 @@ async def test_a_probe_looks_for_exactly_the_optional_keys_of_who(tmp_path: Path
 
     running = await start(configs_of(tmp_path, 1)[0])
     try:
-        _parse_report(RecordingReply(await running.node.call("who", ())), "n2")
+        parse_report(RecordingReply(await running.node.call("who", ())), "n2")
     finally:
         await running.stop()
 

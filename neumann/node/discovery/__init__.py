@@ -5,6 +5,8 @@ A *probe* is a call of the RPC `who`, and a *report* is the peer's response. A *
 states.py          what a node knows about its own disk and about each peer
 local_disk.py      reads the state of the data directory
 formation.py       probes the peers, and forms or joins a cluster
+report_parsing.py  converts the response to a probe
+stopped_node.py    finds the other members for a command on a stopped node
 decision.py        what a starting node does: a pure decision table
 progress.py        counts the progress of a restore or a catch-up, which probes report
 

@@ -8,6 +8,9 @@ restoring.py       restores an empty cluster from its repository
 unused_store.py    recognizes a store that never held a row
 installing.py      installs the leader's snapshot
 rejoin.py          sets a member's state aside, so that it joins as new
+rejoin_refusal.py  decides whether the cluster may still need that state
+rejoin_offline.py  the checks before the rejoin of a stopped node
+departure.py       the leader's consent to a rejoin
 peer_watch.py      probes the peers of a running replica
 member_poll.py     the leader and its followers poll one another for problems
 failover.py        starts an election when the leader's process is gone

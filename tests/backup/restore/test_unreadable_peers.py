@@ -17,7 +17,7 @@ from neumann.env.net import RealNet
 from neumann.env.tls import tls_of
 from neumann.errors import BackPressure, BadInput, InUse, RefusedByState
 from neumann.format import rpc
-from neumann.node.lifecycle.rejoin import request_consent_offline
+from neumann.node.lifecycle.rejoin_offline import request_consent_offline
 from neumann.runtime import real_env
 from neumann.server.listener import Listener
 from neumann.server.rpc import RpcServer

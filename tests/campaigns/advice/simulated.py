@@ -27,8 +27,9 @@ from neumann.config import BackupConfig, Config
 from neumann.env import Env
 from neumann.errors import Corrupt, InUse, NeumannError
 from neumann.format.command import encode_put, pack_value
-from neumann.node.discovery.formation import remedy_elsewhere
-from neumann.node.lifecycle import readiness, rejoin
+from neumann.node.discovery.stopped_node import remedy_elsewhere
+from neumann.node.lifecycle import readiness
+from neumann.node.lifecycle.rejoin_offline import request_consent_offline
 from neumann.node.status.verdict import verdict
 from neumann.storage.store.manifests import load_newest
 from tests.campaigns.advice.rules import needless_starts
@@ -452,7 +453,7 @@ class DeadEnd:
             case "aside-return":
                 return swap.return_aside(env.disk, own.data_dir, options[0], env.clock.wall_ns())
             case "rejoin":
-                await rejoin.request_consent_offline(env, config)
+                await request_consent_offline(env, config)
                 return swap.rejoin(env.disk, own.data_dir, env.clock.wall_ns())
             case "init-cluster":
                 begin = InitRequest(

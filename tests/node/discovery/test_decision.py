@@ -14,7 +14,7 @@ from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, decide
 from neumann.node.discovery.local_disk import look
 from neumann.node.discovery.states import Data, DiskState, PeerReport
-from neumann.node.lifecycle.rejoin import refusal
+from neumann.node.lifecycle.rejoin_refusal import refusal
 from tests.node.discovery.reports import (
     ALL,
     AUNT,

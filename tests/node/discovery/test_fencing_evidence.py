@@ -10,7 +10,7 @@ from neumann.errors import RefusedByState, WrongHistory
 from neumann.format.history import encode
 from neumann.format.ids import Timeline
 from neumann.node.discovery import fencing
-from neumann.node.lifecycle.rejoin import request_consent_offline
+from neumann.node.lifecycle.rejoin_offline import request_consent_offline
 from neumann.node.replica.replica import Replica
 from tests.campaigns.advice.steps import Step, steps
 from tests.node.discovery.restores import (

@@ -7,12 +7,12 @@ import pytest
 from neumann.errors import RefusedByState, Unauthorized
 from neumann.node.discovery import diagnosis
 from neumann.node.discovery.decision import Action
-from neumann.node.discovery.formation import remedy_elsewhere
 from neumann.node.discovery.other_cluster import choose_a_cluster
 from neumann.node.discovery.quorum_loss import NodeState, begin
 from neumann.node.discovery.remedies import remedy_without_leader
 from neumann.node.discovery.states import DiskState
-from neumann.node.lifecycle.rejoin import request_consent_offline
+from neumann.node.discovery.stopped_node import remedy_elsewhere
+from neumann.node.lifecycle.rejoin_offline import request_consent_offline
 from neumann.node.status.verdict import verdict
 from tests.node.discovery.reports import CLUSTER, FOREIGN, OLD, OTHER, choose, leader
 from tests.sim.formed import LIMIT_S, formed, start_alone, write

@@ -10,7 +10,7 @@ from neumann.format.ids import Timeline
 from neumann.node.discovery import fencing
 from neumann.node.discovery.split_brain import TimelineGuard
 from neumann.node.discovery.states import DiskState, PeerReport
-from neumann.node.lifecycle import rejoin
+from neumann.node.lifecycle.rejoin_refusal import consenting_leader, refusal
 from tests.support.nodes import config_of, leads, one_node
 from tests.support.polling import until
 
@@ -77,5 +77,5 @@ async def test_a_fenced_timeline_does_not_replace_the_consent_of_the_own_leader(
     leader = PeerReport("n2", history=own, leader="n2", spares=frozenset({"n1"}))
     fenced = PeerReport("n4", history=renumbered(own, 0), leader="n4", ended=True)
     reports = {"n2": leader, "n4": fenced}
-    assert rejoin.refusal(on_disk, "n1", reports, is_stopped=False) is None
-    assert rejoin.consenting_leader(on_disk, "n1", reports) == leader
+    assert refusal(on_disk, "n1", reports, is_stopped=False) is None
+    assert consenting_leader(on_disk, "n1", reports) == leader

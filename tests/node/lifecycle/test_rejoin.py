@@ -10,8 +10,8 @@ import pytest
 
 from neumann.errors import BadInput
 from neumann.node.discovery.states import DiskState, PeerReport
-from neumann.node.lifecycle import rejoin
-from neumann.node.lifecycle.rejoin import consenting_leader, refusal
+from neumann.node.lifecycle.departure import departure_of_disk
+from neumann.node.lifecycle.rejoin_refusal import consenting_leader, refusal, strays
 from neumann.node.replica.peers import SILENT_TIMEOUTS
 from tests.node.discovery.reports import ALL, FOREIGN, NEW, OLD, leader
 from tests.support.nodes import (
@@ -86,7 +86,7 @@ STRAY = leader(history=FOREIGN, lists_us=False)._replace(sole_voter=True)
     ],
 )
 def test_which_peer_is_a_stray(on_disk: DiskState, report: PeerReport, is_stray: bool) -> None:
-    assert rejoin.strays(on_disk, {"n2": report}) == (["n2"] if is_stray else [])
+    assert strays(on_disk, {"n2": report}) == (["n2"] if is_stray else [])
 
 
 def test_a_state_stays_without_another_leader() -> None:
@@ -161,7 +161,7 @@ async def test_a_learner_that_gives_up_its_state_is_not_promoted(tmp_path: Path)
         running.append(again := await start(config))
         await until(lambda: again.node.replica is not None, "it has joined")
         own = again.node.paths
-        going = rejoin.departure_of_disk(again.node.env.disk, own, config.node.id)
+        going = departure_of_disk(again.node.env.disk, own, config.node.id)
         result = await leading.node.call("leave", [*going])
         assert result == {"text": ""}
         assert leading.node.replica is not None

@@ -12,7 +12,7 @@ import pytest
 from neumann.errors import RefusedByState
 from neumann.format.names import TEMPORARY
 from neumann.format.peer_list import peers_line
-from neumann.node.lifecycle.rejoin import request_consent_offline
+from neumann.node.lifecycle.rejoin_offline import request_consent_offline
 from neumann.runtime import real_env
 from tests.support.cluster import BIN, run
 from tests.support.nodes import cluster, leads, suspend_election_timeouts
