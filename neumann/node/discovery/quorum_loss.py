@@ -105,7 +105,7 @@ def _as_own_line(step: Step) -> str:
 
 
 def rejoin(node_id: str, flags: NodeFlags, lost: str = "") -> str:
-    """Return the remedy for a node whose state is unusable while another leads. For `lost`, see `only_here`."""
+    """Return the remedy for an unusable state while another node leads. `lost` comes from `only_here`."""
     cost = f", without {lost}" if lost else ""
     return flags.add_to(f"neumann-admin rejoin on {node_id}, which sets its state aside and joins{cost}")
 

@@ -24,7 +24,7 @@ from neumann.remedy import NO_FLAGS, NodeFlags
 
 
 def parse_report(response: WhoReply, own_id: str) -> PeerReport:
-    """Convert a peer's response for the node `own_id`, with defaults for the keys that older releases lack."""
+    """Convert a peer's response for the node `own_id`, with defaults for keys that older releases lack."""
     end_term, end_index = response.get("log_end", (0, 0))
     members_index, members = response["members"] or (0, ())
     successor = response.get("successor")

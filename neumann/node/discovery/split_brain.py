@@ -149,17 +149,15 @@ class TimelineGuard:
         # A sole voter that has stepped down, as after a stall, is about to continue the meeting.
         decides = replica.raft.role == "leader" or replica.raft.configuration.voters == (node.id,)
         if decides and self._meeting and self._meeting.lower.timeline < replica.identity.timeline:
-            old_nodes = [
-                one.node_id for one in self._other_timelines if one.timeline == self._meeting.lower.timeline
-            ]
-            is_copy = self._timeline_of_original == self._meeting.lower.timeline
+            lower = self._meeting.lower
+            old_nodes = [other.node_id for other in self._other_timelines if other.timeline == lower.timeline]
+            is_copy = self._timeline_of_original == lower.timeline
             if is_copy and self._meeting.verdict is Verdict.INACTIVE:
-                return fencing_advice.beside_original(self._meeting.lower, node.id)
+                return fencing_advice.beside_original(lower, node.id)
             return fencing_advice.while_waiting(self._meeting, old_nodes, own_entry)
 
-        if (
-            not self._other_timelines or self._other_timelines[0].timeline == replica.identity.timeline
-        ):  # it has rejoined
+        # After a rejoin, the other timeline of the last reports is this node's own.
+        if not self._other_timelines or self._other_timelines[0].timeline == replica.identity.timeline:
             return "", ""
         return self._reason_beside(replica, self._other_timelines[0])
 

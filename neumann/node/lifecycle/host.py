@@ -393,7 +393,7 @@ class Host:
         return remedy_without_leader(on_disk, self.config.node.id, peers, reports, self.config.backup.repo)
 
     def peers_and_voters(self, replica: Replica) -> dict[str, str]:
-        """Return the addresses of the peers, and of voters outside `peers`, which count for the quorum too."""
+        """Return the addresses of the peers, and of voters outside `peers`, which count for a quorum too."""
         voters = {n: replica.address_of(n) for n in replica.raft.voters if n != self.config.node.id}
         return voters | dict(self.formation.peers)
 

@@ -74,7 +74,7 @@ class Starter:
         peers = self._host.formation.peers
         reports = await self._host.formation.probe() if peers else {}
         try:
-            again = await self._attempt_start(reports)
+            again = await self._try_start(reports)
         except (Unavailable, OutcomeUnknown) as error:
             log.info("not a member yet: %s", error)
             again = True
@@ -108,7 +108,7 @@ class Starter:
                 try:
                     reports = await host.formation.probe()
                     async with host.transition:
-                        again = host.replica is None and await self._attempt_start(reports)
+                        again = host.replica is None and await self._try_start(reports)
                 except (Unavailable, OutcomeUnknown) as error:
                     host.record_decision(host.decision._replace(reason=error.message, advice=error.remedy))
                     log.debug("not a member yet: %s", error)
@@ -119,8 +119,8 @@ class Starter:
         finally:
             self._is_probing = False
 
-    async def _attempt_start(self, reports: dict[str, PeerReport]) -> bool:
-        """Make one attempt to start, and return whether another is needed. A full disk makes the node wait."""
+    async def _try_start(self, reports: dict[str, PeerReport]) -> bool:
+        """Try to start, and return whether to try again. A full disk makes the node wait."""
         self._retry_s = _PROBE_INTERVAL_S
         try:
             if self.was_full:
