@@ -20,7 +20,7 @@ from neumann.node.discovery.remedies import remedy_for_two_clusters
 from neumann.node.discovery.states import PeerReport
 from neumann.remedy import NO_FLAGS, NodeFlags, admin_command
 
-# Values of `Problem.step`. After the first two, the peer may be down; see `is_running`.
+# Values of `Problem.step`. With SILENT or UNRESOLVED, the peer may be down; see `is_running`.
 SILENT, UNRESOLVED = "silent", "unresolved"
 BUSY, REFUSED, WRONG_RESPONSE = "busy", "refused", "response"
 LEADER_PORT = "leader-port"

@@ -132,7 +132,7 @@ def _read_node_id(disk: Disk, paths: Paths) -> str:
 def _newest_configuration(
     disk: Disk, paths: Paths, manifest: Manifest, node_id: str, address: str
 ) -> Configuration:
-    """Return the manifest's configuration, or in two cases the newest one in the log.
+    """Return the manifest's configuration, or the newest one in the log if that may matter.
 
     The log is read unless the manifest has several voters, and has this node at `address`. A cluster of three
     begins with one voter, and its first manifest can be the only one for a long time. And a member that has

@@ -17,7 +17,8 @@ _LOG_INTERVAL_NS = 10 * 1_000_000_000
 class RecoveryProgress:
     """A counter that grows while this node makes progress. Its value has no other meaning.
 
-    Any thread may call `advance`. Peers get the count in this node's response to their probes.
+    Any thread may call `advance`. The methods that take a replica belong on the node's event loop. Peers get
+    the count in this node's response to their probes.
     """
 
     def __init__(self, clock: Clock) -> None:

@@ -11,13 +11,7 @@ from neumann.format.backup_setup import BackupSetup
 from neumann.format.history import History
 from neumann.format.ids import Incarnation, Timeline
 from neumann.format.manifest import TermGap
-from neumann.format.peer_replies import (
-    ActivityFields,
-    DataFields,
-    GivenUpFields,
-    IncarnationFields,
-    WhoReply,
-)
+from neumann.format.peer_replies import ActivityFields, DataFields, GivenUpFields, IncarnationFields, WhoReply
 from neumann.format.status import Problem
 from neumann.node.discovery.states import Activity, Data, GivenUp, PeerReport
 from neumann.remedy import NO_FLAGS, NodeFlags

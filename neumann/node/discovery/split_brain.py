@@ -1,4 +1,4 @@
-"""Detects split brain: a leader looks for peers on another timeline, and fences its own if that one wins.
+"""Detects split brain: a leader looks for peers on another timeline, and fences its own if the other wins.
 
 A restore creates a *higher* timeline, and nodes of the old, *lower* one may come back. fencing.py decides
 which of the two ends. `TimelineGuard` gathers the evidence, and acts on it.

@@ -12,13 +12,7 @@ from typing import NamedTuple
 from neumann.backup.data_directory.adopt import read_identity
 from neumann.env import Disk, Net
 from neumann.env.files import read_file
-from neumann.errors import (
-    Corrupt,
-    NeumannError,
-    OutcomeUnknown,
-    RefusedByState,
-    Unavailable,
-)
+from neumann.errors import Corrupt, NeumannError, OutcomeUnknown, RefusedByState, Unavailable
 from neumann.format import node_files
 from neumann.format.ids import Incarnation
 from neumann.format.names import Paths
@@ -29,8 +23,8 @@ from neumann.node.replica.replica import Replica
 from neumann.raft.quorum import majority
 
 _CONSENT_TIMEOUT_S = 5.0
-_MOVED_SILENT_NS = 1_000_000_000
-_EVERY_START = (1 << 63) - 1
+_MOVED_SILENT_NS = 1_000_000_000  # A member that has moved must have been silent for this long.
+_EVERY_START = (1 << 63) - 1  # higher than any real start number
 
 
 class Departure(NamedTuple):
@@ -107,8 +101,8 @@ async def respond_to_departure(replica: Replica, departure: Departure) -> LeaveR
     wait_s = replica.config.raft.election_timeout_ms / 2000
     departure = departure._replace(storage_id=storage_id)
 
-    # The objection may pass. Wait no longer than half an election timeout, because this leader may need the
-    # departing node in order to continue to lead.
+    # An objection may be temporary. Wait no longer than half an election timeout, because this leader may
+    # need the departing node in order to continue to lead.
     await replica.wait_until(lambda: not replica.leads or not _objection(replica, departure), wait_s)
     check_leads(replica)
     if text := _objection(replica, departure):

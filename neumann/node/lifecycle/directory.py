@@ -6,7 +6,7 @@ whatever is there now.
 
 `DataDirectory` therefore checks by their inodes that the directory, `store/`, `raft/wal/` and the open
 segment are still the ones that the node opened. Otherwise the directory is *lost*, and the node fails.
-`DirectoryWatch` runs that check twice a second, or once on an idle node, and `_GuardedDisk` checks the
+`DirectoryWatch` runs that check twice a second, or once a second on an idle node. `_GuardedDisk` checks the
 directories before any name in them changes. A lookup that fails with an I/O error is not a deletion.
 """
 

@@ -20,12 +20,7 @@ from neumann.backup.data_directory import swap
 from neumann.config import Config
 from neumann.env import Env
 from neumann.env.files import FREE_SPACE_AND_WAIT
-from neumann.errors import (
-    ConfigError,
-    NeumannError,
-    StorageFailed,
-    Unavailable,
-)
+from neumann.errors import ConfigError, NeumannError, StorageFailed, Unavailable
 from neumann.format.change_page import ChangePage
 from neumann.format.message import SnapshotOffer
 from neumann.format.names import Paths

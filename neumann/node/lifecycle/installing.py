@@ -10,11 +10,7 @@ import asyncio
 import logging
 
 from neumann.env.files import is_full
-from neumann.errors import (
-    FormatTooNew,
-    NeumannError,
-    Unavailable,
-)
+from neumann.errors import FormatTooNew, NeumannError, Unavailable
 from neumann.format.message import SnapshotOffer
 from neumann.node.lifecycle.host import Host
 from neumann.node.lifecycle.starter import Starter

@@ -15,7 +15,7 @@ _PROBE_INTERVAL_S = 0.5
 
 
 class RecoveryWatch:
-    """Adds up the progress of this node and of its peers."""
+    """Adds up the progress of this node and of its peers. It is used on the node's event loop."""
 
     def __init__(self, host: Host) -> None:
         self._host = host

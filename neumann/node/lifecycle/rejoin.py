@@ -33,25 +33,12 @@ import logging
 
 from neumann.backup.data_directory import swap
 from neumann.env.files import is_full
-from neumann.errors import (
-    DiskFull,
-    NeumannError,
-    NotFound,
-    Unavailable,
-)
+from neumann.errors import DiskFull, NeumannError, NotFound, Unavailable
 from neumann.node.discovery.remedies import remedy_for_two_clusters
 from neumann.node.discovery.states import PeerReport
-from neumann.node.lifecycle.departure import (
-    departure_of_disk,
-    request_consent,
-)
+from neumann.node.lifecycle.departure import departure_of_disk, request_consent
 from neumann.node.lifecycle.host import Host, failure_of
-from neumann.node.lifecycle.rejoin_refusal import (
-    consenting_leader,
-    refusal,
-    refusal_when_fenced,
-    strays,
-)
+from neumann.node.lifecycle.rejoin_refusal import consenting_leader, refusal, refusal_when_fenced, strays
 from neumann.node.lifecycle.starter import Starter
 
 log = logging.getLogger(__name__)

@@ -13,23 +13,13 @@ from neumann.backup.restore.peers import query_peers
 from neumann.backup.restore.roster import Roster
 from neumann.config import Config
 from neumann.env import Env, Net
-from neumann.errors import (
-    RefusedByState,
-)
+from neumann.errors import RefusedByState
 from neumann.format.names import Paths
 from neumann.node.discovery.formation import Formation
 from neumann.node.discovery.local_disk import look
 from neumann.node.discovery.stopped_node import find_roster, recorded_members
-from neumann.node.lifecycle.departure import (
-    departure_of_disk,
-    request_consent,
-)
-from neumann.node.lifecycle.rejoin_refusal import (
-    consenting_leader,
-    refusal,
-    refusal_when_fenced,
-    strays,
-)
+from neumann.node.lifecycle.departure import departure_of_disk, request_consent
+from neumann.node.lifecycle.rejoin_refusal import consenting_leader, refusal, refusal_when_fenced, strays
 
 
 async def request_consent_offline(env: Env, config: Config) -> tuple[str, ...]:

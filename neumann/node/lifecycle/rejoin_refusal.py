@@ -18,9 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from neumann.errors import (
-    RefusedByState,
-)
+from neumann.errors import RefusedByState
 from neumann.node.discovery import fencing, fencing_advice
 from neumann.node.discovery.decision import was_removed
 from neumann.node.discovery.formation import Formation

@@ -34,11 +34,7 @@ from neumann.env.files import read_file
 from neumann.env.interfaces import IoThread
 from neumann.errors import NeumannError, Unavailable
 from neumann.format import names
-from neumann.format.helper_messages import (
-    HelperJob,
-    RestoreLatestRequest,
-    RestoreLatestResult,
-)
+from neumann.format.helper_messages import HelperJob, RestoreLatestRequest, RestoreLatestResult
 from neumann.format.names import Paths
 from neumann.format.system_files import has_content
 from neumann.node.discovery.decision import Action, Decision

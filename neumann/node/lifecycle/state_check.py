@@ -12,9 +12,7 @@ import logging
 from neumann.backup.restore.init_cluster import CHECK
 from neumann.error_flags import TRANSIENT
 from neumann.errors import InternalError, NeumannError
-from neumann.format.helper_messages import (
-    CheckStateRequest,
-)
+from neumann.format.helper_messages import CheckStateRequest
 from neumann.format.history import History
 from neumann.node.lifecycle.host import Host
 
@@ -68,7 +66,8 @@ class StateCheck:
             # state and lose writes, whereas init-cluster refuses a state that turns out to be corrupt.
             log.warning("the state of this node could not be checked, retrying: %s", failure.message)
             self._check_after(_RETRY_S)
-        elif isinstance(failure, InternalError):  # A bug says nothing about the files either, but lasts.
+        elif isinstance(failure, InternalError):
+            # A bug says nothing about the files either, but an early retry would only hit it again.
             log.error("the state of this node could not be checked: %s", failure)
             self._check_after(_CHECK_AGAIN_S)
         else:

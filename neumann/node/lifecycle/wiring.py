@@ -18,7 +18,8 @@ from neumann.node.replica.responses import end_all
 class LifeCycle:
     """A host and the parts that act on it. `Host.stop` ends all of their work.
 
-    It implements `ReplicaEvents`, so that the host need not know those parts.
+    It implements `ReplicaEvents`, so that the host need not know those parts. All of them are used on the
+    node's event loop.
     """
 
     def __init__(self, config: Config, env: Env, *, bootstrap: bool) -> None:
