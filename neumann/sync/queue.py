@@ -1,4 +1,9 @@
-"""Job queues without asyncio. queues/queue.py and queues/delivery.py have the logic."""
+"""Job queues without asyncio: the twin of client/queues/queue.py.
+
+Most methods call the async `Queue` with a transport that blocks. Its coroutines then never suspend, so
+`finish` runs them in the calling thread. `take` and `work` must renew leases in the background, so their
+deliveries (client/queues/delivery.py) run on the store's event loop, with the async `transport.inner`.
+"""
 
 from __future__ import annotations
 
@@ -146,6 +151,7 @@ class SyncQueue(Generic[V]):
             raise BadInput(
                 "the handler must not be async", remedy="define it with def, or use an async store"
             )
+
         transport = self._transport()
         new_delivery = partial(
             self._delivery, transport, lease_s, attempts_max=attempts_max, backoff_s=backoff_s
@@ -162,6 +168,7 @@ class SyncQueue(Generic[V]):
             time_limit_s,
             until_empty,
         )
+
         transport.runner.start(needs_leader=False)  # The worker also outlasts an outage at its start.
         try:
             transport.wait(worker.run())

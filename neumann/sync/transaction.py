@@ -1,4 +1,9 @@
-"""Transactions without asyncio. The function runs in the calling thread, on client/transactions/."""
+"""Transactions without asyncio: the twin of client/transactions/transaction.py.
+
+The application's function runs in the calling thread, and so does the logic in client/transactions/. With a
+transport that blocks, its coroutines never suspend, so `finish` runs them without an event loop. Queuing for
+a contended row and preparing a retry do need one, and `transport.wait` runs those on the store's event loop.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,7 @@ def transact(
     held: Held | None,
     timeout_s: float | None,
 ) -> T:
+    """Run `function` until a run ends without a conflict, and return its result. See `Store.transact`."""
     attempts = Attempts(transport, transport.inner, held, timeout_s)
     thread = None  # Only a contended transaction needs the store's event loop.
     try:
@@ -42,6 +48,7 @@ def transact(
                     with FunctionRun(transport.context):
                         result = arguments.call_plain(function, SyncTransaction(attempt))
                 except Exception as error:
+                    # Inconsistent reads may have caused the error. In that case, run the function again.
                     if finish(attempt.finish(error)):
                         raise
                 else:
@@ -50,6 +57,7 @@ def transact(
                         transport.wait(attempts.queue(attempt))
                     if finish(attempt.finish()):
                         return result
+
             thread = transport.start()
             transport.wait(attempts.prepare_retry(attempt))
     finally:

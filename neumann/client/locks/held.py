@@ -31,7 +31,10 @@ class Held(NamedTuple):
 
 
 class LiveHeld(Held):
-    """The `Held` that a block gets. It still unpacks, compares, prints and pickles as the two fields."""
+    """The `Held` that a lock's block gets, with `is_valid` bound to its lease.
+
+    It still unpacks, compares, prints and pickles as the two fields.
+    """
 
     is_valid: Callable[[], bool] = staticmethod(lambda: False)
 

@@ -1,4 +1,4 @@
-"""`lead`: run a function in the one instance of an application that holds a lock."""
+"""Implements `Store.lead`, which runs a function in the one instance of an application that holds a lock."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ from neumann.errors import ConditionFailed, LockLost, NeumannError, OutcomeUnkno
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-AGAIN_S = 1.0
+AGAIN_S = 1.0  # The pause before the next try, after a transient error.
 
 
 async def lead(transport: Transport, name: str, function: Callable[[Held], Awaitable[T]], ttl: float) -> T:
+    """Run `function` under the lock, and return its result. Start over after a transient error."""
     arguments.check_callable("function", function)
     lifetime = transport.lifetime()
     while True:
@@ -34,18 +35,22 @@ async def lead(transport: Transport, name: str, function: Callable[[Held], Await
                     raise
         except NeumannError as error:
             step_down(lifetime, name, error)
+
         with lifetime.waiting():
             await asyncio.sleep(AGAIN_S)
 
 
 async def raise_if_lost(transport: Transport, held: Held) -> None:
-    """Look up the lock, because a write with `held.check` can fail before a renewal notices the loss."""
+    """Read the lock's row, and raise LockLost if the holder no longer has it.
+
+    A write with `held.check` can fail before a renewal notices the loss.
+    """
     if await is_gone(transport, held.name, held.number):
         raise row_is_gone(held.name)
 
 
 def step_down(lifetime: Lifetime, name: str, error: NeumannError) -> None:
-    """Log an error that ends only this turn, or raise one that ends `lead`."""
+    """Log a transient error, after which `lead` waits for the lock again. Raise any other error."""
     if not is_transient(error):
         raise error
     lifetime.check()

@@ -26,13 +26,17 @@ CLEANUP_S = 0.5
 """How long a cancelled call waits for its cleanup, which then continues in the background."""
 _RENEW_RETRY_S = 0.1
 _BLOCKED_S = 0.1
-"""An event loop that runs notices the end of a lease within this time."""
+"""The end of a lease is noticed within this time, unless the event loop is blocked."""
 
 
 class Lease:
-    """The lease on a row that the caller has just written: `confirm`, `start`, and finally `stop`.
+    """The lease on a row that the caller has just written.
 
-    `handle` is the lifetime of a sync handle, which can end while its store stays open for other handles.
+    Call `confirm`, `start`, and finally `stop`, all on the event loop that created the lease. It is renewed
+    whenever a third of `ttl` has passed.
+
+    `handle` is the lifetime of a sync handle (a `neumann.sync.Store`), which can end while the underlying
+    store stays open for other handles.
 
     Attributes:
         holder: The task to cancel if the lease is lost.
@@ -49,14 +53,18 @@ class Lease:
         self.holder: asyncio.Task[Any] | None = None
         self.lost: LockLost | None = None
         self.was_blocked = False
+
         self._transport = transport
         self._ttl = ttl
         self._lifetime = transport.lifetime()
         self._handle = handle or self._lifetime
         self._loop = asyncio.get_running_loop()
         self._process = process_id()
+
+        # The end of the lease, on the event loop's clock and on the system's monotonic clock. Other threads
+        # use the latter, because the time of a blocked event loop may stand still.
         self._expires_s = 0.0
-        self._expires_ns = 0  # For other threads, because the time of a blocked event loop may stand still.
+        self._expires_ns = 0
         self._renewing: asyncio.Task[None] | None = None
 
     @property
@@ -81,9 +89,10 @@ class Lease:
         return RealClock.monotonic_ns() < self._expires_ns
 
     async def confirm(self, sent_s: float) -> bool:
-        """Count the lease from when its row was sent, and return whether it still lasts.
+        """Count the lease from `sent_s`, when its row was sent, and return whether it still lasts.
 
-        After a late response, this renews it first."""
+        If the response took half of the lease or more, renew the lease first.
+        """
         self._extend(sent_s)
         if self._loop.time() >= self._expires_s - self._ttl / 2:
             try:
@@ -97,7 +106,7 @@ class Lease:
         self._renewing = asyncio.create_task(self._keep_alive())
 
     def stop(self) -> None:
-        """Stop the renewals."""
+        """Stop the renewals, and set `lost` if the lease has run out unnoticed."""
         if self._renewing is not None:
             self._renewing.cancel()
             self._renewing = None
@@ -109,6 +118,7 @@ class Lease:
         return removal(self.table, self.key, self.revision)
 
     async def _keep_alive(self) -> None:
+        """Renew the lease until it is lost. Then record the reason, and cancel the holder."""
         try:
             with self._lifetime.waiting():
                 while True:
@@ -121,6 +131,7 @@ class Lease:
                 # Cancelling the holder now would interrupt its own call of `close`.
                 await asyncio.sleep(self._expires_s - self._loop.time())
             self.lost = lock_lost(self.key, "its store was closed")
+
         if self.holder is not None:
             self.holder.cancel()
 
@@ -142,19 +153,25 @@ class Lease:
                     else:
                         self._extend(sent_s)
                         return
+
         raise self._expired(cause)
 
     def _extend(self, sent_s: float) -> None:
+        """Move the end of the lease to `ttl` after `sent_s`, on both clocks."""
         now_ns = RealClock.monotonic_ns()
         self._expires_s = sent_s + self._ttl
         self._expires_ns = now_ns + round((self._expires_s - self._loop.time()) * NS_PER_S)
 
     def _expired(self, cause: NeumannError | None) -> LockLost:
+        """Set `was_blocked`, and return the error for a lease that was not renewed in time."""
         self.was_blocked = self._loop.time() > self._expires_s + _BLOCKED_S
         reason = cause.message if cause else "the event loop was blocked, or the cluster did not respond"
         return lock_lost(self.key, f"it was not renewed for {self._ttl:g} s: {reason}")
 
 
 def removal(table: str, key: str, revision: int | None = None) -> list[Delete]:
-    """Delete a row together with its expiry record, which would otherwise cost the leader two entries."""
+    """Return the operations that delete a row together with its expiry record.
+
+    A leftover record would cost the leader two log entries.
+    """
     return [Delete(table, key, revision), Delete(EXPIRY_TABLE, expiry_key(table, key))]

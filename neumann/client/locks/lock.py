@@ -28,7 +28,11 @@ _RELEASE_S = 10.0
 
 
 class Lock:
-    """One use of a lock: `acquire`, then `release`. `Lease` explains `handle`."""
+    """One use of a lock: call `acquire` and then `release`, both on the store's event loop.
+
+    `hold` wraps it for an async store, and a sync store uses it directly. `wait_s` limits the wait: 0 tries
+    once, and None has no limit. `handle` is the lifetime of the sync store, if any (see `Lease`).
+    """
 
     def __init__(
         self,
@@ -45,6 +49,7 @@ class Lock:
             raise BadInput(f"invalid ttl {ttl!r}", remedy=f"give a number of seconds, at least {TTL_S_MIN:g}")
         if wait_s is not None:
             wait_s = arguments.seconds("wait_s", wait_s, may_be_zero=True)
+
         self.lease: Lease | None = None
         self._transport = transport
         self._context = transport.context
@@ -57,6 +62,7 @@ class Lock:
         """Wait for the lock and start renewing it. After an exception, nothing is held."""
         with self._transport.lifetime().waiting():
             try:
+                # A `wait_s` of 0 needs no timeout, because `_contend` then does not join the queue.
                 async with asyncio.timeout(self._wait_s or None) as limit:
                     self.lease = await self._contend()
             except TimeoutError:
@@ -65,26 +71,35 @@ class Lock:
         if self.lease is None:
             text = f"the lock {self._name!r} was not acquired within {self._wait_s:g} s"
             raise LockTimeout(text, remedy="try again later, or raise wait_s", detail={"name": self._name})
+
         self.lease.start()
         held = LiveHeld(self._name, self.lease.revision)
         held.is_valid = self.lease.is_valid
         return held
 
     async def release(self, error: BaseException | None) -> None:
-        """Release the lock, if it was acquired. Unless the block raised `error`, raise if it was lost."""
+        """Release the lock, if it was acquired.
+
+        `error` is what the block raised, and is never replaced. If it is None, raise LockLost if the lock was
+        lost, or else Unavailable if the store is closed.
+        """
         lease = self.lease
         if lease is None:
             return
+
         lease.stop()
         if not lease.can_be_released:
             if error is None:
                 raise lease.lost or store_closed()
             return
+
+        # The delete runs in the background, so that it continues if this wait ends first.
         was_gone: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         deleting = self._context.background.spawn(self._delete(lease, was_gone))
         wait_s = min(self._ttl, _RELEASE_S) if error is None and lease.lost is None else CLEANUP_S
         ends: list[asyncio.Future[Any]] = [was_gone, deleting]
         await asyncio.wait(ends, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+
         if error is not None:
             return
         if lease.lost is not None:
@@ -93,7 +108,7 @@ class Lock:
             raise row_is_gone(self._name)
 
     async def _contend(self) -> Lease | None:
-        """Return None if the lock is taken and the caller does not want to wait."""
+        """Compete for the lock and return its lease, or None if that needs a wait and `wait_s` is 0."""
         process = process_id()
         while True:
             contender = Contender(self._transport, self._name, self._ttl)
@@ -105,19 +120,26 @@ class Lock:
                 if await lease.confirm(contender.sent_s):
                     return lease
             except (Exception, asyncio.CancelledError):
-                if process_id() == process:
+                if process_id() == process:  # A forked child must leave its parent's rows alone.
                     await self._withdraw(contender)
                 raise
+
             # The lease ended before the block began, so nothing has relied on it.
             await self._withdraw(contender)
 
     async def _withdraw(self, contender: Contender) -> None:
+        """Undo the contender's writes in the background, and wait briefly for that."""
         await asyncio.wait([self._context.background.spawn(contender.withdraw())], timeout=CLEANUP_S)
 
     async def _delete(self, lease: Lease, was_gone: asyncio.Future[bool]) -> None:
-        """Delete the row, with retries. `was_gone` is set as soon as the holder has no reason to wait."""
+        """Delete the lock's row, with retries.
+
+        `was_gone` is resolved as soon as the holder has no reason to wait. It is True if the lock is known to
+        have been lost before this release.
+        """
         release = batch_of(lease.removal())
-        may_be_done = False  # then a missing row proves nothing
+        # After a delete with an unknown outcome, a missing row does not prove that the lock was lost.
+        may_be_done = False
 
         def report(is_gone: bool) -> None:
             if not was_gone.done():
@@ -150,7 +172,7 @@ class Lock:
 
 
 async def is_gone(transport: Transport, name: str, revision: int) -> bool:
-    """Return whether the row of a lock has left the revision that its holder wrote."""
+    """Return whether the row of a lock no longer has the revision that its holder wrote."""
     return revision_of(await transport.read(LOCK_TABLE, name, False)) != revision
 
 
@@ -163,6 +185,7 @@ async def hold(transport: Transport, name: str, ttl: float, wait_s: float | None
     holder = asyncio.current_task()
     assert lease is not None and holder is not None
     lease.holder = holder
+
     cancellations = holder.cancelling()
     error: BaseException | None = None
     try:
@@ -172,6 +195,8 @@ async def hold(transport: Transport, name: str, ttl: float, wait_s: float | None
         raise
     finally:
         if not lease.is_inherited:
+            # A lost lease cancels its holder. Unless the task was also cancelled from elsewhere, let
+            # `release` raise LockLost in place of that CancelledError.
             only_lease_cancelled = lease.lost is not None and holder.uncancel() <= cancellations
             was_interrupted = only_lease_cancelled and isinstance(error, asyncio.CancelledError)
             await lock.release(None if was_interrupted else error)

@@ -50,7 +50,11 @@ _GOLDEN_RATIO = 0.618
 
 
 class Contender:
-    """One attempt to get a lock. `sent_s` is when its latest write was sent, on the event loop's clock."""
+    """One attempt to get a lock, made by lock.py on the store's event loop.
+
+    Attributes:
+        sent_s: When the latest write was sent, on the event loop's clock. The lease counts from then.
+    """
 
     def __init__(self, transport: Transport, name: str, ttl: float) -> None:
         self.sent_s = 0.0
@@ -58,21 +62,26 @@ class Contender:
         self._name = name
         self._ttl = ttl
         self._loop = asyncio.get_running_loop()
+
         self._value = {"owner": transport.context.entropy.token(8).hex()}
         self._take = Put(LOCK_TABLE, name, self._value, if_absent=True, expires_in=ttl)
         self._prefix = hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:32] + "/"
         self._flag = self._prefix + "~"
-        self._ticket = ""
+        self._ticket = ""  # Empty until the contender joins the queue.
+
+        # What `withdraw` needs: the latest write, and whether it may have taken the lock.
         self._writing: asyncio.Task[int] | None = None
         self._may_hold = False
-        self._revision = 0  # of the ticket
-        self._renew_s = 0.0
-        self._since = 0  # an index from before the rows were last read
+
+        self._revision = 0  # 0 until the ticket is written.
+        self._renew_s = 0.0  # When to renew the ticket.
+        self._since = 0  # Where the next watch starts: an index from before the rows were last read.
 
     async def acquire(self, *, wait: bool) -> int | None:
-        """Write the lock's row and return its revision. None if that would need a wait and `wait` is false.
+        """Write the lock's row and return its revision, or None if that needs a wait and `wait` is false.
 
-        After any exception, `withdraw` must run."""
+        After any exception, the caller must run `withdraw`.
+        """
         command.check_expiry(await self._transport.feature_level())
         try:
             return await self._write([self._take, Check(LOCK_QUEUE_TABLE, self._flag, if_absent=True)])
@@ -80,6 +89,7 @@ class Contender:
             if not wait:
                 return None
             number = failed.index
+
         self._ticket = f"{self._prefix}{number:020}"
         # Waiters that arrived together must not all look for a stalled queue at the same time.
         return await self._wait_in_queue(_STALL_S * (1 + number * _GOLDEN_RATIO % 1 / 2))
@@ -88,6 +98,7 @@ class Contender:
         """Undo whatever `acquire` wrote or is still writing."""
         if self._writing is None:
             return
+
         await asyncio.wait([self._writing])
         is_unknown = self._writing.cancelled() or isinstance(self._writing.exception(), OutcomeUnknown)
         await persist(self._undo, self._name, self._ttl)
@@ -96,6 +107,7 @@ class Contender:
             await persist(self._undo, self._name, self._ttl)
 
     async def _wait_in_queue(self, poll_s: float) -> int:
+        """Join the queue, take the lock when it is this waiter's turn, and return the lock's revision."""
         self._since = await self._enqueue()
         is_next = False
         while True:
@@ -115,16 +127,21 @@ class Contender:
                 return await self._write([self._take, *done])
 
     async def _wait_for(self, table: str, key: str, poll_s: float) -> None:
-        """Wait until the row is deleted. Every waiter runs this loop, so it scans only if the queue
-        stalls."""
-        free_at = 0
+        """Wait until a row is deleted, while renewing the ticket and checking for a stalled queue.
+
+        The queue has stalled if the lock stays free between two checks, which are `poll_s` apart. Every
+        waiter runs this loop, so it scans the queue only in that case.
+        """
+        free_at = 0  # The index at which the previous check found the lock free, or 0.
         check_s = self._loop.time() + poll_s
         while True:
             if self._loop.time() >= self._renew_s:
-                with suppress(Paused, Unavailable, OutcomeUnknown):  # an expired ticket is written again
+                with suppress(Paused, Unavailable, OutcomeUnknown):  # An expired ticket is written again.
                     await self._enqueue()
+
             if await self._is_deleted(table, key, min(self._renew_s, check_s)):
                 return
+
             if self._loop.time() >= check_s:
                 if (
                     table == LOCK_TABLE
@@ -153,17 +170,18 @@ class Contender:
             self._renew_s = self._loop.time() + self._ttl / 3
 
     async def _look_after_release(self) -> tuple[list[Row], list[Row], Row | None]:
-        """`_look` for the first waiter, usually without a round trip between the nodes.
+        """Read the position of the first waiter, usually without a round trip between the nodes.
 
         A stale read may only lead to the write, whose conditions check the lock and the flag again. It is
-        never a reason to wait, because the watch may have passed the deletion of a row that it shows."""
+        never a reason to wait, because the watch may have passed the deletion of a row that it shows.
+        """
         before, onward, lock = await self._look(stale=True)
         if not before and lock is None and onward and onward[0].revision == self._revision:
             return before, onward, lock
         return await self._look()
 
     async def _look(self, *, stale: bool = False) -> tuple[list[Row], list[Row], Row | None]:
-        """The ticket before this one, the two rows from this one on, and the lock."""
+        """Read the lock, and the rows around this waiter's ticket."""
         before, onward, lock = await asyncio.gather(
             self._scan(1, stop=self._ticket, reverse=True, stale=stale),
             self._scan(2, start=self._ticket, stale=stale),
@@ -187,28 +205,29 @@ class Contender:
         return [row async for row in rows]
 
     async def _is_deleted(self, table: str, key: str, deadline_s: float) -> bool:
-        """Watch the row until the deadline."""
+        """Watch a row, at most until the deadline, and return whether it was deleted."""
         try:
             while (wait_s := deadline_s - self._loop.time()) > 0:
                 changes, self._since = await read_changes(self._transport, table, key, self._since, wait_s)
                 if any(change.key == key and change.packed is None for change in changes):
                     return True
             return False
-        except BackPressure:  # the node has too many watchers: poll
+        except BackPressure:  # The node has too many watchers, so poll.
             await asyncio.sleep(wait_s)
         except Compacted:
-            pass  # the read below tells
+            pass  # The node no longer has these changes, so read the row instead.
+
         self._since = await newest_index(self._transport)
         return await reads.get(self._transport, table, key) is None
 
     async def _stayed_free(self, since: int, through: int) -> bool:
-        """Whether no client has taken the lock between these indexes. False if that is unknown."""
+        """Return whether no client has taken the lock between these indexes, or False if that is unknown."""
         try:
             while since < through:
                 changes, reached = await read_changes(self._transport, LOCK_TABLE, self._name, since, 0.0)
                 if any(change.key == self._name for change in changes):
                     return False
-                if reached == since:  # only markers follow, which a watch does not pass
+                if reached == since:  # Only markers follow, which a watch does not pass.
                     break
                 since = reached
         except (BackPressure, Compacted):
@@ -216,15 +235,18 @@ class Contender:
         return True
 
     async def _evict_first(self, free_at: int) -> None:
+        """Delete the first ticket ahead of this one, if the lock has been free since index `free_at`."""
         for first in await self._scan(1, stop=self._ticket):
             if not await self._stayed_free(free_at, await newest_index(self._transport)):
-                return  # the queue moved during the scan, so this ticket has only just become the first
-            with suppress(ConditionFailed, Paused, Unavailable, OutcomeUnknown):  # the next poll retries
+                return  # The queue moved during the scan, so this ticket has only just become the first.
+            with suppress(ConditionFailed, Paused, Unavailable, OutcomeUnknown):  # The next poll retries.
                 await self._write(removal(LOCK_QUEUE_TABLE, first.key, first.revision))
 
     async def _write(self, operations: Sequence[Operation]) -> int:
-        """Commit a batch. If the caller is cancelled, the write continues, so `withdraw` learns its
-        outcome."""
+        """Commit a batch, and return its index.
+
+        If the caller is cancelled, the write continues, so that `withdraw` learns its outcome.
+        """
 
         async def commit() -> int:
             await self._transport.context.await_watches()
@@ -248,7 +270,8 @@ class Contender:
             await self._dequeue()
 
     async def _unlock(self) -> None:
-        """The revision of the lock may be unknown, but its value is unique."""
+        """Delete the lock's row if this contender wrote it."""
+        # The revision of the lock may be unknown, but its value is unique.
         is_ours = command.VALUE, command.pack_value(self._value)
         row: command.Operation = command.DELETE, LOCK_TABLE, self._name, is_ours, None
         record: command.Operation = (
@@ -262,6 +285,7 @@ class Contender:
             await self._transport.commit_urgently(command.batch([row, record]))
 
     async def _dequeue(self) -> None:
+        """Delete the ticket, and then the flag if no other ticket is left."""
         await self._transport.commit_urgently(batch_of(removal(LOCK_QUEUE_TABLE, self._ticket)))
         for first in await self._scan(1):
             if first.key == self._flag:

@@ -1,4 +1,15 @@
-"""Counting, listing and cancelling the jobs of a queue. store/job_counts.py assigns the same states."""
+"""Counts, lists and cancels the jobs of a queue.
+
+A job's state follows from the table that has its row (format/job_rows.py):
+
+    waiting   in DUE and due by now, or in TAKEN without a lease
+    delayed   in DUE and due later
+    running   in TAKEN, with a row in LEASES
+    failed    in FAILED
+
+DUE also holds the timers of deliveries (delivery.py), which are not jobs. storage/store/job_counts.py assigns
+the same states on the node.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +42,10 @@ def node_cannot_count() -> RefusedByState:
 
 
 class JobPages:
-    """The jobs in one state, with their values as stored. It does not continue after `close`."""
+    """Reads the jobs in one state page by page, with their values as stored.
+
+    It does not continue after the store's `close`.
+    """
 
     def __init__(self, transport: Transport, queue: str, state: JobState) -> None:
         if state not in STATES:
@@ -39,6 +53,7 @@ class JobPages:
         self._transport = transport
         self._queue = queue
         self._state = state
+
         first_delayed = key(queue, transport.context.due_by_ns() + 1)
         match state:
             case "waiting":
@@ -55,6 +70,7 @@ class JobPages:
         return all(scan.is_done for scan in self._scans)
 
     async def next_page(self) -> list[Job]:
+        """Return the next jobs, which may be none. Call this only until `is_done`."""
         scan = next(scan for scan in self._scans if not scan.is_done)
         rows = [row for row in await scan.next_page() if not is_timer(row.key)]
         if rows and rows[0].table == TAKEN:
@@ -67,10 +83,14 @@ class JobPages:
         return reads.Scan(self._transport, table, prefix=prefix, start=start, stop=stop, lifetime=lifetime)
 
     async def _select_taken(self, rows: list[Row]) -> list[Row]:
-        """A delivered job runs while it has a lease. After that, it waits for another worker."""
+        """Return those rows of `TAKEN` that are in the requested state.
+
+        A delivered job runs while it has a lease. After that, it waits for another worker.
+        """
         leased = await self._revisions(LEASES, rows)
         if self._state == "running":
             return [row for row in rows if row.key in leased]
+
         unleased = [row for row in rows if row.key not in leased]
         current = await self._revisions(TAKEN, unleased)  # A job that has just finished has no lease either.
         return [row for row in unleased if current.get(row.key) == row.revision]
@@ -113,8 +133,11 @@ async def _removal(transport: Transport, queue: str, job_id: str) -> list[Operat
             return []
         # The next worker drops the timer of this delivery.
         return [Check(LEASES, name, if_absent=True), Delete(TAKEN, name, taken.revision)]
+
     if failed := await reads.get(transport, FAILED, name):
         return [Delete(FAILED, name, failed.revision)]
+
+    # The keys of `DUE` sort by due time, which is unknown here, so only a scan finds the job.
     suffix = key(job_id)
     scan = reads.Scan(transport, DUE, prefix=key(queue), lifetime=transport.lifetime())
     while not scan.is_done:

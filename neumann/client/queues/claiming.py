@@ -1,4 +1,9 @@
-"""How a worker finds a due job and claims it. delivery.py explains the protocol."""
+"""Finds a due job for a worker, and claims it.
+
+A *claim* is one conditional batch, so only one worker can win a job. It moves the job's row from the table
+DUE to TAKEN, writes a lease, and leaves a *timer* in DUE: a row that makes some worker check on the delivery
+later. delivery.py explains the protocol.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,12 @@ log = logging.getLogger("neumann.client.queue")
 
 
 class Claimer:
-    """Claims one job. `taken` is then the value of its row, which includes the retry `policy`."""
+    """Claims a job for one `Delivery`, on the store's event loop.
+
+    Attributes:
+        taken: The value of the claimed job's row in `TAKEN`, which includes the retry policy.
+        due_key: The key that the job had in `DUE`, which was its position in the queue.
+    """
 
     def __init__(
         self,
@@ -42,9 +52,11 @@ class Claimer:
         self._handle = handle
 
     async def next_job(self, wait_s: float, running: Container[int] = ()) -> Job:
-        """Wait for a job and claim it. `check_on` explains `running`.
+        """Wait for a job and claim it. Raise QueueTimeout if there is none within `wait_s`.
 
-        The deadline never interrupts a claim, because that would waste an attempt."""
+        The deadline never interrupts a claim, because that would waste an attempt. `running` has the
+        revisions of the caller's other deliveries, which count as running even without a lease.
+        """
         rows = DueRows(self._transport, self._queue)
         deadline_s = asyncio.get_running_loop().time() + wait_s
         try:
@@ -64,12 +76,17 @@ class Claimer:
         except (NeumannError, asyncio.CancelledError):
             await rows.withdraw()
             raise
+
         message = f"the queue {self._queue!r} had no due job within {wait_s:g} s"
         raise QueueTimeout(message, detail={"queue": self._queue})
 
     async def _try(self, row: Row, rows: DueRows, running: Container[int]) -> Job | None:
-        """Claim a job, or check on a timer. BadInput means that the row is malformed, or above a limit."""
+        """Claim the job in a due row, or check on a timer. Return the job if one was claimed.
+
+        Raises BadInput if the row is malformed, or above a limit.
+        """
         try:
+            # A job's key is (queue, due time, job id). A timer's key has a fourth part.
             match split_key(row.key), row.value:
                 case (_, int(), str(), "timer"), {"lease_s": int() | float()}:
                     await check_on(self._transport, row, running)
@@ -88,10 +105,11 @@ class Claimer:
 
     async def _claim(self, row: Row, job_id: str) -> Job | None:
         """Take the job of a due row. If its lease ended before the response, put it back and return None."""
-        row.value.pop("padding", None)
+        row.value.pop("padding", None)  # It only reserved space; see `new_job`.
         job = Job(self._queue, job_id, **row.value)
         job.attempts += 1
         taken = row.value | self._policy | {"attempts": job.attempts}
+
         sent_s = asyncio.get_running_loop().time()
         claiming = self._context.background.spawn(self._write_claim(row, job, taken))
         try:
@@ -104,8 +122,10 @@ class Claimer:
             undoing = self._context.background.spawn(self._undo(claiming, row))
             await asyncio.wait([undoing], timeout=CLEANUP_S)
             raise
+
         job.claim = claim
-        job.value = unpack_value(pack_value(job.value))  # Changes by the block must not reach a retry.
+        # Copy the value, because changes that the application makes to it must not reach a retry.
+        job.value = unpack_value(pack_value(job.value))
         self.taken = taken
         self.due_key = row.key
         claim.lease.start()
@@ -121,7 +141,10 @@ class Claimer:
         return Claim(Lease(self._transport, LEASES, name, index, self._lease_s, self._handle), timer.key)
 
     async def _undo(self, claiming: asyncio.Task[Claim], row: Row) -> None:
-        """Put back a job that no block has seen, with its attempts. If that fails, its timer returns it."""
+        """Put back a job that the application has not seen, without using an attempt.
+
+        If that fails, the job's timer returns it to the queue.
+        """
         claim = await claiming
         await self._commit([*claim.removal(), Put(DUE, row.key, row.value)])
 

@@ -1,9 +1,15 @@
-"""The delivery of a job to a worker. queue.py has the API, and job.py the rows.
+"""Delivers one job to a worker. queue.py has the API, and job.py builds the rows.
 
-Jobs wait in one range, ordered by due time. A worker claims one with a batch that moves it out of the range,
-writes an expiring lease, and leaves a timer in the range. A worker that finds a due timer checks on that
-delivery, and returns the job if its lease has expired. So client clocks decide when a job is due, but only
-the cluster decides who has it.
+Jobs wait in one range of the table DUE, ordered by due time. A delivery has these steps:
+
+1. A worker *claims* a job with a batch that moves it out of the range, writes an expiring lease, and leaves a
+   *timer* row in the range (claiming.py).
+2. It renews the lease while the application's code runs: the block of `take`, or the handler of `work`.
+3. It deletes these rows. After a failure, the same batch *returns* the job: to the queue, or to the failed
+   jobs if it has no attempt left (redelivery.py).
+
+A worker that finds a due timer checks on that delivery, and returns the job if its lease has expired. So
+client clocks decide when a job is due, but only the cluster decides who has it.
 """
 
 from __future__ import annotations
@@ -32,7 +38,10 @@ log = logging.getLogger("neumann.client.queue")
 
 
 class Delivery:
-    """One `take`: `begin`, then `end` or `put_back`. `Lease` explains `handle`."""
+    """One delivery: call `begin`, and then `end` or `put_back`, all on the store's event loop.
+
+    The options are those of `Queue.take`. `handle` is the lifetime of the sync store, if any (see `Lease`).
+    """
 
     def __init__(
         self,
@@ -50,6 +59,7 @@ class Delivery:
         if (arguments.count("attempts_max", attempts_max) or 0) < 1:
             raise BadInput(f"attempts_max must be 1 or more, not {attempts_max}")
         backoff_s = arguments.seconds("backoff_s", backoff_s, may_be_zero=True)
+
         self.queue = queue
         self._codec = codec
         self._transport = transport
@@ -64,7 +74,9 @@ class Delivery:
     async def begin(self, running: Container[int] = ()) -> Job:
         """Wait for a job that fits the model, claim it, and start renewing its lease.
 
-        `running` has the revisions of the caller's other deliveries, whose jobs this does not return."""
+        `running` has the revisions of the caller's other deliveries. This call does not return their jobs to
+        the queue, even if their leases have expired.
+        """
         loop = asyncio.get_running_loop()
         with self._transport.lifetime().waiting():
             check_expiry(await self._transport.feature_level())
@@ -76,13 +88,18 @@ class Delivery:
             return job
 
     async def end(self, error: BaseException | None) -> None:
-        """Finish the job, or return it after an error. If that fails, it returns when its lease expires."""
+        """Complete the job, or fail this attempt if the application raised `error`.
+
+        If the write fails, the job returns to the queue when its lease expires.
+        """
         job = self._job
         if job is None or (claim := _stop_renewing(job)) is None:
             return
+
         if not self._has_ended:  # A worker calls this again during an outage.
             self._has_ended = True
             self._log_expiry(job, claim.lease)
+
         if error is not None:
             await self._fail(job, claim, error)
         elif claim.lease.is_closed or claim.has_lapsed:
@@ -98,6 +115,7 @@ class Delivery:
         job = self._job
         if job is None or (claim := _stop_renewing(job)) is None:
             return
+
         taken = self._claimer.taken
         assert taken is not None
         value = {"value": taken["value"], "attempts": taken["attempts"] - 1, "error": taken["error"]}
@@ -108,6 +126,7 @@ class Delivery:
         """Convert the job's value. If it does not fit the model, fail this attempt and return False."""
         if self._codec is None:
             return True
+
         try:
             job.value = self._codec.decode(job.id, job.value)
         except ModelMismatch as error:
@@ -118,6 +137,7 @@ class Delivery:
         return True
 
     def _log_expiry(self, job: Job, lease: Lease) -> None:
+        """Warn if the lease ended while the job ran."""
         if lease.was_blocked:
             log.warning(
                 "job %s of the queue %r outlasted its lease of %g s, because the event loop was blocked "
@@ -130,18 +150,20 @@ class Delivery:
             log.warning("job %s of the queue %r lost its lease while it ran", job.id, job.queue)
 
     async def _finish(self, job: Job, claim: Claim) -> None:
+        """Delete the job's rows. Raise LockLost if this delivery no longer has the job."""
         try:  # Unlike `writes.batch`, this reads no rows to explain a conflict.
             await self._transport.commit(batch_of(claim.removal()))
         except ConditionFailed:
             raise lease_lost(job) from None
 
     async def _fail(self, job: Job, claim: Claim, error: BaseException) -> None:
+        """Return the job with this error, which uses an attempt."""
         assert self._claimer.taken is not None
         row = returned_row(job.queue, job.id, self._claimer.taken, repr(error), self._context.now_ns())
         await self._release(job, claim, row, self._lease_s if isinstance(error, Exception) else CLEANUP_S)
 
     async def _release(self, job: Job, claim: Claim, row: Put, wait_s: float) -> None:
-        """Return the job as this row in the background, and wait for that for a limited time."""
+        """Replace the claim by `row` in the background, and wait up to `wait_s` for that."""
         if claim.lease.can_be_released:
             returning = self._context.background.spawn(self._return(job, claim, row))
             await asyncio.wait([returning], timeout=wait_s)

@@ -24,6 +24,7 @@ def is_async(handler: Callable[..., object]) -> bool:
 
 
 def check_handler(handler: Callable[..., object]) -> None:
+    """Raise BadInput if the handler is not callable, or is a generator function."""
     arguments.check_callable("handler", handler)
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         raise BadInput("the handler must not be a generator", remedy="define it without yield")
@@ -39,9 +40,10 @@ class TimeLimit:
         self._deadline_s = self._loop.time() + limit_s
 
     async def watch(self, call: Awaitable[T], consequence: str) -> T:
-        """Await the call, and log a warning if it still runs at the limit."""
+        """Await the call. If it still runs at the limit, log a warning that ends with `consequence`."""
         if math.isinf(self._limit_s):
             return await call
+
         warning = self._loop.call_at(self._deadline_s, self._warn, consequence)
         try:
             return await call
@@ -59,6 +61,7 @@ class TimeLimit:
             if not timeout.expired():
                 raise
             cause = error  # Its traceback shows where the handler hung.
+
         if timeout.expired():  # A handler that suppresses its cancellation has not done its job either.
             raise TimeoutError(f"the handler exceeded its time limit of {self._limit_s:g} s") from cause
 

@@ -1,4 +1,7 @@
-"""Jobs as a client sees them. format/job_rows.py has their rows, and delivery.py delivers them."""
+"""Defines a job as a client sees it, and builds the row of a new one.
+
+format/job_rows.py has the tables, and delivery.py explains how a worker claims a job.
+"""
 
 from __future__ import annotations
 
@@ -57,10 +60,14 @@ class Job(Generic[V]):
 
 @dataclass(eq=False)
 class Claim:
-    """The rows by which one delivery holds its job. A transaction that finishes it sets `is_completed`.
+    """The rows by which one delivery holds its job.
 
-    `has_lapsed` means that the block has seen `is_lost` or LockLost, and so may have given up on the job.
-    Otherwise only the rows decide whether the job can be completed."""
+    Attributes:
+        timer_key: The key of the row in `DUE` that makes a worker check on this delivery.
+        is_completed: Whether a transaction has finished the job.
+        has_lapsed: Whether the application has seen `is_lost` or LockLost, and so may have given up on the
+            job. Otherwise only the rows decide whether the job can be completed.
+    """
 
     lease: Lease
     timer_key: str
@@ -108,12 +115,16 @@ def new_job(
     delay_s = seconds("delay_s", delay_s, may_be_zero=True)
     if delay_s > EXPIRES_S_MAX:
         raise BadInput(f"delay_s must be at most {EXPIRES_S_MAX}, not {delay_s:g}")
+
     job_id = job_id or context.entropy.token(12).hex()
     if codec is not None:
         value = codec.encode(job_id, value)
+
     due = key(queue, context.now_ns() + round(delay_s * NS_PER_S), job_id)
     row = {"value": value, "attempts": 0, "error": ""}
-    if len(pack_value(value)) > _LARGE_BYTES:  # A refusal at a later step would block the head of the queue.
+    if len(pack_value(value)) > _LARGE_BYTES:
+        # Later rows add an error text and the retry policy. If one of those rows were refused as too large,
+        # the job would block the head of the queue.
         row["padding"] = bytes(ERROR_BYTES_MAX + 100)
     return job_id, Put(DUE, due, row)
 
@@ -124,6 +135,7 @@ def lease_lost(job: Job) -> LockLost:
 
 
 def queue_name(name: str) -> str:
+    """Validate the name of a queue, and return it."""
     name = text("name", name)
     if not 0 < len(name.encode()) <= 255:
         raise BadInput("the name of a queue must have 1 to 255 bytes")

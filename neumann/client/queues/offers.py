@@ -1,4 +1,9 @@
-"""How a worker gets a due row from the node (reads/offers.py). claiming.py then claims it."""
+"""Gets the due rows of a queue from the node, for claiming.py to claim.
+
+The node *offers* each due row to one worker at a time, so that claims do not collide (node/reads/offers.py).
+A row is a job, or the timer of a delivery (delivery.py). A node before release 0.5.0 makes no offers, and
+workers then fall back on queue_scan.py.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +23,14 @@ from neumann.format.job_rows import DUE
 log = logging.getLogger("neumann.client.queue")
 
 _PROBE_S = 300.0
-"""How often to ask a node that had no offers again. With access control, it logs each refusal."""
+"""How often to ask an old node for offers again. With access control, it logs each refusal."""
 
 
 class DueRows:
-    """The rows that one `take` tries to claim. Asking for the next one gives up the previous one."""
+    """The rows that one `take` tries to claim, on one event loop.
+
+    Requesting the next row gives up the previous one.
+    """
 
     def __init__(self, transport: Transport, queue: str) -> None:
         self._transport = transport
@@ -30,9 +38,10 @@ class DueRows:
         self._lifetime = transport.lifetime()
         self._queue = queue
         self._loop = asyncio.get_running_loop()
-        self._ticket = int.from_bytes(self._context.entropy.token(8))
-        self._may_have_offer = False
-        self._scan: QueueScan | None = None
+
+        self._ticket = int.from_bytes(self._context.entropy.token(8))  # Identifies this `take` to the node.
+        self._may_have_offer = False  # Also true while a request has had no response.
+        self._scan: QueueScan | None = None  # Set once this `take` has fallen back on scanning.
 
     async def next(self, deadline_s: float) -> Row | None:
         """Return a due job or timer, or None at the deadline, which is in the event loop's time."""
@@ -54,7 +63,7 @@ class DueRows:
             self._scan.busy.discard(row.key)
 
     async def skip(self, row: Row) -> None:
-        """Keep a row that cannot be claimed from the workers for a while."""
+        """Hide an unclaimable row from the workers for a while."""
         if self._scan is not None:
             self._scan.busy.add(row.key)
         else:
@@ -74,17 +83,24 @@ class DueRows:
             log.debug("an offer of the queue %r is left to expire: %r", self._queue, error)
 
     async def _wait(self, deadline_s: float) -> Row | None:
-        """The idle workers of an event loop take turns, so together they need one of the node's watchers."""
+        """Wait for an offer, and return its row, or None at the deadline.
+
+        The idle workers of an event loop take turns, so together they need one of the node's watchers.
+        """
         if self._loop.time() >= deadline_s:
             return None
+
         turn = self._context.share((DUE, self._queue, "offers"), Turn())
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline_s if deadline_s < math.inf else None) as limit, turn:
                 limit.reschedule(None)  # From here on, the node keeps the deadline.
                 return await self._poll(deadline_s)
-        return await self._request(0.0)  # Without its turn, this worker cannot tell that no job is due.
+
+        # The deadline came before this worker's turn, so it cannot yet tell that no job is due.
+        return await self._request(0.0)
 
     async def _poll(self, deadline_s: float) -> Row | None:
+        """Send long polls until a row is offered, or the deadline has passed."""
         try:
             while True:
                 left_s = max(deadline_s - self._loop.time(), 0.0)

@@ -1,4 +1,8 @@
-"""Job queues: `async with db.queue("mail").take() as job: ...`. delivery.py has the logic."""
+"""The async API of job queues: `async with db.queue("mail").take() as job: ...`.
+
+delivery.py has the logic of `take`, worker.py that of `work`, and backlog.py counts, lists and cancels jobs.
+sync/queue.py has the same API without asyncio.
+"""
 
 from __future__ import annotations
 

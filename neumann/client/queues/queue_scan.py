@@ -1,4 +1,7 @@
-"""How workers find due rows on a node before release 0.5.0, which makes no offers: they scan and watch."""
+"""Finds the due rows of a queue by scanning and watching its table.
+
+This is the fallback for a node before release 0.5.0, which does not offer rows to workers (offers.py).
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,19 @@ from neumann.format.tuple_keys import key
 
 
 class QueueScan:
-    """The first rows of a queue. The workers of one event loop share a scan, and so never collide."""
+    """Hands out the first rows of a queue. The workers of one event loop share it, and so never collide.
+
+    Attributes:
+        busy: The keys not to hand out, because a worker is claiming that row or has skipped it. The worker
+            removes its key when it has tried the claim.
+    """
 
     def __init__(self, transport: Transport, queue: str) -> None:
         self.busy: set[str] = set()
         self._transport = transport
         self._due_by_ns = transport.context.due_by_ns
         self._prefix = key(queue)
-        self._turn = Turn()
+        self._turn = Turn()  # One worker at a time scans, or takes a row.
         self._rows: deque[Row] = deque()
         self._scans = 0
         self._seekers = 0
@@ -40,25 +48,34 @@ class QueueScan:
             row, due_ns = await self._first()
             if row is not None or asyncio.get_running_loop().time() >= deadline_s:
                 return row
-            if since is None:  # A busy worker saves this request, and an idle one scans again.
+
+            # A watch must start at an index from before the scan. Requesting it only now saves the request
+            # for a worker that finds a row, while an idle one scans again.
+            if since is None:
                 since = await newest_index(self._transport)
             else:
                 await self._wait(since, due_ns, deadline_s)
                 since = None
 
     async def _first(self) -> tuple[Row | None, float]:
-        """Return a due row, which is now `busy`. Otherwise return None, and when the next one is due."""
+        """Return the first row and its due time, and mark the row as `busy`.
+
+        If no row is due, return None and the time at which to look again.
+        """
         scans_before = self._scans
         self._seekers += 1
         try:
             async with self._turn:
+                # Use another worker's scan only if it began after this call, so that it is up to date.
                 while self._scans == scans_before or not (self._rows or self._has_all):
                     await self._scan()
+
                 due_ns = DueKey.parse(self._rows[0].key).time_ns if self._rows else math.inf
                 now_ns = self._due_by_ns()
                 if due_ns > now_ns:
                     # A busy row stays due if its claim is cancelled, and no change would show that.
                     return None, min(due_ns, now_ns + NS_PER_S) if self._has_skipped else due_ns
+
                 row = self._rows.popleft()
                 self.busy.add(row.key)
                 return row, due_ns
@@ -66,24 +83,28 @@ class QueueScan:
             self._seekers -= 1
 
     async def _wait(self, since: int, until_ns: float, deadline_s: float) -> None:
-        """Wait until that time, or until a row that was written after that index is due.
+        """Wait until `until_ns`, the deadline, or the due time of a row written after index `since`.
 
-        The deadline is in the event loop's time, which does not jump."""
+        The deadline is in the event loop's time, which does not jump.
+        """
         loop = asyncio.get_running_loop()
         with suppress(Compacted):
             while (left_s := min((until_ns - self._due_by_ns()) / NS_PER_S, deadline_s - loop.time())) > 0:
                 changes, since = await read_changes(self._transport, DUE, self._prefix, since, left_s)
                 for change in changes:
-                    if change.packed is not None:
+                    if change.packed is not None:  # A put, not a delete.
                         until_ns = min(until_ns, DueKey.parse(change.key).time_ns)
 
     async def _scan(self) -> None:
+        """Read enough rows to have one for each seeking worker, apart from the busy rows."""
         self._rows = deque()
         self._has_all = False
         self._scans += 1
+
         busy = set(self.busy)
         limit = len(busy) + self._seekers
         rows = [row async for row in reads.Scan(self._transport, DUE, prefix=self._prefix, limit=limit)]
+
         self._rows = deque(row for row in rows if row.key not in busy)
         self._has_all = len(rows) < limit
         self._has_skipped = len(self._rows) < len(rows)

@@ -1,4 +1,9 @@
-"""How a job returns to its queue after a failed delivery. delivery.py explains the timers."""
+"""Returns a job to its queue after a failed delivery.
+
+A worker does that itself if the application raises an exception. In case the worker dies, each delivery also
+leaves a *timer*: a row among the waiting jobs, which makes the worker that finds it due check whether the
+delivery still has its lease. delivery.py explains the protocol.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +23,18 @@ log = logging.getLogger("neumann.client.queue")
 _BACKOFF_S_MAX = 3600.0
 _EXPIRED = "its lease expired"
 """The error of a job whose worker has died. Every release stores this text, and `_retry_from_ns` reads it."""
-_SPREAD_LEASES = 5
+_SPREAD_LEASES = 5  # The longest random delay in `_retry_from_ns`, as a multiple of the lease.
 
 
 async def check_on(transport: Transport, timer: Row, running: Container[int]) -> None:
     """Drop the timer of a finished delivery, postpone that of a running one, or return the job.
 
-    `running` has the revisions of the caller's own deliveries. It needs no lease to know that they run."""
+    `running` has the revisions of the caller's own deliveries, which count as running even without a lease.
+    """
     due = DueKey.parse(timer.key)
     name = key(due.queue, due.job_id)
     lease_s = timer.value["lease_s"]
+
     operations: list[Operation] = [Delete(DUE, timer.key, timer.revision)]
     if taken := await reads.get(transport, TAKEN, name):
         if taken.revision in running or await reads.get(transport, LEASES, name):
@@ -42,9 +49,10 @@ async def check_on(transport: Transport, timer: Row, running: Container[int]) ->
 def _retry_from_ns(context: Context, taken: TakenJob, expired_ns: int, lease_s: float) -> int:
     """Return when the backoff of a job starts, after its lease has expired.
 
-    Jobs that die with one worker have the same backoff, so they would meet the job that crashes it in every
-    attempt. If it happens twice in a row, a random delay separates them. That delay counts from now, because
-    it could otherwise pass while the worker is down."""
+    If one job crashes its worker, the worker's other jobs fail too. They have the same backoff, so they would
+    run beside that job in every attempt. After two expiries in a row, a random delay therefore separates
+    them. That delay counts from now, because it could otherwise pass while the worker is down.
+    """
     if taken["error"] != _EXPIRED:
         return expired_ns
     return context.now_ns() + round(context.jitter_s(_SPREAD_LEASES * lease_s) * NS_PER_S)
@@ -61,15 +69,17 @@ async def commit_return(transport: Transport, operations: Sequence[Operation]) -
 
 
 def returned_row(queue: str, job_id: str, taken: TakenJob, error: str, failed_ns: int) -> Put:
-    """Return the row of a job whose delivery has failed."""
+    """Return a job's row after a failed delivery: due after a backoff, or failed if no attempt is left."""
     error = error.encode(errors="backslashreplace")[:ERROR_BYTES_MAX].decode(errors="ignore")
     value = {"value": taken["value"], "attempts": taken["attempts"], "error": error}
     if taken["attempts"] >= taken["attempts_max"]:
         return Put(FAILED, key(queue, job_id), value)
+
     backoff_s = min(taken["backoff_s"] * 2 ** min(taken["attempts"] - 1, 64), _BACKOFF_S_MAX)
     return Put(DUE, key(queue, failed_ns + round(backoff_s * NS_PER_S), job_id), value)
 
 
 def new_timer(context: Context, queue: str, job_id: str, delay_s: float, lease_s: float) -> Put:
+    """Return the row of a timer that is due in `delay_s`, for a delivery with a lease of `lease_s`."""
     due_ns = context.now_ns() + round(delay_s * NS_PER_S)
     return Put(DUE, timer_key(queue, due_ns, job_id), {"lease_s": lease_s})

@@ -1,4 +1,8 @@
-"""`put(unique=...)`: an expiring row remembers which job has used a key."""
+"""Deduplicates jobs for `Queue.put(unique=...)`.
+
+A unique key is in use while it has an expiring row in the table UNIQUE. That row holds the id of the job, and
+is written in the same batch as the job.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +29,16 @@ async def put_unique(transport: Transport, job: Put, unique: str, unique_s: floa
         raise BadInput("unique must not be empty", remedy="pass None for a job without a key")
     if arguments.seconds("unique_s", unique_s) > EXPIRES_S_MAX:
         raise BadInput(f"unique_s must be at most {EXPIRES_S_MAX}, not {unique_s:g}")
+
     due = DueKey.parse(job.key)
     if delay_s > unique_s:
         _warn_of_early_expiry(transport.context, due.queue, unique_s, delay_s)
+
     name = key(due.queue, unique)
     batch = batch_of([Put(UNIQUE, name, due.job_id, if_absent=True, expires_in=unique_s), job])
     lifetime = transport.lifetime()
     check_expiry(await transport.feature_level())
+
     # The read comes first, because even a refused batch is written to the log, with the job's value.
     while (used := await reads.get(transport, UNIQUE, name)) is None:
         lifetime.check()
@@ -48,6 +55,7 @@ async def release_unique(transport: Transport, queue: str, unique: str, job_id: 
     used = await reads.get(transport, UNIQUE, name)
     if used is None or used.value != job_id:
         return False
+
     try:
         await transport.commit(batch_of(removal(UNIQUE, name, used.revision)))
     except ConditionFailed:  # It has expired, or another client has released it.
@@ -56,6 +64,7 @@ async def release_unique(transport: Transport, queue: str, unique: str, job_id: 
 
 
 def _warn_of_early_expiry(context: Context, queue: str, unique_s: float, delay_s: float) -> None:
+    """Warn, once for each queue, that a key expires before its job is due."""
     if queue not in context.warned_queues:
         context.warned_queues.add(queue)
         log.warning(

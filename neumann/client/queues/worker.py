@@ -1,4 +1,11 @@
-"""`work`: call a handler for the jobs of a queue, and shut down gracefully. delivery.py delivers each job."""
+"""Implements `Queue.work`: calls a handler for the jobs of a queue, and shuts down gracefully.
+
+A worker has `concurrency` *slots*: tasks that each handle one job after another. A slot gets its job from a
+`Delivery` (delivery.py), and runs an async handler in a task, or a plain one in the slot's thread.
+
+A shutdown cancels the slots that wait for a job, and gives the others a grace period. It then cancels the
+async handlers, whose jobs return to the queue. A handler in a thread cannot be cancelled, and continues.
+"""
 
 from __future__ import annotations
 
@@ -41,20 +48,21 @@ class StopEvent(Protocol):
 class _Phase(Enum):
     """What a slot is doing, which decides when it may be cancelled."""
 
-    WAITING = auto()
-    HANDLING = auto()
-    IN_THREAD = auto()
-    ENDING = auto()
+    WAITING = auto()  # Has no job. Cancelled when a shutdown begins.
+    HANDLING = auto()  # Runs a handler on the event loop. Cancelled after the grace period.
+    IN_THREAD = auto()  # Runs a plain handler in its thread. A shutdown does not cancel it.
+    ENDING = auto()  # Completes or returns its job. A shutdown does not cancel it.
 
 
 _Slot = asyncio.Task[None]
 
 
 class Worker:
-    """One call of `work`. It has `concurrency` slots: tasks that each handle one job after another.
+    """One call of `work`. Once it is constructed, only tasks of the store's event loop touch its state.
 
-    `handle` is the lifetime of the store, or of the sync handle, on which `work` was called. `new_delivery`
-    takes the `wait_s` of `take`."""
+    `handle` is that of the store, or of the sync handle, on which `work` was called. `new_delivery` takes the
+    `wait_s` of `take`. The other arguments are those of `Queue.work`.
+    """
 
     def __init__(
         self,
@@ -78,6 +86,7 @@ class Worker:
         self._grace_s = arguments.seconds("grace_s", grace_s, may_be_zero=True)
         self._limit_s = math.inf if time_limit_s is None else arguments.seconds("time_limit_s", time_limit_s)
         self._queue = new_delivery(None).queue  # This also checks the options of `take`.
+
         self._transport = transport
         self._handle = handle
         self._new_delivery = partial(new_delivery, 0 if until_empty else None)
@@ -85,13 +94,15 @@ class Worker:
         self._is_async = is_async(handler)
         self._concurrency = concurrency
         self._stop = stop
+
         self._slots: dict[_Slot, _Phase] = {}
         self._calls: dict[_Slot, asyncio.Task[BaseException | None]] = {}
-        self._running: set[int] = set()  # The revisions of the deliveries that the slots have.
+        self._running: set[int] = set()  # The lease revisions of the slots' current jobs.
         self._idle_slots = 0
-        self._stopping = asyncio.Event()
-        self._ended = asyncio.Event()
-        self._failure: BaseException | None = None
+
+        self._stopping = asyncio.Event()  # Set to begin the shutdown.
+        self._ended = asyncio.Event()  # Set when the shutdown is over.
+        self._failure: BaseException | None = None  # The first error that ended a slot.
 
     async def run(self) -> None:
         """Work until `stop`, an empty queue, a cancellation, `close` or a permanent error. Then shut down."""
@@ -99,6 +110,7 @@ class Worker:
             for _ in range(self._concurrency):
                 self._slots[asyncio.create_task(self._run_slot())] = _Phase.WAITING
             watching = asyncio.create_task(self._watch_stop())
+
             try:
                 await self._stopping.wait()
             finally:
@@ -107,11 +119,12 @@ class Worker:
                     await self._shut_down()
                 finally:
                     self._ended.set()
+
         if self._failure is not None:
             raise self._failure
 
     async def wait_until_ended(self) -> None:
-        """Wait for a `run` that was cancelled."""
+        """Wait until a cancelled `run` has shut down. Return immediately if it never started."""
         if self._slots:
             await self._ended.wait()
 
@@ -121,17 +134,22 @@ class Worker:
         return self._stopping.is_set() or (self._stop is not None and self._stop.is_set())
 
     async def _watch_stop(self) -> None:
+        """Begin the shutdown when the application sets its `stop` event."""
         if self._stop is None:
             return
         if isinstance(self._stop, asyncio.Event):
             await self._stop.wait()
         else:
-            while not self._stop.is_set():  # Only a thread could wait for it, and could not be cancelled.
+            # Poll, because only a thread could wait for such an event, and could not be cancelled.
+            while not self._stop.is_set():
                 await asyncio.sleep(_STOP_POLL_S)
         self._stopping.set()
 
     async def _shut_down(self) -> None:
-        """A further cancellation ends the grace period. So does `close`, after which no job can complete."""
+        """Stop taking jobs, wait for the running ones during the grace period, and then cancel handlers.
+
+        A further cancellation ends the grace period. So does `close`, after which no job can complete.
+        """
         self._stopping.set()
         self._cancel(_Phase.WAITING)
         try:
@@ -154,6 +172,7 @@ class Worker:
     # --- one slot --------------------------------------------------------------------------------
 
     async def _run_slot(self) -> None:
+        """Handle one job after another. When any slot ends, the whole worker shuts down."""
         slot = asyncio.current_task()
         assert slot is not None
         try:
@@ -169,7 +188,8 @@ class Worker:
                         await self._outlast(slot, error)
         except (asyncio.CancelledError, GeneratorExit):
             raise
-        except BaseException as error:  # `run` raises it. Here, SystemExit would stop the store's event loop.
+        except BaseException as error:
+            # Leave it to `run` to raise the error. Here, SystemExit would stop the store's event loop.
             self._failure = self._failure or error
             if self._ended.is_set():
                 log.warning("a job of the queue %r was not completed: %r", self._queue, error)
@@ -184,6 +204,7 @@ class Worker:
         self._idle_slots += 1
         if self._idle_slots == self._concurrency:
             self._stopping.set()
+
         while not self._stopping.is_set():
             await asyncio.sleep(_IDLE_POLL_S)
             if self._running:
@@ -200,12 +221,15 @@ class Worker:
             await asyncio.sleep(AGAIN_S)
 
     async def _deliver(self, slot: _Slot, thread: CallThread) -> None:
+        """Claim the next job, and handle it."""
         self._slots[slot] = _Phase.WAITING
         self._handle.check()
         delivery = self._new_delivery()
-        # After a blocked loop, an idle slot would otherwise return the jobs that the other slots still run.
+        # A blocked event loop lets leases expire. Without the running revisions, an idle slot would then
+        # return the jobs that the other slots still run.
         job = await delivery.begin(self._running)
         assert job.claim is not None
+
         revision = job.claim.lease.revision
         self._running.add(revision)
         try:
@@ -214,10 +238,12 @@ class Worker:
             self._running.remove(revision)
 
     async def _handle_job(self, slot: _Slot, thread: CallThread, delivery: Delivery, job: Job) -> None:
+        """Run the handler, and then complete the job, fail its attempt or put it back."""
         if self._should_stop():
             self._slots[slot] = _Phase.ENDING
             await delivery.put_back(keep_position=True)
             return
+
         self._slots[slot] = _Phase.HANDLING
         # In its own task, a handler cannot disturb the slot's context or its count of cancellations.
         self._calls[slot] = asyncio.create_task(self._call(slot, thread, job))
@@ -227,9 +253,11 @@ class Worker:
             error = cancelled
         if thread.is_busy:  # The event loop is shutting down. The lease expires, as after a crash.
             return
+
         if error is not None and not (slot.cancelling() and isinstance(error, asyncio.CancelledError)):
             message = "job %s of the queue %r failed in attempt %d"
             log.error(message, job.id, job.queue, job.attempts, exc_info=error)
+
         if slot.cancelling():  # A handler that suppresses its cancellation has not done its job either.
             # A job that hangs would otherwise block the queue again after each restart.
             await delivery.put_back(keep_position=False)
@@ -242,7 +270,7 @@ class Worker:
             raise error
 
     async def _complete(self, delivery: Delivery, job: Job) -> None:
-        """Keep trying during an outage, because the job would otherwise run again, or count as failed."""
+        """Complete the job, with retries during an outage, so that it neither reruns nor counts as failed."""
         while True:
             try:
                 return await delivery.end(None)

@@ -1,9 +1,12 @@
-"""The logic of optimistic, strictly serializable transactions. transaction.py has their API.
+"""Runs one attempt of an optimistic, strictly serializable transaction. transaction.py has the API.
 
-The function reads the live store, and its writes are buffered. They are committed as one batch, in which each
-row that was read is a condition. The leader checks the scanned ranges (replica/changes/ranges.py). Until then
-the reads may contradict each other, so they are also validated before a read-only result or an exception is
-passed on, and now and then during a long run. Only a run on a pinned view (retries.py) needs no validation.
+An *attempt*, or *run*, is one call of the function that the application has passed to `transact`. The
+function reads the live store, and its writes are buffered. They are committed as one batch, in which each row
+that was read is a condition. The leader checks the scanned ranges (node/replica/changes/ranges.py).
+
+Until then the reads may contradict each other. So they are also *validated*, that is, checked to be still
+current, before a read-only result or an exception is passed on, and now and then during a long run. Only a
+run on a *pinned view*, which is the fixed state at one index (see retries.py), needs no validation.
 
 Because of that validation, only the first get waits for a quorum round. The others are stale reads.
 """
@@ -49,6 +52,7 @@ _CHECK_AFTER_REPEATS = 1024
 _CHECK_AFTER_S = 1.0
 """A run is validated after that many repeated gets, or after that time. Each limit then doubles."""
 _FOUND_KEYS_MAX = 10_000
+"""If the finds in one table need more ranges than this, the whole table is checked instead."""
 _NOTHING_WRITTEN = "nothing was written"
 NOT_COMMITTED = "the transaction did not commit"
 """No error can claim that nothing was written, because the function may have called the store directly."""
@@ -83,11 +87,25 @@ class Found:
         return self.query.table
 
     def ranges(self) -> list[Range]:
+        """Return the ranges in which a write conflicts: the query's own, and one for each returned row."""
         return [*self.one_of.queries(self.query), *((self.table, key, key + NEXT) for key in self.keys)]
 
 
 class Attempt:
-    """What one run of the function has read and written. It ends with its `with` block, or at the commit."""
+    """What one run of the function has read and written. It ends with its `with` block, or at the commit.
+
+    The function may use it from several tasks, so its state can change during any `await`.
+
+    Attributes:
+        view: The pinned view to read from, or None for the live store.
+        seen: The rows that the function was given, for a typed `put` to keep their unknown fields.
+        reads: The first version that was fetched of each row read by key, or None for an absent row.
+        writes: The newest buffered write to each row.
+        spans: What scans, finds and counts have covered (attempt_reads.py).
+        completed: The claims of the jobs that the commit will complete.
+        calls: The calls of `update` and `increment` that may be unfinished (unawaited.py).
+        is_outdated: Whether retries.py has found a read row changed, so that the commit need not be sent.
+    """
 
     def __init__(
         self,
@@ -108,18 +126,24 @@ class Attempt:
         self.calls: list[Call] = []
         self.has_tried_commit = False
         self.is_outdated = False
+
         self._lifetime = lifetime
-        self._since = view.index if view else None
+        self._since = view.index if view else None  # Writes to the spans conflict after this index.
         self._requests = 0
-        self._tables: defaultdict[str, TableWrites] | None = None
-        self._fences: dict[tuple[str, str, int], LockLost] = {}
-        self._outages: list[Unavailable] = []
+        self._tables: defaultdict[str, TableWrites] | None = None  # Built by `writes_to`.
+        self._fences: dict[tuple[str, str, int], LockLost] = {}  # By table, key and required revision.
+        self._outages: list[Unavailable] = []  # The errors of this run's own reads.
+
+        # These decide when a long run is validated next.
         self._now_s = transport.context.monotonic_s
         self._begun_s = begun_s
         self._check_at_s = begun_s + _CHECK_AFTER_S
-        self._repeats = 0
+        self._repeats = 0  # Gets that were served from `reads` or `writes`.
         self._check_at_repeats = _CHECK_AFTER_REPEATS
-        self._is_stopped = False
+
+        self._is_stopped = (
+            False  # The run must be repeated, because its reads are invalid or its view is lost.
+        )
         self._has_ended = False
 
     def __enter__(self) -> Attempt:
@@ -140,6 +164,7 @@ class Attempt:
         self._has_ended = True
 
     def check_open(self) -> None:
+        """Raise an exception if the run has ended or was stopped, or if the store was closed."""
         if self._has_ended:
             raise RefusedByState("this transaction has ended", remedy="use it only inside its function")
         if self._is_stopped:
@@ -158,7 +183,10 @@ class Attempt:
             )
 
     def fence(self, table: str, key: str, revision: int, lost: LockLost) -> None:
-        """Unless the row has this revision at the commit, write nothing and raise `lost`, without a retry."""
+        """Make the commit depend on the row of a lock or a lease.
+
+        Unless the row has this revision at the commit, write nothing and raise `lost`, without a retry.
+        """
         self.check_open()
         self._fences[table, key, revision] = lost
 
@@ -177,7 +205,11 @@ class Attempt:
         return self._tables[table]
 
     async def fetch(self, request: Awaitable[T]) -> T:
-        """Await a read. Its Unavailable needs no validation, unlike one that the function raises itself."""
+        """Await a read, and stop the run if its view is lost.
+
+        An Unavailable is recorded, because it needs no validation, unlike one that the function raises
+        itself.
+        """
         try:
             return await request
         except Unavailable as error:
@@ -188,7 +220,7 @@ class Attempt:
             raise Stopped from None
 
     async def begin_page(self) -> None:
-        """Call it before each request of a scan or a find."""
+        """Prepare for a range read. Call this before each request of a scan or a find."""
         self.check_open()
         if self._now_s() >= self._check_at_s:
             await self._stop_if_invalid()
@@ -198,12 +230,14 @@ class Attempt:
         self._requests += 1
 
     async def get(self, table: str, key: str) -> Row | None:
+        """Return a row as the function sees it. Fetch it only if the run has not yet read or written it."""
         table = text("table", table)
         key = text("key", key)
         address = table, key
         self.check_open()
         if self._repeats >= self._check_at_repeats or self._now_s() >= self._check_at_s:
             await self._stop_if_invalid()
+
         if address in self.writes or address in self.reads:
             self._repeats += 1
         else:
@@ -222,10 +256,11 @@ class Attempt:
         return [await self.get(*address) for address in addresses]
 
     async def load(self, addresses: Sequence[Address]) -> None:
-        """Add the stored versions of these rows to `reads`. A pinned view returns one for each request."""
+        """Add the stored versions of these rows to `reads`. On a pinned view, each row takes a request."""
         self.check_open()
         missing = [address for address in dict.fromkeys(addresses) if address not in self.reads]
         self._requests += len(missing)
+
         for start in range(0, len(missing), READS_AT_ONCE):
             some = missing[start : start + READS_AT_ONCE]
             if self.view is None:
@@ -244,7 +279,7 @@ class Attempt:
         return bool(self.reads)
 
     def current_row(self, table: str, key: str) -> Row | None:
-        """Return a row that is among the reads or the writes, for the function to see."""
+        """Return a row that is among the reads or the writes, and record that the function has seen it."""
         address = table, key
         own = self.writes.get(address)
         version = self.seen.versions[address] = own.version if own else self.reads[address]
@@ -260,7 +295,10 @@ class Attempt:
         return row.value if row else None
 
     async def finish(self, error: Exception | None = None) -> bool:
-        """Commit, or only validate the reads if the function raised. Return False after a conflict."""
+        """Commit, or only validate the reads if the function wrote nothing or raised `error`.
+
+        Returns True if the function's result or exception stands, and False if the run must be repeated.
+        """
         self._has_ended = True
         if isinstance(error, OutcomeUnknown) or error in self._outages:  # Neither is retried.
             return True
@@ -269,6 +307,7 @@ class Attempt:
             return False
         if not self.writes or error is not None:
             return await self._validate()
+
         self.has_tried_commit = True
         try:
             return not self.is_outdated and await self._commit()
@@ -279,7 +318,10 @@ class Attempt:
             raise type(refusal)(message, remedy=refusal.remedy, detail=refusal.detail) from None
 
     async def check_fences(self, transport: Transport) -> None:
-        """Raise LockLost if a lock or a lease was lost. A blocked event loop loses several at once."""
+        """Raise LockLost if a lock or a lease was lost.
+
+        This checks all of them before it raises, because a blocked event loop loses several at once.
+        """
         errors = []
         for (table, key, revision), lost in self._fences.items():
             if revision_of(await transport.read(table, key, False)) != revision:
@@ -291,10 +333,14 @@ class Attempt:
             raise errors[0]
 
     async def _stop_if_invalid(self) -> None:
-        """Reads that contradict each other may keep the function in a loop, so it cannot be left to end."""
+        """Schedule the next check, validate the reads so far, and raise Stopped if they are outdated.
+
+        Reads that contradict each other may keep the function in a loop, so it might never end otherwise.
+        """
         self._check_at_repeats = max(self._check_at_repeats, 2 * self._repeats)
         now_s = self._now_s()
         self._check_at_s = max(self._check_at_s, now_s + (now_s - self._begun_s))
+
         try:
             if self.view is None and not await self.fetch(self._validate()):
                 self._is_stopped = True
@@ -304,11 +350,16 @@ class Attempt:
         self.check_open()
 
     async def _validate(self) -> bool:
+        """Return whether the reads are consistent and the fences hold.
+
+        On a pinned view, only the fences are checked, and a lost one raises LockLost.
+        """
         if self.view is not None:
             await self.check_fences(self.transport)
             return True
         if self._requests <= 1 and not self._fences:  # One linearizable read is consistent.
             return True
+
         rows = [(table, key, revision_of(version)) for (table, key), version in self.reads.items()]
         rows += self._fences
         if not self.spans and self._are_current(rows):
@@ -320,8 +371,10 @@ class Attempt:
     def _are_current(self, rows: Sequence[tuple[str, str, int]]) -> bool:
         """Return whether linearizable reads that need no request confirm every revision.
 
-        A revision never returns, so each row had it from its first read until this one, and all of them had
-        theirs when this call began. An absence can return, so only the node can confirm it."""
+        A row never returns to an earlier revision. So each row had its revision from its first read until
+        this one, and all had theirs when this call began. An absent row may have been created and deleted in
+        between, so only the node can confirm an absence.
+        """
         for table, key, revision in rows:
             version = self.transport.peek(table, key, False)
             if version is MISS or version is None or revision_of(version) != revision:
@@ -329,10 +382,12 @@ class Attempt:
         return True
 
     async def _commit(self) -> bool:
+        """Send the writes as one conditional batch. Return False after a conflict."""
         records = [operation for write in self.writes.values() for operation in write.expiry]
         if records:
             command.check_expiry(await self.transport.feature_level())
         plain = command.batch(self._operations() + records)
+
         try:
             if self.spans:
                 await self._send_ranges(partial(self.transport.commit, plain))
@@ -344,6 +399,7 @@ class Attempt:
             if await self._validate():
                 raise
             return False
+
         for claim in self.completed:
             claim.is_completed = True
         return True
@@ -354,6 +410,7 @@ class Attempt:
             address: condition(version is None, revision_of(version) or None)
             for address, version in self.reads.items()
         }
+
         operations: list[command.Operation] = []
         for address, write in self.writes.items():
             code = command.DELETE if write.packed is None else command.PUT
@@ -365,7 +422,10 @@ class Attempt:
         return operations
 
     async def _send_ranges(self, send: Callable[[Scanned], Awaitable[T]]) -> T:
-        """The leader that checks the ranges may be older than the node that served a `find`."""
+        """Call `send` with the ranges that were read, and again in an older form for release 0.5.0.
+
+        The leader that checks the ranges may be older than the node that served a `find`.
+        """
         scanned = self._scanned()
         with _needing_transactions():
             try:
@@ -373,13 +433,17 @@ class Attempt:
             except BadInput as error:
                 if not is_from_release_0_5(error):
                     raise
+
             spans: list[Range] = []
             for span in scanned.spans:
                 spans += span.covering_without_coercion() if isinstance(span, Query) else [span]
             return await send(Scanned(scanned.since, spans))
 
     def _scanned(self) -> Scanned:
-        """A table with many found rows becomes one range, because the node parses all ranges in one step."""
+        """Return the ranges that the node must check for conflicting writes.
+
+        A table with many found rows becomes one range, because the node parses all ranges in one step.
+        """
         found = Counter[str]()
         for span in self.spans:
             if isinstance(span, Found):

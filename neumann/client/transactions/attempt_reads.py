@@ -1,4 +1,11 @@
-"""`scan`, `find` and `count` in a transaction. They merge its own writes, and record what it has read."""
+"""Implements `scan`, `find` and `count` in a transaction.
+
+Each merges the stored rows with the transaction's own buffered writes (own_writes.py). It also records the
+range that the function has iterated over, its *span*, in the `Attempt`. A concurrent write within a span is a
+conflict. Rows come from the live store, or from the attempt's pinned view if it has one (pinned.py).
+
+A `find` orders rows by their *position*: bytes that encode the queried fields and the key (format/find.py).
+"""
 
 from __future__ import annotations
 
@@ -24,7 +31,10 @@ _Match = tuple[bytes, str, Version]
 
 
 class Scan:
-    """One scan of an attempt. Its span grows with each row that the function takes."""
+    """One scan of an attempt. Its span grows with each row that the function takes.
+
+    Call `next_page` and exhaust its iterator, until `is_done`.
+    """
 
     def __init__(
         self,
@@ -41,26 +51,33 @@ class Scan:
         self._attempt = attempt
         self._table = text("table", table)
         self._reverse = bool(reverse)
+
         start, stop = scan_bounds(start, stop, after, reverse)
-        # These two are the bounds of what is left to fetch.
+        # The bounds of what is left to fetch. An empty stop is the end of the table.
         self._start = max(start, text("prefix", prefix))
         self._stop = min(filter(None, (stop, command.prefix_end(prefix))), default="")
         self._span = Span(self._table, self._start, self._stop)
-        self._is_recorded = False
+        self._is_recorded = False  # Whether the span is in `attempt.spans`.
+
         self._own = attempt.writes_to(self._table).between(self._start, self._stop)
         self._remaining = arguments.count("limit", limit)
         self.is_done = self._remaining is not None and self._remaining <= 0
 
     async def next_page(self) -> Iterator[Row]:
+        """Fetch the next page, and return its rows, merged with the transaction's writes."""
         attempt = self._attempt
         await attempt.begin_page()
+
         start = self._start
         stop = self._stop
+        # Fetch extra rows, because each of the transaction's writes may delete one.
         limit = min(PAGE_ROWS, (self._remaining or PAGE_ROWS) + len(self._own))
         read = attempt.view.scan if attempt.view else partial(read_page, attempt.transport)
         page = await attempt.fetch(
             read(self._table, start=start, stop=stop, limit=limit, reverse=self._reverse)
         )
+
+        # The cursor splits the range: `start` and `stop` shrink to this page, and the rest is left to fetch.
         end = None
         if not page.cursor:
             end = start if self._reverse else stop
@@ -68,6 +85,7 @@ class Scan:
             start = self._stop = page.cursor
         else:
             stop = self._start = page.cursor
+
         versions: dict[str, Version] = {key: version for key, *version in page.rows}
         for key, write in self._own.items():
             if start <= key and (not stop or key < stop):
@@ -78,7 +96,7 @@ class Scan:
         """Yield the rows of a page. `end` is the far bound of the scan, if this is its last page."""
         for key in sorted(versions, reverse=self._reverse):
             row = row_of(self._table, key, versions[key])
-            if row is None:
+            if row is None:  # The transaction has deleted it.
                 continue
             self._cover(key if self._reverse else key + NEXT)
             self._attempt.seen.add_iterated(row, versions[key])
@@ -88,11 +106,13 @@ class Scan:
                 if not self._remaining:
                     self.is_done = True
                     return
+
         if end is not None:
             self._cover(end)
             self.is_done = True
 
     def _cover(self, bound: str) -> None:
+        """Extend the span to `bound`, in the direction of the scan."""
         self._attempt.check_open()
         if self._reverse:
             self._span.start = bound
@@ -104,13 +124,19 @@ class Scan:
 
 
 class Find:
-    """One `find` of an attempt. What can conflict grows with each row that the function takes."""
+    """One `find` of an attempt. What can conflict grows with each row that the function takes.
+
+    Call `next_page` and exhaust its iterator, until `is_done`. With `is_count`, the function never gets the
+    rows, so they are not recorded as seen.
+    """
 
     def __init__(self, attempt: Attempt, search: Search, limit: int | None, is_count: bool = False) -> None:
         attempt.check_open()
         self._is_count = is_count
         self._attempt = attempt
-        self._found: Found | None = None
+        self._found: Found | None = None  # The span, once it is in `attempt.spans`.
+
+        # The result includes the transaction's writes so far, and none that it makes while it iterates.
         self._writes = attempt.writes_to(search.whole.table)
         self._write_count = self._writes.count
         self._own = [
@@ -118,6 +144,7 @@ class Find:
             for query in search.one_of.queries(search.query)
             for position, key, version in self._writes.matching(query)
         ]
+
         self._remaining = arguments.count("limit", limit)
         suspicions = self._writes.unresolved(search.whole.fields, search.suspicions)
         self._reader = PageReader(attempt.transport, search._replace(suspicions=suspicions), self._remaining)
@@ -129,9 +156,11 @@ class Find:
         return self._reader.search
 
     async def next_page(self) -> FoundPage:
+        """Fetch the next page, and return its rows, merged with the transaction's matching puts."""
         attempt = self._attempt
         reader = self._reader
         await attempt.begin_page()
+
         if attempt.view is None:
             rows, part = await attempt.fetch(reader.read())
             self._follow_reader()
@@ -144,7 +173,10 @@ class Find:
         return self._rows(self._visible(rows) + _within(part, self._own), is_last=reader.is_at_end)
 
     def _follow_reader(self) -> None:
-        """A node of release 0.5.0 has sorted the rows without coercion."""
+        """Recompute the positions of the transaction's puts if the reader has changed the query's fields.
+
+        That happens when a node of release 0.5.0 has sorted the rows without coercing their values.
+        """
         if self.search.whole.fields != self._query.fields:
             self._query = self.search.query
             self._own = [
@@ -154,8 +186,9 @@ class Find:
             ]
 
     async def _filter(self, view: PinnedView) -> list[_Match]:
-        """Without an index, one pass over the table collects the rest of the result."""
+        """Collect the rest of the result in one pass over the table."""
         await self._refuse_mistakes(view)
+
         unread = self._reader.unread
         matches = _within(unread, self._own)
         start = ""
@@ -169,11 +202,16 @@ class Find:
                 matches = self._sorted(matches)[: self._remaining]
 
     async def _refuse_mistakes(self, view: PinnedView) -> None:
-        """Check the suspicions as an index would. One page usually settles those of a correct query."""
+        """Raise BadInput if the rows show a mistake in the query, such as "-age" for the field "age".
+
+        An index would check the same. Each *suspicion* names a *trait* that the query needs in some row
+        (format/mistakes.py). One page usually settles the suspicions of a correct query.
+        """
         table = self._query.table
         fields = self._query.fields
         suspicions = self.search.suspicions
-        traits = {suspicion.field: 0 for suspicion in suspicions}
+        traits = {suspicion.field: 0 for suspicion in suspicions}  # Bit flags, by the field's number.
+
         start = ""
         while not all(traits[number] & needed for number, needed in suspicions):
             rows, start = await view.scan(table, start=start, stop="", limit=PAGE_ROWS, reverse=False)
@@ -185,10 +223,11 @@ class Find:
                     traits[number] |= mistakes.traits_in(field, value, field.sort_key_in(value))
             if not start:
                 break
+
         mistakes.check(table, fields, suspicions, lambda number, trait: bool(traits[number] & trait))
 
     def _visible(self, rows: Iterable[StoredRow]) -> list[_Match]:
-        """Leave out the stored rows that the transaction had overwritten when this `find` began."""
+        """Return stored rows as matches, except those that the transaction wrote before this `find`."""
         return [
             (self.search.one_of.merged(self._query.position(key, packed)), key, (packed, revision, time_ns))
             for key, packed, revision, time_ns in rows
@@ -199,6 +238,7 @@ class Find:
         return sorted(matches, key=itemgetter(0), reverse=self._query.reverse)
 
     def _rows(self, matches: list[_Match], is_last: bool) -> FoundPage:
+        """Yield each row with its packed value, in order and up to the limit, while extending the span."""
         for position, key, version in self._sorted(matches):
             row = row_of(self._query.table, key, version)
             assert row is not None and version is not None
@@ -211,11 +251,13 @@ class Find:
                 if not self._remaining:
                     self.is_done = True
                     return
+
         if is_last:
             self._cover(self._query)
             self.is_done = True
 
     def _cover(self, part: Query) -> Found:
+        """Extend the span to this part of the query, and return the span."""
         self._attempt.check_open()
         if self._found is None:
             self._found = Found(part, [], self.search.one_of)
@@ -225,9 +267,11 @@ class Find:
 
 
 async def count(attempt: Attempt, search: Search) -> int:
-    """A count with conditions reads its rows, because a write that removes one conflicts only by its key."""
+    """Count the matching rows, after the transaction's own writes."""
     if not search.whole.fields and attempt.view is None:
         return await _count_table(attempt, search)
+
+    # A count with conditions reads its rows, because a write that removes one conflicts only by its key.
     pages = Find(attempt, search, None, is_count=True)
     total = 0
     while not pages.is_done:
@@ -236,7 +280,7 @@ async def count(attempt: Attempt, search: Search) -> int:
 
 
 async def _count_table(attempt: Attempt, search: Search) -> int:
-    """Any write to the table conflicts, so the node can count the stored rows."""
+    """Count all rows of a table. Any write to it conflicts, so the node can count the stored rows."""
     table = search.whole.table
     await attempt.begin_page()
     attempt.spans.append(Span(table, "", ""))
@@ -248,4 +292,5 @@ async def _count_table(attempt: Attempt, search: Search) -> int:
 
 
 def _within(part: Query, matches: list[_Match]) -> list[_Match]:
+    """Return the matches whose positions lie in this part of a query."""
     return [match for match in matches if part.low <= match[0] < part.high]

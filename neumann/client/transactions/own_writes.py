@@ -1,4 +1,8 @@
-"""The buffered writes of a transaction, as its scans and finds see them."""
+"""Keeps the buffered writes of a transaction in the orders in which its scans and finds read them.
+
+A scan reads by key. A `find` reads by *position*: bytes that encode the queried fields and the key
+(format/find.py). Positions are computed on demand, so a write does not pay for them.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +25,19 @@ class Write(NamedTuple):
 
     @property
     def version(self) -> Version:
-        """The row as the transaction itself reads it."""
+        """The row as the transaction itself reads it, with 0 for its revision and time."""
         return None if self.packed is None else (self.packed, 0, 0)
 
 
 @dataclass
 class _Index:
-    """The (position, key) of each put, as of the first `known` writes to a table."""
+    """The puts to a table, in the order of the queries on one tuple of fields.
+
+    Attributes:
+        known: How many of the table's writes the index reflects.
+        entries: The position and key of each put, sorted.
+        positions: The position of each key in `entries`.
+    """
 
     known: int = 0
     entries: list[tuple[bytes, str]] = field(default_factory=list)
@@ -38,15 +48,16 @@ class TableWrites:
     """The writes to one table. They stay sorted, so that a read pays only for those in its range."""
 
     def __init__(self) -> None:
-        self._log: list[tuple[str, Write]] = []
+        self._log: list[tuple[str, Write]] = []  # Every write with its key, oldest first.
         self._newest: dict[str, Write] = {}
-        self._first: dict[str, int] = {}
-        self._keys: list[str] = []
-        self._traits: dict[Field, tuple[int, int]] = {}
+        self._first: dict[str, int] = {}  # Where each key first occurs in `_log`.
+        self._keys: list[str] = []  # Sorted.
+        self._traits: dict[Field, tuple[int, int]] = {}  # How many writes were examined, and their traits.
         self._indexes: dict[tuple[Field, ...], _Index] = {}
 
     @property
     def count(self) -> int:
+        """The number of writes so far, including those that were overwritten."""
         return len(self._log)
 
     def add(self, key: str, write: Write) -> None:
@@ -69,6 +80,8 @@ class TableWrites:
     def matching(self, query: Query) -> list[tuple[bytes, str, Version]]:
         """Return the position, key and version of each put that the query selects."""
         index = self._indexes.setdefault(query.fields, _Index())
+
+        # Bring the index up to date. A write replaces any earlier entry of its key.
         for key, write in self._log[index.known :]:
             if key in index.positions:
                 del index.entries[bisect_left(index.entries, (index.positions.pop(key), key))]
@@ -76,15 +89,21 @@ class TableWrites:
                 index.positions[key] = query.position(key, write.packed)
                 insort(index.entries, (index.positions[key], key))
         index.known = self.count
+
         first = bisect_left(index.entries, (query.low, ""))
         end = bisect_left(index.entries, (query.high, ""))
         return [(position, key, self._newest[key].version) for position, key in index.entries[first:end]]
 
     def unresolved(self, fields: Sequence[Field], suspicions: Sequence[Suspicion]) -> tuple[Suspicion, ...]:
-        """Return the suspicions that no put has dispelled. The node does not see these rows."""
+        """Return the suspicions that no buffered put has dispelled.
+
+        A query is suspected of a mistake until some row has a needed *trait*, such as a field that is really
+        named "-age" (format/mistakes.py). The node checks the stored rows, but does not see these puts.
+        """
         return tuple(one for one in suspicions if not self._traits_of(fields[one.field]) & one.needed)
 
     def _traits_of(self, compared: Field) -> int:
+        """Return the traits that this field has in any put so far, as bit flags."""
         known, traits = self._traits.get(compared, (0, 0))
         for _, write in self._log[known:]:
             if write.packed is not None:

@@ -1,4 +1,8 @@
-"""Reads from a view that a node has pinned for one run of a transaction (reads/views.py)."""
+"""Reads from a view that a node has pinned for one run of a transaction (node/reads/views.py).
+
+A *pinned view* is the state at one log index. Later writes do not change it, so its reads are consistent with
+each other. retries.py decides when a run gets a view, gives it a random name, and closes it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from neumann.client.transport import Transport, is_from_old_node, is_from_releas
 from neumann.errors import BadInput, Forbidden
 from neumann.format.find import Query
 
-_POLL_S = 1.0
+_POLL_S = 1.0  # The longest that one request waits on the node, for a view or for an index.
 
 
 class ViewLost(Exception):
@@ -56,7 +60,7 @@ class PinnedView:
     async def find_page(
         self, query: Query, limit: int, last_params: Sequence[object]
     ) -> Sequence[Any] | None:
-        """Return the first page of a query as `find` does, or None if no index can serve it in time."""
+        """Return the first page of a query from an index, or None if no index can serve it in time."""
         context = self._transport.context
         deadline_s = context.monotonic_s() + context.timeout_s
         wait_s = 0.0
@@ -67,21 +71,26 @@ class PinnedView:
                 if is_from_release_0_5(error):
                     return None
                 raise
+
+            # A dict means that the index is not ready yet, and an empty result that none can be used.
             if not isinstance(result, dict):
                 return result or None
             wait_s = min(_POLL_S, context.poll_s)
         return None
 
     async def find(self, query: Query, start: str) -> Page:
-        """Return the matches among the next rows of the table, in key order."""
+        """Return the matches among the next rows of the table, from key `start` on and in key order."""
         try:
             return Page(*await self._request("view.find", query, start))
         except BadInput as error:
             if not is_from_release_0_5(error):
                 raise
+
+        # Release 0.5.0 refuses a query that coerces values to the types of a model.
         return Page(*await self._request("view.find", query.without_coercion(), start))
 
     async def _request(self, method: str, *params: object, wait_s: float = 0.0) -> Any:
+        """Send a read of this view. Raise ViewLost if the node does not have the view."""
         try:
             result = await self._transport.request(method, (self._name, self.index, *params), wait_s)
         except (BadInput, Forbidden) as error:

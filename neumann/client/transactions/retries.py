@@ -1,8 +1,11 @@
-"""What happens between the runs of a transaction, so that it finishes.
+"""Decides what happens between the runs of a transaction, so that it finishes despite conflicts.
 
-A run that failed without trying to commit is repeated on a pinned view, where reads cannot conflict. After a
-failed commit, the transaction queues for the rows that had changed. While such a queue exists, the store's
-other transactions join it before they write that row. Otherwise they would keep overtaking it.
+A *run*, or *attempt*, is one call of the transaction's function (attempt.py). A run that failed without
+trying to commit is repeated on a *pinned view*: the fixed state at one index, where reads cannot conflict.
+
+After a failed commit, the transaction takes a *ticket* in the queues for the rows that had changed, and waits
+for its *turn* (client/row_turns.py). While such a queue exists, the store's other transactions join it before
+they write that row. Otherwise they would keep overtaking the waiting one.
 """
 
 from __future__ import annotations
@@ -26,37 +29,47 @@ from neumann.format import command
 _LATE_VIEWS_MAX = 5
 """How many views a call may pin after `timeout_s`. A function that idles too long would lose every one."""
 _CONTENDED_ROWS_MAX = 64
+"""How many rows to check for changes, or to queue for after a failed commit."""
 _RELEASE_S = 1.0
+"""How long to wait for the node to close a view."""
 
 
 class Attempts:
-    """The attempts of one `transact`.
+    """The attempts of one call of `transact`.
+
+    Call `begin` for each run, `prepare_retry` after each failed one, and finally `release`.
 
     The function reads through `transport`. The coroutines of this class run in the store's event loop, and
-    use `inner`. The two differ only in a sync store."""
+    use `inner`. The two differ only in a sync store.
+    """
 
     def __init__(
         self, transport: Transport, inner: Transport, held: Held | None, timeout_s: float | None
     ) -> None:
         if held is not None and not isinstance(held, Held):
             raise BadInput(f"held must be what a lock's block gets, not {type(held).__name__}")
+
         self._transport = transport
         self._inner = inner
         self._context = transport.context
         self._lifetime = transport.lifetime()
         self._held = held
+
         self._timeout_s = self._context.timeout_s
         if timeout_s is not None:
             self._timeout_s = arguments.seconds("timeout_s", timeout_s)
-        self._begun_s = self._context.monotonic_s()
+        self._begun_s = self._context.monotonic_s()  # When the latest run began.
         self._deadline_s = self._begun_s + self._timeout_s
         self._count = 0
         self._ticket: Ticket | None = None
+
+        # The name of the view to close, and the store's lifetime when it was requested. It is set before the
+        # request, because the node may pin the view even if no response arrives.
         self._requested: tuple[bytes, Lifetime] | None = None
         self._view: PinnedView | None = None
-        self._late_views = 0
-        self._is_node_old = False
-        self._is_writer = False
+        self._late_views = 0  # How many views were pinned after the deadline.
+        self._is_node_old = False  # Whether the node's release cannot pin views.
+        self._is_writer = False  # Whether any failed run had buffered a write.
 
     def begin(self, opened: OpenedTables) -> Attempt:
         """Return the next attempt. The caller runs the function, and then calls `Attempt.finish`."""
@@ -64,6 +77,7 @@ class Attempts:
         self._begun_s = self._context.monotonic_s()
         self._count += 1
         attempt = Attempt(self._transport, opened, self._lifetime, self._view, self._begun_s)
+
         if held := self._held:
             message = f"the lock {held.name!r} was lost; {NOT_COMMITTED}"
             lost = LockLost(message, detail={"name": held.name})
@@ -89,6 +103,7 @@ class Attempts:
         attempt_s = self._context.monotonic_s() - self._begun_s
         self._is_writer |= bool(failed.writes)
         await self._release_view()
+
         self._lifetime.check()
         with self._inner.lifetime().waiting():
             await failed.check_fences(self._inner)
@@ -101,10 +116,13 @@ class Attempts:
                     "rewrites a row in a tight loop, put the same db.lock(name) around both writers",
                     detail={"reason": "conflict", "attempts": self._count},
                 )
-            if failed.is_outdated:  # It has just got its turn.
+
+            # A transaction that has just waited for its turn needs no backoff.
+            if failed.is_outdated:
                 return
             if failed.has_tried_commit and await self._take_turn(await self._contended(failed)):
                 return
+
             longest_s = longest_backoff_s(self._count, attempt_s)
             await asyncio.sleep(self._context.jitter_s(min(longest_s, self._left_s())))
 
@@ -122,13 +140,17 @@ class Attempts:
         """Return the rows that probably made the commit fail. The node does not name them."""
         if len(failed.reads) == 1 and not failed.spans:
             return list(failed.reads)
+
         written_first = sorted(failed.reads, key=lambda row: row not in failed.writes)
         if changed := await self._changed(failed, written_first):
             return changed
+
+        # No change was found in those rows, so the conflict was probably in a scanned range.
         scanned = {span.table for span in failed.spans}
         return [(table, key) for table, key in failed.writes if table in scanned][:_CONTENDED_ROWS_MAX]
 
     async def _changed(self, attempt: Attempt, rows: Sequence[Address]) -> list[Address]:
+        """Return those of `rows` that have changed since the attempt read them. Check a limited number."""
         rows = [row for row in rows if row in attempt.reads][:_CONTENDED_ROWS_MAX]
         versions = await self._inner.read_many(rows, False)
         return [
@@ -141,11 +163,14 @@ class Attempts:
         """Wait for the turn on these rows, at most until the deadline. Return whether others were ahead."""
         if not rows:
             return False
+
         if (ticket := self._ticket) is not None and not ticket.has_ended:
             if ticket.rows >= set(rows):
                 return False
+            # Replace the ticket by one for both the new and the old rows.
             rows = [*rows, *ticket.rows][:_CONTENDED_ROWS_MAX]
             ticket.end()
+
         self._ticket = Ticket(self._context.row_turns, rows)
         return await self._ticket.wait(self._left_s())
 
@@ -162,6 +187,7 @@ class Attempts:
                 remedy="pause for less than a minute between its reads, and check that the leader is stable",
                 detail={"reason": "view_lost", "attempts": self._count},
             )
+
         name = self._context.entropy.token(16)
         self._requested = name, self._inner.lifetime()
         try:
@@ -177,22 +203,26 @@ class Attempts:
                 remedy="run fewer long transactions at once, or raise timeout_s",
                 detail={"reason": "no_view", "attempts": self._count},
             ) from None
+
         if index is None:
             self._requested = None
             self._is_node_old = True
             return False
+
         if self._left_s() <= 0:
             self._late_views += 1
         self._view = PinnedView(self._transport, name, index)
         return True
 
     async def _release_view(self) -> None:
-        """A failure must not replace the outcome of the transaction. The view then expires."""
+        """Close the requested view, if there is one."""
         if self._requested is None:
             return
         name, lifetime = self._requested
         self._requested = None
         self._view = None
+
         if lifetime.may_clean_up:
+            # A failure must not replace the outcome of the transaction. The view then expires.
             closing = self._context.background.spawn(self._inner.request("view.close", (name,)))
             await asyncio.wait([closing], timeout=_RELEASE_S)

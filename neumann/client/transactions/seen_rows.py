@@ -1,4 +1,7 @@
-"""The rows that the function of a transaction has read, so that a typed `put` can keep unknown fields."""
+"""Remembers the rows that a transaction has read, so that a typed `put` can keep their unknown fields.
+
+A field is *unknown* if the stored row has it, but the model of the typed table does not.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,18 @@ _ROW_OVERHEAD_BYTES = 350
 
 
 class SeenRows:
-    """`versions` has the rows by their address, without the transaction's later writes."""
+    """The rows that the function has seen in one run of a transaction.
+
+    Attributes:
+        versions: The rows by table and key, without the transaction's later writes.
+    """
 
     def __init__(self, opened: OpenedTables) -> None:
         self.versions: dict[Address, Version] = {}
         self._opened = opened
         self._models: dict[str, set[type]] = {}
         self._iterated_bytes = 0
+        # For each table with omitted rows, the models that are sure to have all fields of those rows.
         self._models_at_first_omission: dict[str, frozenset[type]] = {}
 
     def models(self, table: str) -> set[type]:
@@ -30,7 +38,10 @@ class SeenRows:
         return self._models[table]
 
     def add_iterated(self, row: Row, version: Version) -> None:
-        """A scan may not fit in memory. Beyond a limit, omit rows whose fields every open model knows."""
+        """Remember a row that a scan or a find has yielded.
+
+        A scan may not fit in memory. Beyond a limit, omit rows whose fields every open model knows.
+        """
         assert version is not None
         self._iterated_bytes += len(row.key) + len(version[0]) + _ROW_OVERHEAD_BYTES
         if self._iterated_bytes <= _ITERATED_BYTES_MAX or self._has_unknown_fields(row):

@@ -1,4 +1,9 @@
-"""Transactions: `await db.transact(function)`. attempt.py has the logic."""
+"""The async API of transactions: `await db.transact(function)`.
+
+`transact` calls the function with a `Transaction`, and repeats it after a conflict. The classes here delegate
+to an `Attempt` (attempt.py), which records the reads of one run and buffers its writes. The `Base` classes
+have the methods that never wait, which sync/transaction.py shares.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +42,7 @@ async def transact(
     held: Held | None,
     timeout_s: float | None,
 ) -> T:
+    """Run `function` until a run ends without a conflict, and return its result. See `Store.transact`."""
     attempts = Attempts(transport, transport, held, timeout_s)
     try:
         while True:
@@ -46,6 +52,7 @@ async def transact(
                         result = await arguments.call_async(function, Transaction(attempt))
                     attempt.check_awaited()
                 except Exception as error:
+                    # Inconsistent reads may have caused the error. In that case, run the function again.
                     if await attempt.finish(error):
                         raise
                 else:
@@ -53,6 +60,7 @@ async def transact(
                         await attempts.queue(attempt)
                     if await attempt.finish():
                         return result
+
             await attempts.prepare_retry(attempt)
     finally:
         await attempts.release()
@@ -138,6 +146,7 @@ class BaseTransaction:
         lost = lease_lost(job)
         if job.claim.has_lapsed:
             raise lost
+
         lease = job.claim.lease
         refusal = LockLost(f"{lost.message}; {NOT_COMMITTED}", detail=lost.detail)
         self._attempt.fence(lease.table, lease.key, lease.revision, refusal)

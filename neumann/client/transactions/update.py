@@ -15,7 +15,10 @@ T = TypeVar("T")
 
 
 class BufferedUpdate(BaseUpdate):
-    """Await `read`, then call `apply`. That never waits, so concurrent updates of one row all count."""
+    """One `update` or `increment` in a transaction: await `read`, and then call `apply`.
+
+    `apply` never waits, so none of several concurrent updates of one row is lost.
+    """
 
     def __init__(
         self, attempt: Attempt, table: str, key: str, keep_expiry: bool, expires_in: float | None = None
@@ -24,16 +27,19 @@ class BufferedUpdate(BaseUpdate):
         self._attempt = attempt
 
     async def read(self) -> None:
+        """Read the row, and also its expiry record if the expiry is to be kept."""
         row = await self._attempt.get(self.table, self.key)
-        if row is not None and row.revision and self._record_key:
+        if row is not None and row.revision and self._record_key:  # A buffered put has revision 0.
             await self._attempt.get(EXPIRY_TABLE, self._record_key)
             self._record = self._attempt.reads[EXPIRY_TABLE, self._record_key]
 
     def apply(self, function: Callable[[Any], T]) -> T:
+        """Buffer `function(value)` as the row's new value, and return it."""
         attempt = self._attempt
         row = attempt.current_row(self.table, self.key)
         self._revision = row.revision if row else None
         value = call_plain(function, row.value if row else None)
+
         own = attempt.writes.get((self.table, self.key))
         expiry = own.expiry if own and row and self._record_key else self._expiry()
         attempt.write(self.table, self.key, Write(self._pack(value), expiry))
