@@ -59,7 +59,7 @@ class Lease:
         self._lifetime = transport.lifetime()
         self._handle = handle or self._lifetime
         self._loop = asyncio.get_running_loop()
-        self._process = process_id()
+        self._process_id = process_id()
 
         # The end of the lease, on the event loop's clock and on the system's monotonic clock. Other threads
         # use the latter, because the time of a blocked event loop may stand still.
@@ -70,7 +70,7 @@ class Lease:
     @property
     def is_inherited(self) -> bool:
         """Whether this is a forked child, which must leave its parent's lease alone."""
-        return process_id() != self._process
+        return process_id() != self._process_id
 
     @property
     def is_closed(self) -> bool:
@@ -111,7 +111,7 @@ class Lease:
             self._renewing.cancel()
             self._renewing = None
         if self.lost is None and self._loop.time() >= self._expires_s:
-            self.lost = self._expired(None)
+            self.lost = self._record_expiry(None)
 
     def removal(self) -> list[Delete]:
         """Return the operations that release the lease. They fail if it was lost."""
@@ -154,7 +154,7 @@ class Lease:
                         self._extend(sent_s)
                         return
 
-        raise self._expired(cause)
+        raise self._record_expiry(cause)
 
     def _extend(self, sent_s: float) -> None:
         """Move the end of the lease to `ttl` after `sent_s`, on both clocks."""
@@ -162,7 +162,7 @@ class Lease:
         self._expires_s = sent_s + self._ttl
         self._expires_ns = now_ns + round((self._expires_s - self._loop.time()) * NS_PER_S)
 
-    def _expired(self, cause: NeumannError | None) -> LockLost:
+    def _record_expiry(self, cause: NeumannError | None) -> LockLost:
         """Set `was_blocked`, and return the error for a lease that was not renewed in time."""
         self.was_blocked = self._loop.time() > self._expires_s + _BLOCKED_S
         reason = cause.message if cause else "the event loop was blocked, or the cluster did not respond"

@@ -16,7 +16,7 @@ from neumann.client import arguments
 from neumann.client.lifetime import Lifetime, store_closed
 from neumann.client.locks.held import Held, LiveHeld, row_is_gone
 from neumann.client.locks.lease import CLEANUP_S, TTL_S_MIN, Lease
-from neumann.client.locks.lock_queue import Contender, persist
+from neumann.client.locks.lock_queue import Contender, retry_cleanup
 from neumann.client.rows import batch_of, revision_of
 from neumann.client.transport import Transport
 from neumann.env.identity import process_id
@@ -139,14 +139,14 @@ class Lock:
         """
         release = batch_of(lease.removal())
         # After a delete with an unknown outcome, a missing row does not prove that the lock was lost.
-        may_be_done = False
+        may_have_deleted = False
 
         def report(is_gone: bool) -> None:
             if not was_gone.done():
-                was_gone.set_result(is_gone and not may_be_done)
+                was_gone.set_result(is_gone and not may_have_deleted)
 
-        async def attempt() -> None:
-            nonlocal may_be_done
+        async def try_delete() -> None:
+            nonlocal may_have_deleted
             try:
                 await self._context.await_watches()
                 await self._transport.commit_urgently(release)
@@ -154,16 +154,16 @@ class Lock:
             except ConditionFailed:
                 report(True)
             except OutcomeUnknown:
-                may_be_done = True
+                may_have_deleted = True
                 raise
             except NeumannError:
                 if not was_gone.done():
-                    report(await self._is_gone(lease))
+                    report(await self._read_shows_loss(lease))
                 raise
 
-        await persist(attempt, self._name, self._ttl)
+        await retry_cleanup(try_delete, self._name, self._ttl)
 
-    async def _is_gone(self, lease: Lease) -> bool:
+    async def _read_shows_loss(self, lease: Lease) -> bool:
         """Return whether a read shows the loss. Reads work while writes are refused."""
         try:
             return await is_gone(self._transport, self._name, lease.revision)
@@ -186,7 +186,7 @@ async def hold(transport: Transport, name: str, ttl: float, wait_s: float | None
     assert lease is not None and holder is not None
     lease.holder = holder
 
-    cancellations = holder.cancelling()
+    earlier_cancellations = holder.cancelling()
     error: BaseException | None = None
     try:
         yield held
@@ -197,6 +197,6 @@ async def hold(transport: Transport, name: str, ttl: float, wait_s: float | None
         if not lease.is_inherited:
             # A lost lease cancels its holder. Unless the task was also cancelled from elsewhere, let
             # `release` raise LockLost in place of that CancelledError.
-            only_lease_cancelled = lease.lost is not None and holder.uncancel() <= cancellations
+            only_lease_cancelled = lease.lost is not None and holder.uncancel() <= earlier_cancellations
             was_interrupted = only_lease_cancelled and isinstance(error, asyncio.CancelledError)
             await lock.release(None if was_interrupted else error)

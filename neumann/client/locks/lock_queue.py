@@ -63,18 +63,18 @@ class Contender:
         self._ttl = ttl
         self._loop = asyncio.get_running_loop()
 
-        self._value = {"owner": transport.context.entropy.token(8).hex()}
-        self._take = Put(LOCK_TABLE, name, self._value, if_absent=True, expires_in=ttl)
+        self._lock_value = {"owner": transport.context.entropy.token(8).hex()}
+        self._put_lock = Put(LOCK_TABLE, name, self._lock_value, if_absent=True, expires_in=ttl)
         self._prefix = hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:32] + "/"
-        self._flag = self._prefix + "~"
-        self._ticket = ""  # Empty until the contender joins the queue.
+        self._flag_key = self._prefix + "~"
+        self._ticket_key = ""  # Empty until the contender joins the queue.
 
         # What `withdraw` needs: the latest write, and whether it may have taken the lock.
         self._writing: asyncio.Task[int] | None = None
         self._may_hold = False
 
-        self._revision = 0  # 0 until the ticket is written.
-        self._renew_s = 0.0  # When to renew the ticket.
+        self._ticket_revision = 0  # 0 until the ticket is written.
+        self._renew_at_s = 0.0  # When to renew the ticket.
         self._since = 0  # Where the next watch starts: an index from before the rows were last read.
 
     async def acquire(self, *, wait: bool) -> int | None:
@@ -84,15 +84,17 @@ class Contender:
         """
         command.check_expiry(await self._transport.feature_level())
         try:
-            return await self._write([self._take, Check(LOCK_QUEUE_TABLE, self._flag, if_absent=True)])
+            return await self._write(
+                [self._put_lock, Check(LOCK_QUEUE_TABLE, self._flag_key, if_absent=True)]
+            )
         except ConditionFailed as failed:
             if not wait:
                 return None
-            number = failed.index
+            arrival_index = failed.index
 
-        self._ticket = f"{self._prefix}{number:020}"
+        self._ticket_key = f"{self._prefix}{arrival_index:020}"
         # Waiters that arrived together must not all look for a stalled queue at the same time.
-        return await self._wait_in_queue(_STALL_S * (1 + number * _GOLDEN_RATIO % 1 / 2))
+        return await self._wait_in_queue(_STALL_S * (1 + arrival_index * _GOLDEN_RATIO % 1 / 2))
 
     async def withdraw(self) -> None:
         """Undo whatever `acquire` wrote or is still writing."""
@@ -101,48 +103,50 @@ class Contender:
 
         await asyncio.wait([self._writing])
         is_unknown = self._writing.cancelled() or isinstance(self._writing.exception(), OutcomeUnknown)
-        await persist(self._undo, self._name, self._ttl)
+        await retry_cleanup(self._undo, self._name, self._ttl)
         if is_unknown:
             await asyncio.sleep(_IN_FLIGHT_S)
-            await persist(self._undo, self._name, self._ttl)
+            await retry_cleanup(self._undo, self._name, self._ttl)
 
     async def _wait_in_queue(self, poll_s: float) -> int:
         """Join the queue, take the lock when it is this waiter's turn, and return the lock's revision."""
         self._since = await self._enqueue()
         is_next = False
         while True:
-            before, onward, lock = await (self._look_after_release() if is_next else self._look())
+            before, onward, lock = await (
+                self._read_position_after_release() if is_next else self._read_position()
+            )
             is_next = not before and lock is not None
             keys = [row.key for row in onward]
             if before or lock is not None:
-                if len(keys) < 2 or keys[0] != self._ticket:  # the ticket or the flag is gone
-                    self._renew_s = 0.0
+                if len(keys) < 2 or keys[0] != self._ticket_key:  # the ticket or the flag is gone
+                    self._renew_at_s = 0.0
                 awaited = (LOCK_QUEUE_TABLE, before[0].key) if before else (LOCK_TABLE, self._name)
-                await self._wait_for(*awaited, poll_s)
+                await self._wait_for_deletion(*awaited, poll_s)
                 continue
-            done = removal(LOCK_QUEUE_TABLE, self._ticket)
-            if self._flag in keys and {*keys} <= {self._ticket, self._flag}:
-                done += removal(LOCK_QUEUE_TABLE, self._flag, onward[-1].revision)
+            done = removal(LOCK_QUEUE_TABLE, self._ticket_key)
+            if self._flag_key in keys and {*keys} <= {self._ticket_key, self._flag_key}:
+                done += removal(LOCK_QUEUE_TABLE, self._flag_key, onward[-1].revision)
             with suppress(ConditionFailed):
-                return await self._write([self._take, *done])
+                return await self._write([self._put_lock, *done])
 
-    async def _wait_for(self, table: str, key: str, poll_s: float) -> None:
+    async def _wait_for_deletion(self, table: str, key: str, poll_s: float) -> None:
         """Wait until a row is deleted, while renewing the ticket and checking for a stalled queue.
 
         The queue has stalled if the lock stays free between two checks, which are `poll_s` apart. Every
         waiter runs this loop, so it scans the queue only in that case.
         """
         free_at = 0  # The index at which the previous check found the lock free, or 0.
-        check_s = self._loop.time() + poll_s
+        check_at_s = self._loop.time() + poll_s
         while True:
-            if self._loop.time() >= self._renew_s:
+            if self._loop.time() >= self._renew_at_s:
                 with suppress(Paused, Unavailable, OutcomeUnknown):  # An expired ticket is written again.
                     await self._enqueue()
 
-            if await self._is_deleted(table, key, min(self._renew_s, check_s)):
+            if await self._is_deleted(table, key, min(self._renew_at_s, check_at_s)):
                 return
 
-            if self._loop.time() >= check_s:
+            if self._loop.time() >= check_at_s:
                 if (
                     table == LOCK_TABLE
                     or await reads.get(self._transport, LOCK_TABLE, self._name) is not None
@@ -152,39 +156,39 @@ class Contender:
                     if free_at and await self._stayed_free(free_at, self._since):
                         await self._evict_first(free_at)
                     free_at = self._since
-                check_s = self._loop.time() + poll_s
+                check_at_s = self._loop.time() + poll_s
 
     async def _enqueue(self) -> int:
         """Write or renew the ticket, and return its revision. A renewal does not wake the next waiter."""
-        flag = Put(LOCK_QUEUE_TABLE, self._flag, self._name, expires_in=self._ttl)
+        flag = Put(LOCK_QUEUE_TABLE, self._flag_key, self._name, expires_in=self._ttl)
         try:
-            if self._revision:
+            if self._ticket_revision:
                 with suppress(ConditionFailed):
                     await self._write(
-                        [Extend(LOCK_QUEUE_TABLE, self._ticket, self._revision, self._ttl), flag]
+                        [Extend(LOCK_QUEUE_TABLE, self._ticket_key, self._ticket_revision, self._ttl), flag]
                     )
-                    return self._revision
-            self._revision = await self._write([flag._replace(key=self._ticket), flag])
-            return self._revision
+                    return self._ticket_revision
+            self._ticket_revision = await self._write([flag._replace(key=self._ticket_key), flag])
+            return self._ticket_revision
         finally:
-            self._renew_s = self._loop.time() + self._ttl / 3
+            self._renew_at_s = self._loop.time() + self._ttl / 3
 
-    async def _look_after_release(self) -> tuple[list[Row], list[Row], Row | None]:
+    async def _read_position_after_release(self) -> tuple[list[Row], list[Row], Row | None]:
         """Read the position of the first waiter, usually without a round trip between the nodes.
 
         A stale read may only lead to the write, whose conditions check the lock and the flag again. It is
         never a reason to wait, because the watch may have passed the deletion of a row that it shows.
         """
-        before, onward, lock = await self._look(stale=True)
-        if not before and lock is None and onward and onward[0].revision == self._revision:
+        before, onward, lock = await self._read_position(stale=True)
+        if not before and lock is None and onward and onward[0].revision == self._ticket_revision:
             return before, onward, lock
-        return await self._look()
+        return await self._read_position()
 
-    async def _look(self, *, stale: bool = False) -> tuple[list[Row], list[Row], Row | None]:
+    async def _read_position(self, *, stale: bool = False) -> tuple[list[Row], list[Row], Row | None]:
         """Read the lock, and the rows around this waiter's ticket."""
         before, onward, lock = await asyncio.gather(
-            self._scan(1, stop=self._ticket, reverse=True, stale=stale),
-            self._scan(2, start=self._ticket, stale=stale),
+            self._scan(1, stop=self._ticket_key, reverse=True, stale=stale),
+            self._scan(2, start=self._ticket_key, stale=stale),
             reads.get(self._transport, LOCK_TABLE, self._name, stale=stale),
         )
         return before, onward, lock
@@ -236,7 +240,7 @@ class Contender:
 
     async def _evict_first(self, free_at: int) -> None:
         """Delete the first ticket ahead of this one, if the lock has been free since index `free_at`."""
-        for first in await self._scan(1, stop=self._ticket):
+        for first in await self._scan(1, stop=self._ticket_key):
             if not await self._stayed_free(free_at, await newest_index(self._transport)):
                 return  # The queue moved during the scan, so this ticket has only just become the first.
             with suppress(ConditionFailed, Paused, Unavailable, OutcomeUnknown):  # The next poll retries.
@@ -250,7 +254,7 @@ class Contender:
 
         async def commit() -> int:
             await self._transport.context.await_watches()
-            self._may_hold = is_taking = operations[0] is self._take
+            self._may_hold = is_taking = operations[0] is self._put_lock
             try:
                 return await self._transport.commit(batch_of(operations))
             except NeumannError as error:
@@ -266,13 +270,13 @@ class Contender:
     async def _undo(self) -> None:
         if self._may_hold:
             await self._unlock()
-        if self._ticket:
+        if self._ticket_key:
             await self._dequeue()
 
     async def _unlock(self) -> None:
         """Delete the lock's row if this contender wrote it."""
         # The revision of the lock may be unknown, but its value is unique.
-        is_ours = command.VALUE, command.pack_value(self._value)
+        is_ours = command.VALUE, command.pack_value(self._lock_value)
         row: command.Operation = command.DELETE, LOCK_TABLE, self._name, is_ours, None
         record: command.Operation = (
             command.DELETE,
@@ -286,15 +290,15 @@ class Contender:
 
     async def _dequeue(self) -> None:
         """Delete the ticket, and then the flag if no other ticket is left."""
-        await self._transport.commit_urgently(batch_of(removal(LOCK_QUEUE_TABLE, self._ticket)))
+        await self._transport.commit_urgently(batch_of(removal(LOCK_QUEUE_TABLE, self._ticket_key)))
         for first in await self._scan(1):
-            if first.key == self._flag:
+            if first.key == self._flag_key:
                 with suppress(ConditionFailed):
-                    last = removal(LOCK_QUEUE_TABLE, self._flag, first.revision)
+                    last = removal(LOCK_QUEUE_TABLE, self._flag_key, first.revision)
                     await self._transport.commit_urgently(batch_of(last))
 
 
-async def persist(cleanup: Callable[[], Awaitable[None]], name: str, ttl: float) -> None:
+async def retry_cleanup(cleanup: Callable[[], Awaitable[None]], name: str, ttl: float) -> None:
     """Retry deleting the rows of a lock until that succeeds, or they have expired anyway."""
     deadline = asyncio.get_running_loop().time() + ttl
     while True:

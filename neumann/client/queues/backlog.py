@@ -114,7 +114,7 @@ async def cancel(transport: Transport, queue: str, job_id: str) -> bool:
     """Remove a job that is not running, and return whether this call has removed it."""
     job_id = arguments.text("job_id", job_id)
     lifetime = transport.lifetime()
-    while removal := await _removal(transport, queue, job_id):
+    while removal := await _find_removal(transport, queue, job_id):
         lifetime.check()
         with suppress(ConditionFailed):  # The job has moved since it was read.
             await transport.commit(batch_of(removal))
@@ -122,20 +122,20 @@ async def cancel(transport: Transport, queue: str, job_id: str) -> bool:
     return False
 
 
-async def _removal(transport: Transport, queue: str, job_id: str) -> list[Operation]:
+async def _find_removal(transport: Transport, queue: str, job_id: str) -> list[Operation]:
     """Return the operations that remove a job, or none if it is running or absent.
 
     Unless it runs in between, a job moves only in the order in which this searches the tables. So the
     search cannot miss it."""
-    name = key(queue, job_id)
-    if taken := await reads.get(transport, TAKEN, name):
-        if await reads.get(transport, LEASES, name):
+    job_key = key(queue, job_id)
+    if taken := await reads.get(transport, TAKEN, job_key):
+        if await reads.get(transport, LEASES, job_key):
             return []
         # The next worker drops the timer of this delivery.
-        return [Check(LEASES, name, if_absent=True), Delete(TAKEN, name, taken.revision)]
+        return [Check(LEASES, job_key, if_absent=True), Delete(TAKEN, job_key, taken.revision)]
 
-    if failed := await reads.get(transport, FAILED, name):
-        return [Delete(FAILED, name, failed.revision)]
+    if failed := await reads.get(transport, FAILED, job_key):
+        return [Delete(FAILED, job_key, failed.revision)]
 
     # The keys of `DUE` sort by due time, which is unknown here, so only a scan finds the job.
     suffix = key(job_id)

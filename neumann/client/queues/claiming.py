@@ -15,7 +15,7 @@ from neumann.client.lifetime import Lifetime
 from neumann.client.locks.lease import CLEANUP_S, Lease
 from neumann.client.queues.job import Claim, Job
 from neumann.client.queues.offers import DueRows
-from neumann.client.queues.redelivery import check_on, new_timer
+from neumann.client.queues.redelivery import handle_timer, new_timer
 from neumann.client.rows import Delete, Operation, Put, Row, batch_of
 from neumann.client.transport import Transport
 from neumann.errors import BadInput, ConditionFailed, NeumannError, QueueTimeout
@@ -62,7 +62,7 @@ class Claimer:
         try:
             while row := await rows.next(deadline_s):
                 try:
-                    if job := await self._try(row, rows, running):
+                    if job := await self._process_due_row(row, rows, running):
                         return job
                 except BadInput as error:
                     log.error(
@@ -80,7 +80,7 @@ class Claimer:
         message = f"the queue {self._queue!r} had no due job within {wait_s:g} s"
         raise QueueTimeout(message, detail={"queue": self._queue})
 
-    async def _try(self, row: Row, rows: DueRows, running: Container[int]) -> Job | None:
+    async def _process_due_row(self, row: Row, rows: DueRows, running: Container[int]) -> Job | None:
         """Claim the job in a due row, or check on a timer. Return the job if one was claimed.
 
         Raises BadInput if the row is malformed, or above a limit.
@@ -89,7 +89,7 @@ class Claimer:
             # A job's key is (queue, due time, job id). A timer's key has a fourth part.
             match split_key(row.key), row.value:
                 case (_, int(), str(), "timer"), {"lease_s": int() | float()}:
-                    await check_on(self._transport, row, running)
+                    await handle_timer(self._transport, row, running)
                     return None
                 case (_, int(), str() as job_id), {"value": _, "attempts": int(), "error": str(), **other}:
                     if other.keys() <= {"padding"}:
@@ -116,10 +116,10 @@ class Claimer:
             await asyncio.wait([claiming])  # A cancellation leaves it running.
             claim = claiming.result()
             if not await claim.lease.confirm(sent_s):
-                await self._undo(claiming, row)
+                await self._undo_claim(claiming, row)
                 return None
         except asyncio.CancelledError:
-            undoing = self._context.background.spawn(self._undo(claiming, row))
+            undoing = self._context.background.spawn(self._undo_claim(claiming, row))
             await asyncio.wait([undoing], timeout=CLEANUP_S)
             raise
 
@@ -132,15 +132,15 @@ class Claimer:
         return job
 
     async def _write_claim(self, row: Row, job: Job, taken: TakenJob) -> Claim:
-        name = key(self._queue, job.id)
+        job_key = key(self._queue, job.id)
         timer = new_timer(self._context, self._queue, job.id, self._lease_s, self._lease_s)
-        lease = Put(LEASES, name, job.attempts, expires_in=self._lease_s)
+        lease = Put(LEASES, job_key, job.attempts, expires_in=self._lease_s)
         index = await self._commit(
-            [Delete(DUE, row.key, row.revision), Put(TAKEN, name, taken), timer, lease]
+            [Delete(DUE, row.key, row.revision), Put(TAKEN, job_key, taken), timer, lease]
         )
-        return Claim(Lease(self._transport, LEASES, name, index, self._lease_s, self._handle), timer.key)
+        return Claim(Lease(self._transport, LEASES, job_key, index, self._lease_s, self._handle), timer.key)
 
-    async def _undo(self, claiming: asyncio.Task[Claim], row: Row) -> None:
+    async def _undo_claim(self, claiming: asyncio.Task[Claim], row: Row) -> None:
         """Put back a job that the application has not seen, without using an attempt.
 
         If that fails, the job's timer returns it to the queue.

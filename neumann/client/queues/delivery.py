@@ -82,7 +82,7 @@ class Delivery:
             check_expiry(await self._transport.feature_level())
             deadline_s = loop.time() + self._wait_s
             job = await self._claimer.next_job(self._wait_s, running)
-            while not await self._decode(job):
+            while not await self._decode_or_fail(job):
                 job = await self._claimer.next_job(max(deadline_s - loop.time(), 0), running)
             self._job = job
             return job
@@ -108,7 +108,7 @@ class Delivery:
             await self._fail(job, claim, lost)
             raise lost
         else:
-            await self._finish(job, claim)
+            await self._complete(job, claim)
 
     async def put_back(self, *, keep_position: bool) -> None:
         """Return the job without using an attempt: to its position, or behind the waiting jobs."""
@@ -122,7 +122,7 @@ class Delivery:
         due_key = self._claimer.due_key if keep_position else key(job.queue, self._context.now_ns(), job.id)
         await self._release(job, claim, Put(DUE, due_key, value), self._lease_s)
 
-    async def _decode(self, job: Job) -> bool:
+    async def _decode_or_fail(self, job: Job) -> bool:
         """Convert the job's value. If it does not fit the model, fail this attempt and return False."""
         if self._codec is None:
             return True
@@ -149,7 +149,7 @@ class Delivery:
         elif lease.lost is not None and not lease.is_closed:
             log.warning("job %s of the queue %r lost its lease while it ran", job.id, job.queue)
 
-    async def _finish(self, job: Job, claim: Claim) -> None:
+    async def _complete(self, job: Job, claim: Claim) -> None:
         """Delete the job's rows. Raise LockLost if this delivery no longer has the job."""
         try:  # Unlike `writes.batch`, this reads no rows to explain a conflict.
             await self._transport.commit(batch_of(claim.removal()))
@@ -165,10 +165,10 @@ class Delivery:
     async def _release(self, job: Job, claim: Claim, row: Put, wait_s: float) -> None:
         """Replace the claim by `row` in the background, and wait up to `wait_s` for that."""
         if claim.lease.can_be_released:
-            returning = self._context.background.spawn(self._return(job, claim, row))
+            returning = self._context.background.spawn(self._replace_claim(job, claim, row))
             await asyncio.wait([returning], timeout=wait_s)
 
-    async def _return(self, job: Job, claim: Claim, row: Put) -> None:
+    async def _replace_claim(self, job: Job, claim: Claim, row: Put) -> None:
         try:
             await commit_return(self._transport, [*claim.removal(), row])
         except ConditionFailed:

@@ -120,13 +120,13 @@ def new_job(
     if codec is not None:
         value = codec.encode(job_id, value)
 
-    due = key(queue, context.now_ns() + round(delay_s * NS_PER_S), job_id)
+    due_key = key(queue, context.now_ns() + round(delay_s * NS_PER_S), job_id)
     row = {"value": value, "attempts": 0, "error": ""}
     if len(pack_value(value)) > _LARGE_BYTES:
         # Later rows add an error text and the retry policy. If one of those rows were refused as too large,
         # the job would block the head of the queue.
         row["padding"] = bytes(ERROR_BYTES_MAX + 100)
-    return job_id, Put(DUE, due, row)
+    return job_id, Put(DUE, due_key, row)
 
 
 def lease_lost(job: Job) -> LockLost:

@@ -48,7 +48,7 @@ class DueRows:
         if self._scan is None:
             if self._context.monotonic_s() >= self._context.no_offers_until_s:
                 try:
-                    return await self._request(0.0) or await self._wait(deadline_s)
+                    return await self._request_offer(0.0) or await self._wait_for_offer(deadline_s)
                 except (BadInput, Unauthorized) as error:
                     if not is_from_old_node(error):
                         raise
@@ -82,7 +82,7 @@ class DueRows:
         except (NeumannError, TimeoutError) as error:
             log.debug("an offer of the queue %r is left to expire: %r", self._queue, error)
 
-    async def _wait(self, deadline_s: float) -> Row | None:
+    async def _wait_for_offer(self, deadline_s: float) -> Row | None:
         """Wait for an offer, and return its row, or None at the deadline.
 
         The idle workers of an event loop take turns, so together they need one of the node's watchers.
@@ -97,21 +97,21 @@ class DueRows:
                 return await self._poll(deadline_s)
 
         # The deadline came before this worker's turn, so it cannot yet tell that no job is due.
-        return await self._request(0.0)
+        return await self._request_offer(0.0)
 
     async def _poll(self, deadline_s: float) -> Row | None:
         """Send long polls until a row is offered, or the deadline has passed."""
         try:
             while True:
                 left_s = max(deadline_s - self._loop.time(), 0.0)
-                row = await self._request(min(left_s, self._context.poll_s))
+                row = await self._request_offer(min(left_s, self._context.poll_s))
                 if row is not None or self._loop.time() >= deadline_s:
                     return row
         except asyncio.CancelledError:
             await self.withdraw()  # This frees the watcher before the next turn needs it.
             raise
 
-    async def _request(self, wait_s: float) -> Row | None:
+    async def _request_offer(self, wait_s: float) -> Row | None:
         self._may_have_offer = True
         params = (self._queue, self._ticket, wait_s, self._context.due_by_ns())
         offer = await self._transport.request("offer", params, wait_s)

@@ -98,7 +98,7 @@ class Queue(Generic[V]):
             ```
         """
         warn_in_transaction(self._transport.context)
-        delivery = self._delivery(lease_s, wait_s, attempts_max, backoff_s)
+        delivery = self._new_delivery(lease_s, wait_s, attempts_max, backoff_s)
         try:
             yield await delivery.begin()
         except BaseException as error:
@@ -152,7 +152,7 @@ class Queue(Generic[V]):
             ```
         """
         warn_in_transaction(self._transport.context)
-        new_delivery = partial(self._delivery, lease_s, attempts_max=attempts_max, backoff_s=backoff_s)
+        new_delivery = partial(self._new_delivery, lease_s, attempts_max=attempts_max, backoff_s=backoff_s)
         lifetime = self._transport.lifetime()
         worker = Worker(
             self._transport,
@@ -261,7 +261,7 @@ class Queue(Generic[V]):
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
         warn_in_transaction(self._transport.context)
-        row = await self._failed(job_id)
+        row = await self._read_failed_row(job_id)
         _, put = new_job(self._transport.context, self.name, row.value["value"], 0, job_id)
         await writes.batch(self._transport, [Delete(FAILED, row.key, row.revision), put])
 
@@ -277,17 +277,17 @@ class Queue(Generic[V]):
             OutcomeUnknown: No response arrived, so the write may or may not have taken effect.
         """
         warn_in_transaction(self._transport.context)
-        row = await self._failed(job_id)
+        row = await self._read_failed_row(job_id)
         await writes.batch(self._transport, [Delete(FAILED, row.key, row.revision)])
 
-    def _delivery(
+    def _new_delivery(
         self, lease_s: float, wait_s: float | None, attempts_max: int, backoff_s: float
     ) -> Delivery:
         return Delivery(
             self._transport, self.name, lease_s, wait_s, attempts_max, backoff_s, codec=self._codec
         )
 
-    async def _failed(self, job_id: str) -> Row:
+    async def _read_failed_row(self, job_id: str) -> Row:
         if row := await reads.get(self._transport, FAILED, key(self.name, arguments.text("job_id", job_id))):
             return row
         message = f"the queue {self.name!r} has no failed job {job_id!r}"

@@ -36,16 +36,16 @@ class QueueScan:
         self._prefix = key(queue)
         self._turn = Turn()  # One worker at a time scans, or takes a row.
         self._rows: deque[Row] = deque()
-        self._scans = 0
-        self._seekers = 0
-        self._has_all = False
-        self._has_skipped = False
+        self._scans_started = 0
+        self._seeking_workers = 0
+        self._reached_end = False
+        self._skipped_busy_rows = False
 
     async def next(self, deadline_s: float) -> Row | None:
         """Return a due row, which is now `busy`, or None at the deadline."""
         since = None
         while True:
-            row, due_ns = await self._first()
+            row, due_ns = await self._take_first()
             if row is not None or asyncio.get_running_loop().time() >= deadline_s:
                 return row
 
@@ -57,30 +57,30 @@ class QueueScan:
                 await self._wait(since, due_ns, deadline_s)
                 since = None
 
-    async def _first(self) -> tuple[Row | None, float]:
+    async def _take_first(self) -> tuple[Row | None, float]:
         """Return the first row and its due time, and mark the row as `busy`.
 
         If no row is due, return None and the time at which to look again.
         """
-        scans_before = self._scans
-        self._seekers += 1
+        scans_before = self._scans_started
+        self._seeking_workers += 1
         try:
             async with self._turn:
                 # Use another worker's scan only if it began after this call, so that it is up to date.
-                while self._scans == scans_before or not (self._rows or self._has_all):
+                while self._scans_started == scans_before or not (self._rows or self._reached_end):
                     await self._scan()
 
                 due_ns = DueKey.parse(self._rows[0].key).time_ns if self._rows else math.inf
                 now_ns = self._due_by_ns()
                 if due_ns > now_ns:
                     # A busy row stays due if its claim is cancelled, and no change would show that.
-                    return None, min(due_ns, now_ns + NS_PER_S) if self._has_skipped else due_ns
+                    return None, min(due_ns, now_ns + NS_PER_S) if self._skipped_busy_rows else due_ns
 
                 row = self._rows.popleft()
                 self.busy.add(row.key)
                 return row, due_ns
         finally:
-            self._seekers -= 1
+            self._seeking_workers -= 1
 
     async def _wait(self, since: int, until_ns: float, deadline_s: float) -> None:
         """Wait until `until_ns`, the deadline, or the due time of a row written after index `since`.
@@ -98,13 +98,13 @@ class QueueScan:
     async def _scan(self) -> None:
         """Read enough rows to have one for each seeking worker, apart from the busy rows."""
         self._rows = deque()
-        self._has_all = False
-        self._scans += 1
+        self._reached_end = False
+        self._scans_started += 1
 
         busy = set(self.busy)
-        limit = len(busy) + self._seekers
+        limit = len(busy) + self._seeking_workers
         rows = [row async for row in reads.Scan(self._transport, DUE, prefix=self._prefix, limit=limit)]
 
         self._rows = deque(row for row in rows if row.key not in busy)
-        self._has_all = len(rows) < limit
-        self._has_skipped = len(self._rows) < len(rows)
+        self._reached_end = len(rows) < limit
+        self._skipped_busy_rows = len(self._rows) < len(rows)

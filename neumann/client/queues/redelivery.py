@@ -26,21 +26,21 @@ _EXPIRED = "its lease expired"
 _SPREAD_LEASES = 5  # The longest random delay in `_retry_from_ns`, as a multiple of the lease.
 
 
-async def check_on(transport: Transport, timer: Row, running: Container[int]) -> None:
+async def handle_timer(transport: Transport, timer: Row, running: Container[int]) -> None:
     """Drop the timer of a finished delivery, postpone that of a running one, or return the job.
 
     `running` has the revisions of the caller's own deliveries, which count as running even without a lease.
     """
     due = DueKey.parse(timer.key)
-    name = key(due.queue, due.job_id)
+    job_key = key(due.queue, due.job_id)
     lease_s = timer.value["lease_s"]
 
     operations: list[Operation] = [Delete(DUE, timer.key, timer.revision)]
-    if taken := await reads.get(transport, TAKEN, name):
-        if taken.revision in running or await reads.get(transport, LEASES, name):
+    if taken := await reads.get(transport, TAKEN, job_key):
+        if taken.revision in running or await reads.get(transport, LEASES, job_key):
             operations.append(new_timer(transport.context, due.queue, due.job_id, lease_s / 4, lease_s))
         else:
-            operations += [Check(LEASES, name, if_absent=True), Delete(TAKEN, name, taken.revision)]
+            operations += [Check(LEASES, job_key, if_absent=True), Delete(TAKEN, job_key, taken.revision)]
             from_ns = _retry_from_ns(transport.context, taken.value, due.time_ns, lease_s)
             operations.append(returned_row(due.queue, due.job_id, taken.value, _EXPIRED, from_ns))
     await commit_return(transport, operations)

@@ -34,30 +34,30 @@ async def put_unique(transport: Transport, job: Put, unique: str, unique_s: floa
     if delay_s > unique_s:
         _warn_of_early_expiry(transport.context, due.queue, unique_s, delay_s)
 
-    name = key(due.queue, unique)
-    batch = batch_of([Put(UNIQUE, name, due.job_id, if_absent=True, expires_in=unique_s), job])
+    row_key = key(due.queue, unique)
+    batch = batch_of([Put(UNIQUE, row_key, due.job_id, if_absent=True, expires_in=unique_s), job])
     lifetime = transport.lifetime()
     check_expiry(await transport.feature_level())
 
     # The read comes first, because even a refused batch is written to the log, with the job's value.
-    while (used := await reads.get(transport, UNIQUE, name)) is None:
+    while (key_row := await reads.get(transport, UNIQUE, row_key)) is None:
         lifetime.check()
         with suppress(ConditionFailed):  # Another client was faster.
             await transport.commit(batch)
             return due.job_id
-    return str(used.value)
+    return str(key_row.value)
 
 
 async def release_unique(transport: Transport, queue: str, unique: str, job_id: str) -> bool:
     """Free a key if it names this job, and return whether this call has freed it."""
-    name = key(queue, arguments.text("key", unique))
+    row_key = key(queue, arguments.text("key", unique))
     job_id = arguments.text("job_id", job_id)
-    used = await reads.get(transport, UNIQUE, name)
-    if used is None or used.value != job_id:
+    key_row = await reads.get(transport, UNIQUE, row_key)
+    if key_row is None or key_row.value != job_id:
         return False
 
     try:
-        await transport.commit(batch_of(removal(UNIQUE, name, used.revision)))
+        await transport.commit(batch_of(removal(UNIQUE, row_key, key_row.revision)))
     except ConditionFailed:  # It has expired, or another client has released it.
         return False
     return True

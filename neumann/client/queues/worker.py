@@ -60,14 +60,14 @@ _Slot = asyncio.Task[None]
 class Worker:
     """One call of `work`. Once it is constructed, only tasks of the store's event loop touch its state.
 
-    `handle` is that of the store, or of the sync handle, on which `work` was called. `new_delivery` takes the
+    `lifetime` is that of the store, or of the sync handle, on which `work` was called. `new_delivery` takes the
     `wait_s` of `take`. The other arguments are those of `Queue.work`.
     """
 
     def __init__(
         self,
         transport: Transport,
-        handle: Lifetime,
+        lifetime: Lifetime,
         new_delivery: Callable[[float | None], Delivery],
         handler: Callable[[Job], object],
         concurrency: int,
@@ -88,7 +88,7 @@ class Worker:
         self._queue = new_delivery(None).queue  # This also checks the options of `take`.
 
         self._transport = transport
-        self._handle = handle
+        self._lifetime = lifetime
         self._new_delivery = partial(new_delivery, 0 if until_empty else None)
         self._handler = handler
         self._is_async = is_async(handler)
@@ -96,8 +96,8 @@ class Worker:
         self._stop = stop
 
         self._slots: dict[_Slot, _Phase] = {}
-        self._calls: dict[_Slot, asyncio.Task[BaseException | None]] = {}
-        self._running: set[int] = set()  # The lease revisions of the slots' current jobs.
+        self._handler_tasks: dict[_Slot, asyncio.Task[BaseException | None]] = {}
+        self._running_revisions: set[int] = set()  # The lease revisions of the slots' current jobs.
         self._idle_slots = 0
 
         self._stopping = asyncio.Event()  # Set to begin the shutdown.
@@ -151,21 +151,21 @@ class Worker:
         A further cancellation ends the grace period. So does `close`, after which no job can complete.
         """
         self._stopping.set()
-        self._cancel(_Phase.WAITING)
+        self._cancel_slots_in(_Phase.WAITING)
         try:
-            if not self._handle.has_ended:
+            if not self._lifetime.has_ended:
                 await asyncio.wait(self._slots, timeout=None if math.isinf(self._grace_s) else self._grace_s)
         finally:
-            self._cancel(_Phase.HANDLING)
+            self._cancel_slots_in(_Phase.HANDLING)
             if ending := [slot for slot, phase in self._slots.items() if phase is not _Phase.IN_THREAD]:
                 await asyncio.wait(ending, timeout=_CLEANUP_S)
             if running := sum(not slot.done() for slot in self._slots):
                 log.warning("the worker of the queue %r stops with %d jobs running", self._queue, running)
 
-    def _cancel(self, phase: _Phase) -> None:
+    def _cancel_slots_in(self, phase: _Phase) -> None:
         for slot, current in self._slots.items():
             # Cancelling a handler that closes the store would interrupt its own call of `close`.
-            is_closing = slot in self._calls and self._calls[slot] is self._handle.ended_by
+            is_closing = slot in self._handler_tasks and self._handler_tasks[slot] is self._lifetime.ended_by
             if current is phase and not is_closing:
                 slot.cancel()
 
@@ -185,7 +185,7 @@ class Worker:
                     except QueueTimeout:
                         await self._idle()
                     except NeumannError as error:
-                        await self._outlast(slot, error)
+                        await self._pause_or_raise(slot, error)
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as error:
@@ -207,11 +207,11 @@ class Worker:
 
         while not self._stopping.is_set():
             await asyncio.sleep(_IDLE_POLL_S)
-            if self._running:
+            if self._running_revisions:
                 break
         self._idle_slots -= 1
 
-    async def _outlast(self, slot: _Slot, error: NeumannError) -> None:
+    async def _pause_or_raise(self, slot: _Slot, error: NeumannError) -> None:
         """Log a transient error of the store and pause, or raise a permanent one."""
         if not is_transient(error):
             raise error
@@ -223,19 +223,19 @@ class Worker:
     async def _deliver(self, slot: _Slot, thread: CallThread) -> None:
         """Claim the next job, and handle it."""
         self._slots[slot] = _Phase.WAITING
-        self._handle.check()
+        self._lifetime.check()
         delivery = self._new_delivery()
         # A blocked event loop lets leases expire. Without the running revisions, an idle slot would then
         # return the jobs that the other slots still run.
-        job = await delivery.begin(self._running)
+        job = await delivery.begin(self._running_revisions)
         assert job.claim is not None
 
         revision = job.claim.lease.revision
-        self._running.add(revision)
+        self._running_revisions.add(revision)
         try:
             await self._handle_job(slot, thread, delivery, job)
         finally:
-            self._running.remove(revision)
+            self._running_revisions.remove(revision)
 
     async def _handle_job(self, slot: _Slot, thread: CallThread, delivery: Delivery, job: Job) -> None:
         """Run the handler, and then complete the job, fail its attempt or put it back."""
@@ -246,9 +246,9 @@ class Worker:
 
         self._slots[slot] = _Phase.HANDLING
         # In its own task, a handler cannot disturb the slot's context or its count of cancellations.
-        self._calls[slot] = asyncio.create_task(self._call(slot, thread, job))
+        self._handler_tasks[slot] = asyncio.create_task(self._call_handler(slot, thread, job))
         try:
-            error = await self._calls[slot]
+            error = await self._handler_tasks[slot]
         except asyncio.CancelledError as cancelled:
             error = cancelled
         if thread.is_busy:  # The event loop is shutting down. The lease expires, as after a crash.
@@ -280,7 +280,7 @@ class Worker:
                 log.warning("job %s of the queue %r cannot be completed yet: %s", job.id, job.queue, error)
             await asyncio.sleep(AGAIN_S)
 
-    async def _call(self, slot: _Slot, thread: CallThread, job: Job) -> BaseException | None:
+    async def _call_handler(self, slot: _Slot, thread: CallThread, job: Job) -> BaseException | None:
         """Call the handler, and return what it raised."""
         limit = TimeLimit(job, self._limit_s)
         try:

@@ -129,8 +129,8 @@ class Attempt:
 
         self._lifetime = lifetime
         self._since = view.index if view else None  # Writes to the spans conflict after this index.
-        self._requests = 0
-        self._tables: defaultdict[str, TableWrites] | None = None  # Built by `writes_to`.
+        self._read_count = 0
+        self._sorted_writes: defaultdict[str, TableWrites] | None = None  # Built by `writes_to`.
         self._fences: dict[tuple[str, str, int], LockLost] = {}  # By table, key and required revision.
         self._outages: list[Unavailable] = []  # The errors of this run's own reads.
 
@@ -138,7 +138,7 @@ class Attempt:
         self._now_s = transport.context.monotonic_s
         self._begun_s = begun_s
         self._check_at_s = begun_s + _CHECK_AFTER_S
-        self._repeats = 0  # Gets that were served from `reads` or `writes`.
+        self._repeated_gets = 0  # Gets that were served from `reads` or `writes`.
         self._check_at_repeats = _CHECK_AFTER_REPEATS
 
         self._is_stopped = (
@@ -193,16 +193,16 @@ class Attempt:
     def write(self, table: str, key: str, write: Write) -> None:
         self.check_open()
         self.writes[table, key] = write
-        if self._tables is not None:
-            self._tables[table].add(key, write)
+        if self._sorted_writes is not None:
+            self._sorted_writes[table].add(key, write)
 
     def writes_to(self, table: str) -> TableWrites:
         """Return the sorted writes. A transaction that never reads a range does not pay for them."""
-        if self._tables is None:
-            self._tables = defaultdict(TableWrites)
+        if self._sorted_writes is None:
+            self._sorted_writes = defaultdict(TableWrites)
             for (name, key), write in sorted(self.writes.items()):
-                self._tables[name].add(key, write)
-        return self._tables[table]
+                self._sorted_writes[name].add(key, write)
+        return self._sorted_writes[table]
 
     async def fetch(self, request: Awaitable[T]) -> T:
         """Await a read, and stop the run if its view is lost.
@@ -227,7 +227,7 @@ class Attempt:
         if self._since is None:
             index = await self.fetch(newest_index(self.transport))
             self._since = min(index, self._since or index)  # Scans may run concurrently.
-        self._requests += 1
+        self._read_count += 1
 
     async def get(self, table: str, key: str) -> Row | None:
         """Return a row as the function sees it. Fetch it only if the run has not yet read or written it."""
@@ -235,13 +235,13 @@ class Attempt:
         key = text("key", key)
         address = table, key
         self.check_open()
-        if self._repeats >= self._check_at_repeats or self._now_s() >= self._check_at_s:
+        if self._repeated_gets >= self._check_at_repeats or self._now_s() >= self._check_at_s:
             await self._stop_if_invalid()
 
         if address in self.writes or address in self.reads:
-            self._repeats += 1
+            self._repeated_gets += 1
         else:
-            self._requests += 1
+            self._read_count += 1
             stale = self._may_read_stale()
             read = self.view.get(table, key) if self.view else self.transport.read(table, key, stale)
             version = await self.fetch(read)
@@ -259,15 +259,15 @@ class Attempt:
         """Add the stored versions of these rows to `reads`. On a pinned view, each row takes a request."""
         self.check_open()
         missing = [address for address in dict.fromkeys(addresses) if address not in self.reads]
-        self._requests += len(missing)
+        self._read_count += len(missing)
 
         for start in range(0, len(missing), READS_AT_ONCE):
-            some = missing[start : start + READS_AT_ONCE]
+            chunk = missing[start : start + READS_AT_ONCE]
             if self.view is None:
-                versions = await self.fetch(self.transport.read_many(some, self._may_read_stale()))
+                versions = await self.fetch(self.transport.read_many(chunk, self._may_read_stale()))
             else:
-                versions = [await self.fetch(self.view.get(*address)) for address in some]
-            for address, version in zip(some, versions, strict=True):
+                versions = [await self.fetch(self.view.get(*address)) for address in chunk]
+            for address, version in zip(chunk, versions, strict=True):
                 self.reads.setdefault(address, version)
             self.check_open()
 
@@ -281,8 +281,8 @@ class Attempt:
     def current_row(self, table: str, key: str) -> Row | None:
         """Return a row that is among the reads or the writes, and record that the function has seen it."""
         address = table, key
-        own = self.writes.get(address)
-        version = self.seen.versions[address] = own.version if own else self.reads[address]
+        own_write = self.writes.get(address)
+        version = self.seen.versions[address] = own_write.version if own_write else self.reads[address]
         return row_of(table, key, version)
 
     def value_if_seen(self, table: str, key: str) -> Any:
@@ -290,8 +290,8 @@ class Attempt:
         address = table, key
         if address not in self.seen.versions:
             return None
-        own = self.writes.get(address)
-        row = row_of(table, key, own.version if own else self.seen.versions[address])
+        own_write = self.writes.get(address)
+        row = row_of(table, key, own_write.version if own_write else self.seen.versions[address])
         return row.value if row else None
 
     async def finish(self, error: Exception | None = None) -> bool:
@@ -337,7 +337,7 @@ class Attempt:
 
         Reads that contradict each other may keep the function in a loop, so it might never end otherwise.
         """
-        self._check_at_repeats = max(self._check_at_repeats, 2 * self._repeats)
+        self._check_at_repeats = max(self._check_at_repeats, 2 * self._repeated_gets)
         now_s = self._now_s()
         self._check_at_s = max(self._check_at_s, now_s + (now_s - self._begun_s))
 
@@ -357,7 +357,7 @@ class Attempt:
         if self.view is not None:
             await self.check_fences(self.transport)
             return True
-        if self._requests <= 1 and not self._fences:  # One linearizable read is consistent.
+        if self._read_count <= 1 and not self._fences:  # One linearizable read is consistent.
             return True
 
         rows = [(table, key, revision_of(version)) for (table, key), version in self.reads.items()]
@@ -383,16 +383,16 @@ class Attempt:
 
     async def _commit(self) -> bool:
         """Send the writes as one conditional batch. Return False after a conflict."""
-        records = [operation for write in self.writes.values() for operation in write.expiry]
-        if records:
+        expiry_operations = [operation for write in self.writes.values() for operation in write.expiry]
+        if expiry_operations:
             command.check_expiry(await self.transport.feature_level())
-        plain = command.batch(self._operations() + records)
+        batch = command.batch(self._operations() + expiry_operations)
 
         try:
             if self.spans:
-                await self._send_ranges(partial(self.transport.commit, plain))
+                await self._send_ranges(partial(self.transport.commit, batch))
             else:
-                await self.transport.commit(plain)
+                await self.transport.commit(batch)
         except ConditionFailed:
             return False
         except BadInput:  # An invalid key or a large value may come from inconsistent reads too.
@@ -415,8 +415,8 @@ class Attempt:
         for address, write in self.writes.items():
             code = command.DELETE if write.packed is None else command.PUT
             operations.append((code, *address, conditions.pop(address, None), write.packed))
-        for address, is_same in conditions.items():
-            operations.append((command.CHECK, *address, is_same, None))
+        for address, unchanged in conditions.items():
+            operations.append((command.CHECK, *address, unchanged, None))
         for table, key, revision in self._fences:
             operations.append((command.CHECK, table, key, (command.REVISION, revision), None))
         return operations
@@ -426,8 +426,8 @@ class Attempt:
 
         The leader that checks the ranges may be older than the node that served a `find`.
         """
-        scanned = self._scanned()
-        with _needing_transactions():
+        scanned = self._ranges_to_check()
+        with _explaining_old_node():
             try:
                 return await send(scanned)
             except BadInput as error:
@@ -439,7 +439,7 @@ class Attempt:
                 spans += span.covering_without_coercion() if isinstance(span, Query) else [span]
             return await send(Scanned(scanned.since, spans))
 
-    def _scanned(self) -> Scanned:
+    def _ranges_to_check(self) -> Scanned:
         """Return the ranges that the node must check for conflicting writes.
 
         A table with many found rows becomes one range, because the node parses all ranges in one step.
@@ -455,7 +455,7 @@ class Attempt:
 
 
 @contextmanager
-def _needing_transactions() -> Iterator[None]:
+def _explaining_old_node() -> Iterator[None]:
     """Explain the refusal of an old node. Scans need release 0.4.0, and `find` needs 0.5.0."""
     try:
         yield

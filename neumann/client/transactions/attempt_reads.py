@@ -59,7 +59,7 @@ class Scan:
         self._span = Span(self._table, self._start, self._stop)
         self._is_recorded = False  # Whether the span is in `attempt.spans`.
 
-        self._own = attempt.writes_to(self._table).between(self._start, self._stop)
+        self._own_writes = attempt.writes_to(self._table).between(self._start, self._stop)
         self._remaining = arguments.count("limit", limit)
         self.is_done = self._remaining is not None and self._remaining <= 0
 
@@ -71,7 +71,7 @@ class Scan:
         start = self._start
         stop = self._stop
         # Fetch extra rows, because each of the transaction's writes may delete one.
-        limit = min(PAGE_ROWS, (self._remaining or PAGE_ROWS) + len(self._own))
+        limit = min(PAGE_ROWS, (self._remaining or PAGE_ROWS) + len(self._own_writes))
         read = attempt.view.scan if attempt.view else partial(read_page, attempt.transport)
         page = await attempt.fetch(
             read(self._table, start=start, stop=stop, limit=limit, reverse=self._reverse)
@@ -87,18 +87,18 @@ class Scan:
             stop = self._start = page.cursor
 
         versions: dict[str, Version] = {key: version for key, *version in page.rows}
-        for key, write in self._own.items():
+        for key, write in self._own_writes.items():
             if start <= key and (not stop or key < stop):
                 versions[key] = write.version
-        return self._rows(versions, end)
+        return self._yield_rows(versions, end)
 
-    def _rows(self, versions: dict[str, Version], end: str | None) -> Iterator[Row]:
+    def _yield_rows(self, versions: dict[str, Version], end: str | None) -> Iterator[Row]:
         """Yield the rows of a page. `end` is the far bound of the scan, if this is its last page."""
         for key in sorted(versions, reverse=self._reverse):
             row = row_of(self._table, key, versions[key])
             if row is None:  # The transaction has deleted it.
                 continue
-            self._cover(key if self._reverse else key + NEXT)
+            self._extend_span(key if self._reverse else key + NEXT)
             self._attempt.seen.add_iterated(row, versions[key])
             yield row
             if self._remaining is not None:
@@ -108,10 +108,10 @@ class Scan:
                     return
 
         if end is not None:
-            self._cover(end)
+            self._extend_span(end)
             self.is_done = True
 
-    def _cover(self, bound: str) -> None:
+    def _extend_span(self, bound: str) -> None:
         """Extend the span to `bound`, in the direction of the scan."""
         self._attempt.check_open()
         if self._reverse:
@@ -134,12 +134,12 @@ class Find:
         attempt.check_open()
         self._is_count = is_count
         self._attempt = attempt
-        self._found: Found | None = None  # The span, once it is in `attempt.spans`.
+        self._span: Found | None = None  # The span, once it is in `attempt.spans`.
 
         # The result includes the transaction's writes so far, and none that it makes while it iterates.
         self._writes = attempt.writes_to(search.whole.table)
         self._write_count = self._writes.count
-        self._own = [
+        self._own_writes = [
             (search.one_of.merged(position), key, version)
             for query in search.one_of.queries(search.query)
             for position, key, version in self._writes.matching(query)
@@ -163,34 +163,36 @@ class Find:
 
         if attempt.view is None:
             rows, part = await attempt.fetch(reader.read())
-            self._follow_reader()
+            self._adopt_reader_order()
         elif page := await attempt.fetch(
             attempt.view.find_page(reader.unread, reader.page_rows, self.search.last_params)
         ):
             rows, part = reader.advance(*page)
         else:
-            return self._rows(await attempt.fetch(self._filter(attempt.view)), is_last=True)
-        return self._rows(self._visible(rows) + _within(part, self._own), is_last=reader.is_at_end)
+            return self._yield_rows(await attempt.fetch(self._find_without_index(attempt.view)), is_last=True)
+        return self._yield_rows(
+            self._visible(rows) + _within(part, self._own_writes), is_last=reader.is_at_end
+        )
 
-    def _follow_reader(self) -> None:
+    def _adopt_reader_order(self) -> None:
         """Recompute the positions of the transaction's puts if the reader has changed the query's fields.
 
         That happens when a node of release 0.5.0 has sorted the rows without coercing their values.
         """
         if self.search.whole.fields != self._query.fields:
             self._query = self.search.query
-            self._own = [
+            self._own_writes = [
                 (self._query.position(key, version[0]), key, version)
-                for _, key, version in self._own
+                for _, key, version in self._own_writes
                 if version
             ]
 
-    async def _filter(self, view: PinnedView) -> list[_Match]:
+    async def _find_without_index(self, view: PinnedView) -> list[_Match]:
         """Collect the rest of the result in one pass over the table."""
         await self._refuse_mistakes(view)
 
         unread = self._reader.unread
-        matches = _within(unread, self._own)
+        matches = _within(unread, self._own_writes)
         start = ""
         while True:
             rows, start = await view.find(self.search.one_of.covering(unread), start)
@@ -237,12 +239,12 @@ class Find:
     def _sorted(self, matches: list[_Match]) -> list[_Match]:
         return sorted(matches, key=itemgetter(0), reverse=self._query.reverse)
 
-    def _rows(self, matches: list[_Match], is_last: bool) -> FoundPage:
+    def _yield_rows(self, matches: list[_Match], is_last: bool) -> FoundPage:
         """Yield each row with its packed value, in order and up to the limit, while extending the span."""
         for position, key, version in self._sorted(matches):
             row = row_of(self._query.table, key, version)
             assert row is not None and version is not None
-            self._cover(self._query.through(position)).keys.append(key)
+            self._extend_span(self._query.through(position)).keys.append(key)
             if not self._is_count:
                 self._attempt.seen.add_iterated(row, version)
             yield row, version[0]
@@ -253,17 +255,17 @@ class Find:
                     return
 
         if is_last:
-            self._cover(self._query)
+            self._extend_span(self._query)
             self.is_done = True
 
-    def _cover(self, part: Query) -> Found:
+    def _extend_span(self, part: Query) -> Found:
         """Extend the span to this part of the query, and return the span."""
         self._attempt.check_open()
-        if self._found is None:
-            self._found = Found(part, [], self.search.one_of)
-            self._attempt.spans.append(self._found)
-        self._found.query = part
-        return self._found
+        if self._span is None:
+            self._span = Found(part, [], self.search.one_of)
+            self._attempt.spans.append(self._span)
+        self._span.query = part
+        return self._span
 
 
 async def count(attempt: Attempt, search: Search) -> int:

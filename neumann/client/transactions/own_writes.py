@@ -34,12 +34,12 @@ class _Index:
     """The puts to a table, in the order of the queries on one tuple of fields.
 
     Attributes:
-        known: How many of the table's writes the index reflects.
+        writes_seen: How many of the table's writes the index reflects.
         entries: The position and key of each put, sorted.
         positions: The position of each key in `entries`.
     """
 
-    known: int = 0
+    writes_seen: int = 0
     entries: list[tuple[bytes, str]] = field(default_factory=list)
     positions: dict[str, bytes] = field(default_factory=dict)
 
@@ -50,7 +50,7 @@ class TableWrites:
     def __init__(self) -> None:
         self._log: list[tuple[str, Write]] = []  # Every write with its key, oldest first.
         self._newest: dict[str, Write] = {}
-        self._first: dict[str, int] = {}  # Where each key first occurs in `_log`.
+        self._first_write: dict[str, int] = {}  # Where each key first occurs in `_log`.
         self._keys: list[str] = []  # Sorted.
         self._traits: dict[Field, tuple[int, int]] = {}  # How many writes were examined, and their traits.
         self._indexes: dict[tuple[Field, ...], _Index] = {}
@@ -61,15 +61,15 @@ class TableWrites:
         return len(self._log)
 
     def add(self, key: str, write: Write) -> None:
-        if key not in self._first:
-            self._first[key] = self.count
+        if key not in self._first_write:
+            self._first_write[key] = self.count
             insort(self._keys, key)
         self._newest[key] = write
         self._log.append((key, write))
 
     def is_among_first(self, count: int, key: str) -> bool:
         """Return whether one of the first `count` writes was to this key."""
-        return self._first.get(key, count) < count
+        return self._first_write.get(key, count) < count
 
     def between(self, start: str, stop: str) -> dict[str, Write]:
         """Return the puts and deletes in a range of keys. An empty `stop` is the end of the table."""
@@ -82,13 +82,13 @@ class TableWrites:
         index = self._indexes.setdefault(query.fields, _Index())
 
         # Bring the index up to date. A write replaces any earlier entry of its key.
-        for key, write in self._log[index.known :]:
+        for key, write in self._log[index.writes_seen :]:
             if key in index.positions:
                 del index.entries[bisect_left(index.entries, (index.positions.pop(key), key))]
             if write.packed is not None:
                 index.positions[key] = query.position(key, write.packed)
                 insort(index.entries, (index.positions[key], key))
-        index.known = self.count
+        index.writes_seen = self.count
 
         first = bisect_left(index.entries, (query.low, ""))
         end = bisect_left(index.entries, (query.high, ""))
@@ -100,12 +100,16 @@ class TableWrites:
         A query is suspected of a mistake until some row has a needed *trait*, such as a field that is really
         named "-age" (format/mistakes.py). The node checks the stored rows, but does not see these puts.
         """
-        return tuple(one for one in suspicions if not self._traits_of(fields[one.field]) & one.needed)
+        return tuple(
+            suspicion
+            for suspicion in suspicions
+            if not self._traits_of(fields[suspicion.field]) & suspicion.needed
+        )
 
     def _traits_of(self, compared: Field) -> int:
         """Return the traits that this field has in any put so far, as bit flags."""
-        known, traits = self._traits.get(compared, (0, 0))
-        for _, write in self._log[known:]:
+        writes_seen, traits = self._traits.get(compared, (0, 0))
+        for _, write in self._log[writes_seen:]:
             if write.packed is not None:
                 value = value_of(write.packed)
                 traits |= traits_in(compared, value, compared.sort_key_in(value))

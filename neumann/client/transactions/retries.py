@@ -60,12 +60,12 @@ class Attempts:
             self._timeout_s = arguments.seconds("timeout_s", timeout_s)
         self._begun_s = self._context.monotonic_s()  # When the latest run began.
         self._deadline_s = self._begun_s + self._timeout_s
-        self._count = 0
+        self._attempt_count = 0
         self._ticket: Ticket | None = None
 
         # The name of the view to close, and the store's lifetime when it was requested. It is set before the
         # request, because the node may pin the view even if no response arrives.
-        self._requested: tuple[bytes, Lifetime] | None = None
+        self._requested_view: tuple[bytes, Lifetime] | None = None
         self._view: PinnedView | None = None
         self._late_views = 0  # How many views were pinned after the deadline.
         self._is_node_old = False  # Whether the node's release cannot pin views.
@@ -75,7 +75,7 @@ class Attempts:
         """Return the next attempt. The caller runs the function, and then calls `Attempt.finish`."""
         self._lifetime.check()
         self._begun_s = self._context.monotonic_s()
-        self._count += 1
+        self._attempt_count += 1
         attempt = Attempt(self._transport, opened, self._lifetime, self._view, self._begun_s)
 
         if held := self._held:
@@ -96,7 +96,7 @@ class Attempts:
         with self._inner.lifetime().waiting():
             rows = self._context.row_turns.contended(attempt.writes)
             await self._take_turn(rows)
-            attempt.is_outdated = bool(await self._changed(attempt, rows))
+            attempt.is_outdated = bool(await self._changed_rows(attempt, rows))
 
     async def prepare_retry(self, failed: Attempt) -> None:
         """Wait until the next run may begin. Raise LockLost, or Unavailable if the time is up."""
@@ -107,49 +107,49 @@ class Attempts:
         self._lifetime.check()
         with self._inner.lifetime().waiting():
             await failed.check_fences(self._inner)
-            if not failed.has_tried_commit and await self._pin():
+            if not failed.has_tried_commit and await self._try_pin_view():
                 return
             if self._left_s() <= 0:
                 raise Unavailable(
                     f"there are still conflicts after {self._timeout_s:g} s; {NOT_COMMITTED}",
                     remedy="read fewer rows that others write, or raise timeout_s; if another process "
                     "rewrites a row in a tight loop, put the same db.lock(name) around both writers",
-                    detail={"reason": "conflict", "attempts": self._count},
+                    detail={"reason": "conflict", "attempts": self._attempt_count},
                 )
 
             # A transaction that has just waited for its turn needs no backoff.
             if failed.is_outdated:
                 return
-            if failed.has_tried_commit and await self._take_turn(await self._contended(failed)):
+            if failed.has_tried_commit and await self._take_turn(await self._contended_rows(failed)):
                 return
 
-            longest_s = longest_backoff_s(self._count, attempt_s)
+            longest_s = longest_backoff_s(self._attempt_count, attempt_s)
             await asyncio.sleep(self._context.jitter_s(min(longest_s, self._left_s())))
 
     async def release(self) -> None:
         """Give up the turn and the view, if there are any."""
         if self._ticket is not None:
             self._ticket.end()
-        if self._requested is not None:
+        if self._requested_view is not None:
             await self._release_view()
 
     def _left_s(self) -> float:
         return self._deadline_s - self._context.monotonic_s()
 
-    async def _contended(self, failed: Attempt) -> list[Address]:
+    async def _contended_rows(self, failed: Attempt) -> list[Address]:
         """Return the rows that probably made the commit fail. The node does not name them."""
         if len(failed.reads) == 1 and not failed.spans:
             return list(failed.reads)
 
         written_first = sorted(failed.reads, key=lambda row: row not in failed.writes)
-        if changed := await self._changed(failed, written_first):
+        if changed := await self._changed_rows(failed, written_first):
             return changed
 
         # No change was found in those rows, so the conflict was probably in a scanned range.
-        scanned = {span.table for span in failed.spans}
-        return [(table, key) for table, key in failed.writes if table in scanned][:_CONTENDED_ROWS_MAX]
+        scanned_tables = {span.table for span in failed.spans}
+        return [(table, key) for table, key in failed.writes if table in scanned_tables][:_CONTENDED_ROWS_MAX]
 
-    async def _changed(self, attempt: Attempt, rows: Sequence[Address]) -> list[Address]:
+    async def _changed_rows(self, attempt: Attempt, rows: Sequence[Address]) -> list[Address]:
         """Return those of `rows` that have changed since the attempt read them. Check a limited number."""
         rows = [row for row in rows if row in attempt.reads][:_CONTENDED_ROWS_MAX]
         versions = await self._inner.read_many(rows, False)
@@ -174,7 +174,7 @@ class Attempts:
         self._ticket = Ticket(self._context.row_turns, rows)
         return await self._ticket.wait(self._left_s())
 
-    async def _pin(self) -> bool:
+    async def _try_pin_view(self) -> bool:
         """Try to pin a view for the next run, and return whether that run may begin immediately.
 
         If no view is free, a function that has only read runs without one, even after the deadline. It must
@@ -185,11 +185,11 @@ class Attempts:
             raise Unavailable(
                 f"the pinned view was lost {_LATE_VIEWS_MAX} times; {NOT_COMMITTED}",
                 remedy="pause for less than a minute between its reads, and check that the leader is stable",
-                detail={"reason": "view_lost", "attempts": self._count},
+                detail={"reason": "view_lost", "attempts": self._attempt_count},
             )
 
         name = self._context.entropy.token(16)
-        self._requested = name, self._inner.lifetime()
+        self._requested_view = name, self._inner.lifetime()
         try:
             index = await pin(self._inner, name)
         except NoViewYet:
@@ -201,11 +201,11 @@ class Attempts:
             raise Unavailable(
                 f"no pinned view was free within {self._timeout_s:g} s; {NOT_COMMITTED}",
                 remedy="run fewer long transactions at once, or raise timeout_s",
-                detail={"reason": "no_view", "attempts": self._count},
+                detail={"reason": "no_view", "attempts": self._attempt_count},
             ) from None
 
         if index is None:
-            self._requested = None
+            self._requested_view = None
             self._is_node_old = True
             return False
 
@@ -216,10 +216,10 @@ class Attempts:
 
     async def _release_view(self) -> None:
         """Close the requested view, if there is one."""
-        if self._requested is None:
+        if self._requested_view is None:
             return
-        name, lifetime = self._requested
-        self._requested = None
+        name, lifetime = self._requested_view
+        self._requested_view = None
         self._view = None
 
         if lifetime.may_clean_up:
