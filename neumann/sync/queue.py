@@ -97,7 +97,7 @@ class SyncQueue(Generic[V]):
         """
         warn_in_transaction(self._transport().context)
         transport = self._transport()
-        delivery = self._delivery(transport, lease_s, wait_s, attempts_max, backoff_s)
+        delivery = self._new_delivery(transport, lease_s, wait_s, attempts_max, backoff_s)
         with transport.leasing(delivery.begin, delivery.end) as job:
             yield job
 
@@ -154,7 +154,7 @@ class SyncQueue(Generic[V]):
 
         transport = self._transport()
         new_delivery = partial(
-            self._delivery, transport, lease_s, attempts_max=attempts_max, backoff_s=backoff_s
+            self._new_delivery, transport, lease_s, attempts_max=attempts_max, backoff_s=backoff_s
         )
         call = partial(arguments.call_plain, handler)
         worker = Worker(
@@ -162,11 +162,11 @@ class SyncQueue(Generic[V]):
             transport.lifetime(),
             new_delivery,
             call,
-            concurrency,
-            grace_s,
-            stop,
-            time_limit_s,
-            until_empty,
+            concurrency=concurrency,
+            grace_s=grace_s,
+            stop=stop,
+            time_limit_s=time_limit_s,
+            until_empty=until_empty,
         )
 
         transport.runner.start(needs_leader=False)  # The worker also outlasts an outage at its start.
@@ -281,7 +281,7 @@ class SyncQueue(Generic[V]):
         """
         finish(self._queue.discard(job_id))
 
-    def _delivery(
+    def _new_delivery(
         self,
         transport: BlockingTransport,
         lease_s: float,

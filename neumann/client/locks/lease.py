@@ -122,7 +122,8 @@ class Lease:
         try:
             with self._lifetime.waiting():
                 while True:
-                    await asyncio.sleep(self._expires_s - self._ttl * 2 / 3 - self._loop.time())
+                    renew_at_s = self._expires_s - self._ttl * 2 / 3
+                    await asyncio.sleep(renew_at_s - self._loop.time())
                     await self._renew(self._expires_s)
         except LockLost as lost:
             self.lost = lost

@@ -96,9 +96,10 @@ class Lock:
         # The delete runs in the background, so that it continues if this wait ends first.
         was_gone: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         deleting = self._context.background.spawn(self._delete(lease, was_gone))
-        wait_s = min(self._ttl, _RELEASE_S) if error is None and lease.lost is None else CLEANUP_S
-        ends: list[asyncio.Future[Any]] = [was_gone, deleting]
-        await asyncio.wait(ends, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+        ended_normally = error is None and lease.lost is None
+        wait_s = min(self._ttl, _RELEASE_S) if ended_normally else CLEANUP_S
+        outcomes: list[asyncio.Future[Any]] = [was_gone, deleting]
+        await asyncio.wait(outcomes, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
 
         if error is not None:
             return
@@ -141,7 +142,7 @@ class Lock:
         # After a delete with an unknown outcome, a missing row does not prove that the lock was lost.
         may_have_deleted = False
 
-        def report(is_gone: bool) -> None:
+        def report(*, is_gone: bool) -> None:
             if not was_gone.done():
                 was_gone.set_result(is_gone and not may_have_deleted)
 
@@ -150,15 +151,15 @@ class Lock:
             try:
                 await self._context.await_watches()
                 await self._transport.commit_urgently(release)
-                report(False)
+                report(is_gone=False)
             except ConditionFailed:
-                report(True)
+                report(is_gone=True)
             except OutcomeUnknown:
                 may_have_deleted = True
                 raise
             except NeumannError:
                 if not was_gone.done():
-                    report(await self._read_shows_loss(lease))
+                    report(is_gone=await self._read_shows_loss(lease))
                 raise
 
         await retry_cleanup(try_delete, self._name, self._ttl)
@@ -173,7 +174,7 @@ class Lock:
 
 async def is_gone(transport: Transport, name: str, revision: int) -> bool:
     """Return whether the row of a lock no longer has the revision that its holder wrote."""
-    return revision_of(await transport.read(LOCK_TABLE, name, False)) != revision
+    return revision_of(await transport.read(LOCK_TABLE, name, stale=False)) != revision
 
 
 @asynccontextmanager

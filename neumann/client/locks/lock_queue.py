@@ -18,6 +18,7 @@ import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from neumann.client import reads
 from neumann.client.locks.lease import removal
@@ -47,6 +48,21 @@ _IN_FLIGHT_S = 1.0
 """A write whose response was lost may still be applied after the delete that should undo it. So that delete
 is repeated after this long."""
 _GOLDEN_RATIO = 0.618
+"""The fractional parts of its multiples are spread evenly between 0 and 1."""
+
+
+class _Position(NamedTuple):
+    """The rows that tell a waiter whether it is its turn.
+
+    Attributes:
+        ahead: The ticket just before the waiter's own, or an empty list.
+        onward: Up to two rows of the queue: normally the waiter's ticket, and the next ticket or the flag.
+        lock: The lock's row, or None if the lock is free.
+    """
+
+    ahead: list[Row]
+    onward: list[Row]
+    lock: Row | None
 
 
 class Contender:
@@ -94,7 +110,8 @@ class Contender:
 
         self._ticket_key = f"{self._prefix}{arrival_index:020}"
         # Waiters that arrived together must not all look for a stalled queue at the same time.
-        return await self._wait_in_queue(_STALL_S * (1 + arrival_index * _GOLDEN_RATIO % 1 / 2))
+        stagger = (arrival_index * _GOLDEN_RATIO) % 1
+        return await self._wait_in_queue(poll_s=_STALL_S * (1 + stagger / 2))
 
     async def withdraw(self) -> None:
         """Undo whatever `acquire` wrote or is still writing."""
@@ -113,22 +130,31 @@ class Contender:
         self._since = await self._enqueue()
         is_next = False
         while True:
-            before, onward, lock = await (
-                self._read_position_after_release() if is_next else self._read_position()
-            )
-            is_next = not before and lock is not None
-            keys = [row.key for row in onward]
-            if before or lock is not None:
-                if len(keys) < 2 or keys[0] != self._ticket_key:  # the ticket or the flag is gone
-                    self._renew_at_s = 0.0
-                awaited = (LOCK_QUEUE_TABLE, before[0].key) if before else (LOCK_TABLE, self._name)
-                await self._wait_for_deletion(*awaited, poll_s)
+            if is_next:
+                ahead, onward, lock = await self._read_position_after_release()
+            else:
+                ahead, onward, lock = await self._read_position()
+            is_next = not ahead and lock is not None
+
+            if not ahead and lock is None:
+                with suppress(ConditionFailed):  # The lock or the flag has changed since the read.
+                    return await self._take_and_dequeue(onward)
                 continue
-            done = removal(LOCK_QUEUE_TABLE, self._ticket_key)
-            if self._flag_key in keys and {*keys} <= {self._ticket_key, self._flag_key}:
-                done += removal(LOCK_QUEUE_TABLE, self._flag_key, onward[-1].revision)
-            with suppress(ConditionFailed):
-                return await self._write([self._put_lock, *done])
+
+            if len(onward) < 2 or onward[0].key != self._ticket_key:
+                self._renew_at_s = 0.0  # The ticket or the flag is gone, so write it again immediately.
+            if ahead:
+                await self._wait_for_deletion(LOCK_QUEUE_TABLE, ahead[0].key, poll_s)
+            else:
+                await self._wait_for_deletion(LOCK_TABLE, self._name, poll_s)
+
+    async def _take_and_dequeue(self, onward: list[Row]) -> int:
+        """Take the lock and delete the ticket in one batch. The last waiter also deletes the flag."""
+        deletes = removal(LOCK_QUEUE_TABLE, self._ticket_key)
+        other_keys = [row.key for row in onward if row.key != self._ticket_key]
+        if other_keys == [self._flag_key]:
+            deletes += removal(LOCK_QUEUE_TABLE, self._flag_key, onward[-1].revision)
+        return await self._write([self._put_lock, *deletes])
 
     async def _wait_for_deletion(self, table: str, key: str, poll_s: float) -> None:
         """Wait until a row is deleted, while renewing the ticket and checking for a stalled queue.
@@ -147,10 +173,8 @@ class Contender:
                 return
 
             if self._loop.time() >= check_at_s:
-                if (
-                    table == LOCK_TABLE
-                    or await reads.get(self._transport, LOCK_TABLE, self._name) is not None
-                ):
+                is_first = table == LOCK_TABLE
+                if is_first or await reads.get(self._transport, LOCK_TABLE, self._name) is not None:
                     free_at = 0
                 else:
                     if free_at and await self._stayed_free(free_at, self._since):
@@ -163,35 +187,36 @@ class Contender:
         flag = Put(LOCK_QUEUE_TABLE, self._flag_key, self._name, expires_in=self._ttl)
         try:
             if self._ticket_revision:
-                with suppress(ConditionFailed):
-                    await self._write(
-                        [Extend(LOCK_QUEUE_TABLE, self._ticket_key, self._ticket_revision, self._ttl), flag]
-                    )
+                renewal = Extend(LOCK_QUEUE_TABLE, self._ticket_key, self._ticket_revision, self._ttl)
+                with suppress(ConditionFailed):  # The ticket has expired, or was evicted.
+                    await self._write([renewal, flag])
                     return self._ticket_revision
-            self._ticket_revision = await self._write([flag._replace(key=self._ticket_key), flag])
+
+            ticket = flag._replace(key=self._ticket_key)
+            self._ticket_revision = await self._write([ticket, flag])
             return self._ticket_revision
         finally:
             self._renew_at_s = self._loop.time() + self._ttl / 3
 
-    async def _read_position_after_release(self) -> tuple[list[Row], list[Row], Row | None]:
+    async def _read_position_after_release(self) -> _Position:
         """Read the position of the first waiter, usually without a round trip between the nodes.
 
         A stale read may only lead to the write, whose conditions check the lock and the flag again. It is
         never a reason to wait, because the watch may have passed the deletion of a row that it shows.
         """
-        before, onward, lock = await self._read_position(stale=True)
-        if not before and lock is None and onward and onward[0].revision == self._ticket_revision:
-            return before, onward, lock
+        ahead, onward, lock = await self._read_position(stale=True)
+        if not ahead and lock is None and onward and onward[0].revision == self._ticket_revision:
+            return _Position(ahead, onward, lock)
         return await self._read_position()
 
-    async def _read_position(self, *, stale: bool = False) -> tuple[list[Row], list[Row], Row | None]:
+    async def _read_position(self, *, stale: bool = False) -> _Position:
         """Read the lock, and the rows around this waiter's ticket."""
-        before, onward, lock = await asyncio.gather(
+        ahead, onward, lock = await asyncio.gather(
             self._scan(1, stop=self._ticket_key, reverse=True, stale=stale),
             self._scan(2, start=self._ticket_key, stale=stale),
             reads.get(self._transport, LOCK_TABLE, self._name, stale=stale),
         )
-        return before, onward, lock
+        return _Position(ahead, onward, lock)
 
     async def _scan(
         self, limit: int, *, start: str = "", stop: str = "", reverse: bool = False, stale: bool = False
@@ -254,7 +279,8 @@ class Contender:
 
         async def commit() -> int:
             await self._transport.context.await_watches()
-            self._may_hold = is_taking = operations[0] is self._put_lock
+            is_taking = operations[0] is self._put_lock
+            self._may_hold = is_taking
             try:
                 return await self._transport.commit(batch_of(operations))
             except NeumannError as error:
@@ -278,13 +304,8 @@ class Contender:
         # The revision of the lock may be unknown, but its value is unique.
         is_ours = command.VALUE, command.pack_value(self._lock_value)
         row: command.Operation = command.DELETE, LOCK_TABLE, self._name, is_ours, None
-        record: command.Operation = (
-            command.DELETE,
-            EXPIRY_TABLE,
-            expiry_key(LOCK_TABLE, self._name),
-            None,
-            None,
-        )
+        record_key = expiry_key(LOCK_TABLE, self._name)
+        record: command.Operation = command.DELETE, EXPIRY_TABLE, record_key, None, None
         with suppress(ConditionFailed):
             await self._transport.commit_urgently(command.batch([row, record]))
 
@@ -294,8 +315,8 @@ class Contender:
         for first in await self._scan(1):
             if first.key == self._flag_key:
                 with suppress(ConditionFailed):
-                    last = removal(LOCK_QUEUE_TABLE, self._flag_key, first.revision)
-                    await self._transport.commit_urgently(batch_of(last))
+                    deletes = removal(LOCK_QUEUE_TABLE, self._flag_key, first.revision)
+                    await self._transport.commit_urgently(batch_of(deletes))
 
 
 async def retry_cleanup(cleanup: Callable[[], Awaitable[None]], name: str, ttl: float) -> None:

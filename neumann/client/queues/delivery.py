@@ -160,7 +160,9 @@ class Delivery:
         """Return the job with this error, which uses an attempt."""
         assert self._claimer.taken is not None
         row = returned_row(job.queue, job.id, self._claimer.taken, repr(error), self._context.now_ns())
-        await self._release(job, claim, row, self._lease_s if isinstance(error, Exception) else CLEANUP_S)
+        # A cancellation or an exit waits only briefly.
+        wait_s = self._lease_s if isinstance(error, Exception) else CLEANUP_S
+        await self._release(job, claim, row, wait_s)
 
     async def _release(self, job: Job, claim: Claim, row: Put, wait_s: float) -> None:
         """Replace the claim by `row` in the background, and wait up to `wait_s` for that."""

@@ -85,8 +85,12 @@ class Claim:
 
         One batch wrote the lease and the taken row, so they have the same revision. As long as that row
         exists, no other worker has had the job, even if the lease has expired."""
-        name = self.lease.key
-        return [Delete(TAKEN, name, self.lease.revision), *removal(LEASES, name), Delete(DUE, self.timer_key)]
+        job_key = self.lease.key
+        return [
+            Delete(TAKEN, job_key, self.lease.revision),
+            *removal(LEASES, job_key),
+            Delete(DUE, self.timer_key),
+        ]
 
 
 def job_codec(queue: str, model: type[V] | None) -> Codec[V] | None:

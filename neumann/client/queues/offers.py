@@ -45,16 +45,20 @@ class DueRows:
 
     async def next(self, deadline_s: float) -> Row | None:
         """Return a due job or timer, or None at the deadline, which is in the event loop's time."""
-        if self._scan is None:
-            if self._context.monotonic_s() >= self._context.no_offers_until_s:
-                try:
-                    return await self._request_offer(0.0) or await self._wait_for_offer(deadline_s)
-                except (BadInput, Unauthorized) as error:
-                    if not is_from_old_node(error):
-                        raise
-                self._may_have_offer = False
-                self._context.no_offers_until_s = self._context.monotonic_s() + _PROBE_S
-            self._scan = self._context.share(self._queue, QueueScan(self._transport, self._queue))
+        if self._scan is not None:
+            return await self._scan.next(deadline_s)
+
+        if self._context.monotonic_s() >= self._context.no_offers_until_s:
+            try:
+                return await self._request_offer(wait_s=0.0) or await self._wait_for_offer(deadline_s)
+            except (BadInput, Unauthorized) as error:
+                if not is_from_old_node(error):
+                    raise
+            self._may_have_offer = False
+            self._context.no_offers_until_s = self._context.monotonic_s() + _PROBE_S
+
+        # The node is too old to make offers.
+        self._scan = self._context.share(self._queue, QueueScan(self._transport, self._queue))
         return await self._scan.next(deadline_s)
 
     def release(self, row: Row) -> None:

@@ -159,11 +159,11 @@ class Queue(Generic[V]):
             lifetime,
             new_delivery,
             handler,
-            concurrency,
-            grace_s,
-            stop,
-            time_limit_s,
-            until_empty,
+            concurrency=concurrency,
+            grace_s=grace_s,
+            stop=stop,
+            time_limit_s=time_limit_s,
+            until_empty=until_empty,
         )
         await worker.run()
 
@@ -262,7 +262,7 @@ class Queue(Generic[V]):
         """
         warn_in_transaction(self._transport.context)
         row = await self._read_failed_row(job_id)
-        _, put = new_job(self._transport.context, self.name, row.value["value"], 0, job_id)
+        _, put = new_job(self._transport.context, self.name, row.value["value"], delay_s=0, job_id=job_id)
         await writes.batch(self._transport, [Delete(FAILED, row.key, row.revision), put])
 
     async def discard(self, job_id: str) -> None:
@@ -288,7 +288,8 @@ class Queue(Generic[V]):
         )
 
     async def _read_failed_row(self, job_id: str) -> Row:
-        if row := await reads.get(self._transport, FAILED, key(self.name, arguments.text("job_id", job_id))):
+        job_key = key(self.name, arguments.text("job_id", job_id))
+        if row := await reads.get(self._transport, FAILED, job_key):
             return row
         message = f"the queue {self.name!r} has no failed job {job_id!r}"
         raise ConditionFailed(message, detail={"queue": self.name, "job": job_id})

@@ -35,9 +35,11 @@ class QueueScan:
         self._due_by_ns = transport.context.due_by_ns
         self._prefix = key(queue)
         self._turn = Turn()  # One worker at a time scans, or takes a row.
-        self._rows: deque[Row] = deque()
         self._scans_started = 0
-        self._seeking_workers = 0
+        self._seeking_workers = 0  # How many workers have the turn, or wait for it.
+
+        # The result of the latest scan.
+        self._rows: deque[Row] = deque()  # Those not yet handed out, by due time.
         self._reached_end = False
         self._skipped_busy_rows = False
 
@@ -73,8 +75,10 @@ class QueueScan:
                 due_ns = DueKey.parse(self._rows[0].key).time_ns if self._rows else math.inf
                 now_ns = self._due_by_ns()
                 if due_ns > now_ns:
-                    # A busy row stays due if its claim is cancelled, and no change would show that.
-                    return None, min(due_ns, now_ns + NS_PER_S) if self._skipped_busy_rows else due_ns
+                    if self._skipped_busy_rows:
+                        # A busy row stays due if its claim is cancelled, and no change would show that.
+                        return None, min(due_ns, now_ns + NS_PER_S)
+                    return None, due_ns
 
                 row = self._rows.popleft()
                 self.busy.add(row.key)
@@ -88,8 +92,13 @@ class QueueScan:
         The deadline is in the event loop's time, which does not jump.
         """
         loop = asyncio.get_running_loop()
-        with suppress(Compacted):
-            while (left_s := min((until_ns - self._due_by_ns()) / NS_PER_S, deadline_s - loop.time())) > 0:
+        with suppress(Compacted):  # The caller scans again.
+            while True:
+                until_due_s = (until_ns - self._due_by_ns()) / NS_PER_S
+                left_s = min(until_due_s, deadline_s - loop.time())
+                if left_s <= 0:
+                    return
+
                 changes, since = await read_changes(self._transport, DUE, self._prefix, since, left_s)
                 for change in changes:
                     if change.packed is not None:  # A put, not a delete.

@@ -38,7 +38,10 @@ async def handle_timer(transport: Transport, timer: Row, running: Container[int]
     operations: list[Operation] = [Delete(DUE, timer.key, timer.revision)]
     if taken := await reads.get(transport, TAKEN, job_key):
         if taken.revision in running or await reads.get(transport, LEASES, job_key):
-            operations.append(new_timer(transport.context, due.queue, due.job_id, lease_s / 4, lease_s))
+            postponed = new_timer(
+                transport.context, due.queue, due.job_id, delay_s=lease_s / 4, lease_s=lease_s
+            )
+            operations.append(postponed)
         else:
             operations += [Check(LEASES, job_key, if_absent=True), Delete(TAKEN, job_key, taken.revision)]
             from_ns = _retry_from_ns(transport.context, taken.value, due.time_ns, lease_s)
@@ -75,7 +78,8 @@ def returned_row(queue: str, job_id: str, taken: TakenJob, error: str, failed_ns
     if taken["attempts"] >= taken["attempts_max"]:
         return Put(FAILED, key(queue, job_id), value)
 
-    backoff_s = min(taken["backoff_s"] * 2 ** min(taken["attempts"] - 1, 64), _BACKOFF_S_MAX)
+    doublings = min(taken["attempts"] - 1, 64)  # The cap prevents an overflow.
+    backoff_s = min(taken["backoff_s"] * 2**doublings, _BACKOFF_S_MAX)
     return Put(DUE, key(queue, failed_ns + round(backoff_s * NS_PER_S), job_id), value)
 
 

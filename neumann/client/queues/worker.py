@@ -60,8 +60,8 @@ _Slot = asyncio.Task[None]
 class Worker:
     """One call of `work`. Once it is constructed, only tasks of the store's event loop touch its state.
 
-    `lifetime` is that of the store, or of the sync handle, on which `work` was called. `new_delivery` takes the
-    `wait_s` of `take`. The other arguments are those of `Queue.work`.
+    `lifetime` is that of the store, or of the sync handle, on which `work` was called. `new_delivery` takes
+    the `wait_s` of `take`. The other arguments are those of `Queue.work`.
     """
 
     def __init__(
@@ -70,6 +70,7 @@ class Worker:
         lifetime: Lifetime,
         new_delivery: Callable[[float | None], Delivery],
         handler: Callable[[Job], object],
+        *,
         concurrency: int,
         grace_s: float,
         stop: StopEvent | None,
@@ -254,20 +255,20 @@ class Worker:
         if thread.is_busy:  # The event loop is shutting down. The lease expires, as after a crash.
             return
 
-        if error is not None and not (slot.cancelling() and isinstance(error, asyncio.CancelledError)):
+        is_interrupted = slot.cancelling() and isinstance(error, asyncio.CancelledError)
+        if error is not None and not is_interrupted:
             message = "job %s of the queue %r failed in attempt %d"
             log.error(message, job.id, job.queue, job.attempts, exc_info=error)
 
         if slot.cancelling():  # A handler that suppresses its cancellation has not done its job either.
-            # A job that hangs would otherwise block the queue again after each restart.
+            # Move the job to the back. If it hangs, it would otherwise block the queue after each restart.
             await delivery.put_back(keep_position=False)
-            return
-        if error is None:
+        elif error is None:
             await self._complete(delivery, job)
-            return
-        await delivery.end(error)
-        if not isinstance(error, Exception | asyncio.CancelledError):
-            raise error
+        else:
+            await delivery.end(error)
+            if not isinstance(error, Exception | asyncio.CancelledError):
+                raise error  # An exception such as SystemExit ends the worker.
 
     async def _complete(self, delivery: Delivery, job: Job) -> None:
         """Complete the job, with retries during an outage, so that it neither reruns nor counts as failed."""

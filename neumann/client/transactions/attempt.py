@@ -324,11 +324,12 @@ class Attempt:
         """
         errors = []
         for (table, key, revision), lost in self._fences.items():
-            if revision_of(await transport.read(table, key, False)) != revision:
+            if revision_of(await transport.read(table, key, stale=False)) != revision:
                 errors.append(lost)
                 for claim in self.completed:
                     # A block that catches the error must not complete its job without these writes.
-                    claim.has_lapsed |= (claim.lease.table, claim.lease.key) == (table, key)
+                    if (claim.lease.table, claim.lease.key) == (table, key):
+                        claim.has_lapsed = True
         if errors:
             raise errors[0]
 
@@ -376,7 +377,7 @@ class Attempt:
         between, so only the node can confirm an absence.
         """
         for table, key, revision in rows:
-            version = self.transport.peek(table, key, False)
+            version = self.transport.peek(table, key, stale=False)
             if version is MISS or version is None or revision_of(version) != revision:
                 return False
         return True
@@ -444,12 +445,16 @@ class Attempt:
 
         A table with many found rows becomes one range, because the node parses all ranges in one step.
         """
-        found = Counter[str]()
+        range_counts = Counter[str]()
         for span in self.spans:
             if isinstance(span, Found):
-                found[span.table] += len(span.keys) + len(span.one_of)
-        whole_tables = [table for table, count in found.items() if count > _FOUND_KEYS_MAX]
-        ranges = [each for span in self.spans if span.table not in whole_tables for each in span.ranges()]
+                range_counts[span.table] += len(span.keys) + len(span.one_of)
+        whole_tables = [table for table, count in range_counts.items() if count > _FOUND_KEYS_MAX]
+
+        ranges: list[Range] = []
+        for span in self.spans:
+            if span.table not in whole_tables:
+                ranges += span.ranges()
         ranges += [(table, "", "") for table in whole_tables]
         return Scanned(self._since or 0, ranges)
 

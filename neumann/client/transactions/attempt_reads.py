@@ -164,15 +164,18 @@ class Find:
         if attempt.view is None:
             rows, part = await attempt.fetch(reader.read())
             self._adopt_reader_order()
-        elif page := await attempt.fetch(
-            attempt.view.find_page(reader.unread, reader.page_rows, self.search.last_params)
-        ):
-            rows, part = reader.advance(*page)
         else:
-            return self._yield_rows(await attempt.fetch(self._find_without_index(attempt.view)), is_last=True)
-        return self._yield_rows(
-            self._visible(rows) + _within(part, self._own_writes), is_last=reader.is_at_end
-        )
+            page = await attempt.fetch(
+                attempt.view.find_page(reader.unread, reader.page_rows, self.search.last_params)
+            )
+            if not page:
+                matches = await attempt.fetch(self._find_without_index(attempt.view))
+                return self._yield_rows(matches, is_last=True)
+            rows, part = reader.advance(*page)
+
+        # `part` is the query, narrowed to the positions that this page covers.
+        matches = self._visible(rows) + _within(part, self._own_writes)
+        return self._yield_rows(matches, is_last=reader.is_at_end)
 
     def _adopt_reader_order(self) -> None:
         """Recompute the positions of the transaction's puts if the reader has changed the query's fields.
@@ -244,7 +247,8 @@ class Find:
         for position, key, version in self._sorted(matches):
             row = row_of(self._query.table, key, version)
             assert row is not None and version is not None
-            self._extend_span(self._query.through(position)).keys.append(key)
+            span = self._extend_span(self._query.through(position))
+            span.keys.append(key)
             if not self._is_count:
                 self._attempt.seen.add_iterated(row, version)
             yield row, version[0]
@@ -286,11 +290,13 @@ async def _count_table(attempt: Attempt, search: Search) -> int:
     table = search.whole.table
     await attempt.begin_page()
     attempt.spans.append(Span(table, "", ""))
-    own = attempt.writes_to(table).between("", "")
+    own_writes = attempt.writes_to(table).between("", "")
     stored = await attempt.fetch(find.count(attempt.transport, search))
-    await attempt.load([(table, key) for key in own])
-    replaced = sum(attempt.reads[table, key] is not None for key in own)
-    return stored - replaced + sum(write.packed is not None for write in own.values())
+
+    await attempt.load([(table, key) for key in own_writes])
+    replaced = sum(attempt.reads[table, key] is not None for key in own_writes)
+    puts = sum(write.packed is not None for write in own_writes.values())
+    return stored - replaced + puts
 
 
 def _within(part: Query, matches: list[_Match]) -> list[_Match]:

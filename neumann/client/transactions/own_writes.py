@@ -84,7 +84,8 @@ class TableWrites:
         # Bring the index up to date. A write replaces any earlier entry of its key.
         for key, write in self._log[index.writes_seen :]:
             if key in index.positions:
-                del index.entries[bisect_left(index.entries, (index.positions.pop(key), key))]
+                old_entry = index.positions.pop(key), key
+                del index.entries[bisect_left(index.entries, old_entry)]
             if write.packed is not None:
                 index.positions[key] = query.position(key, write.packed)
                 insort(index.entries, (index.positions[key], key))

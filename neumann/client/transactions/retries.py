@@ -152,7 +152,7 @@ class Attempts:
     async def _changed_rows(self, attempt: Attempt, rows: Sequence[Address]) -> list[Address]:
         """Return those of `rows` that have changed since the attempt read them. Check a limited number."""
         rows = [row for row in rows if row in attempt.reads][:_CONTENDED_ROWS_MAX]
-        versions = await self._inner.read_many(rows, False)
+        versions = await self._inner.read_many(rows, stale=False)
         return [
             row
             for row, version in zip(rows, versions, strict=True)

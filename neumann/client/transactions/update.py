@@ -40,7 +40,8 @@ class BufferedUpdate(BaseUpdate):
         self._revision = row.revision if row else None
         value = call_plain(function, row.value if row else None)
 
-        own = attempt.writes.get((self.table, self.key))
-        expiry = own.expiry if own and row and self._record_key else self._expiry()
+        # If the transaction has already put this row, the expiry to keep is that of its put.
+        own_write = attempt.writes.get((self.table, self.key))
+        expiry = own_write.expiry if own_write and row and self._record_key else self._expiry()
         attempt.write(self.table, self.key, Write(self._pack(value), expiry))
         return value
