@@ -1,6 +1,6 @@
 """Gets the due rows of a queue from the node, for claiming.py to claim.
 
-The node *offers* each due row to one worker at a time, so that claims do not collide (node/reads/offers.py).
+The node *offers* each due row to one worker at a time, so that claims rarely collide (node/reads/offers.py).
 A row is a job, or the timer of a delivery (delivery.py). A node before release 0.5.0 makes no offers, and
 workers then fall back on queue_scan.py.
 """

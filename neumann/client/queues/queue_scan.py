@@ -25,8 +25,8 @@ class QueueScan:
     """Hands out the first rows of a queue. The workers of one event loop share it, and so never collide.
 
     Attributes:
-        busy: The keys not to hand out, because a worker is claiming that row or has skipped it. The worker
-            removes its key when it has tried the claim.
+        busy: The keys not to hand out, because a worker is claiming that row or has skipped it.
+            `DueRows.release` removes a key after the claim was tried, and `DueRows.skip` adds it again.
     """
 
     def __init__(self, transport: Transport, queue: str) -> None:

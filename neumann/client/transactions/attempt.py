@@ -141,9 +141,8 @@ class Attempt:
         self._repeated_gets = 0  # Gets that were served from `reads` or `writes`.
         self._check_at_repeats = _CHECK_AFTER_REPEATS
 
-        self._is_stopped = (
-            False  # The run must be repeated, because its reads are invalid or its view is lost.
-        )
+        # A run is stopped, and must be repeated, if its reads are invalid or its view is lost.
+        self._is_stopped = False
         self._has_ended = False
 
     def __enter__(self) -> Attempt:
