@@ -85,9 +85,9 @@ def kill(db):
 async def test_waiters_are_served_in_order_at_constant_cost(connect, count):
     db, served, reads = connect(), [], []
 
-    async def counted(real, *arguments):
+    async def counted(real, *arguments, **keywords):
         reads.append(arguments)
-        return await real(*arguments)
+        return await real(*arguments, **keywords)
 
     async with db.lock("job", ttl=LONG):
         waiters = []

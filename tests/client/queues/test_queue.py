@@ -266,9 +266,9 @@ async def test_a_job_that_was_accepted_is_never_too_large_later(db):
 
 
 def count_calls(db, name, counts):
-    def counting(real, *args):
+    def counting(real, *args, **keywords):
         counts[name] += 1
-        return real(*args)
+        return real(*args, **keywords)
 
     intercept(db, name, counting)
 
