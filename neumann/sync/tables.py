@@ -1,4 +1,7 @@
-"""Typed tables without asyncio. typed/models.py converts their values."""
+"""Typed tables without asyncio: the blocking twin of client/typed/tables.py.
+
+client/typed/models.py converts the values.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ class SyncTable(Generic[M]):
     """A table whose values are instances of a model. `neumann.sync.Store.table` returns it."""
 
     def __init__(self, store: Any, name: str, model: type[M], keep_unknown: bool | None = None) -> None:
+        # `store` is a sync Store. Naming its type would be an import cycle.
         self._store = store
         self._codec = TableCodec(name, model, keep_unknown, store.transport.context.warnings)
         self.name = self._codec.table

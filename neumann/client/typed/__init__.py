@@ -1,5 +1,8 @@
 """Typed tables, whose values are dataclasses or pydantic models.
 
+A row stores a *plain value*: maps, lists and scalars, without class names. A *hook* is code of the model
+that runs when an instance is created, such as a validator or `__post_init__`.
+
 tables.py         the API
 models.py         the `Codec`, which converts values with the parts below
 opened.py         the tables that a store has opened, for its transactions and SQL

@@ -1,5 +1,11 @@
-"""Finds where a value that was read differs from the one that was put. `==` cannot tell: it is false for NaN
-and for models with `eq=False`, and a model's own `__eq__` may ignore fields."""
+"""Finds where a value that was read differs from the one that was put.
+
+A typed `put` uses this to refuse a value that would not survive the round trip. A read uses it to notice what
+a hook (a validator or `__post_init__`) has changed.
+
+`==` cannot tell: it is false for NaN and for models with `eq=False`, and a model's own `__eq__` may ignore
+fields. So the two values are taken apart, and compared part by part.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +26,10 @@ _COLLECTIONS = (list, tuple, deque, *_SETS)
 
 
 class Difference(NamedTuple):
-    """It holds no values and no keys of maps, so an error may show it."""
+    """The place where two values differ, and their types there.
+
+    It holds no values and no keys of maps, so an error may show it.
+    """
 
     path: str
     put: type
@@ -28,6 +37,11 @@ class Difference(NamedTuple):
 
 
 class _Pair(NamedTuple):
+    """Corresponding parts of the two values.
+
+    If `is_untyped`, as in a field of type `Any`, a richer value may be read back in its plain, stored form.
+    """
+
     path: str
     put: Any
     read: Any
@@ -35,24 +49,30 @@ class _Pair(NamedTuple):
 
 
 def difference(put: Any, read: Any) -> Difference | None:
-    """A difference that is not harmless, if there is one."""
+    """Return a difference, or None if there are only harmless ones, such as a tuple read as a list."""
     return _search(_Pair("", put, read, is_untyped=False), all_fields=False)
 
 
 def is_changed(held: Any, stored: Any) -> bool:
-    """Whether a hook did more to a stored value than to convert plain values to richer types."""
+    """Return whether a hook did more to a stored value than to convert plain values to richer types."""
     return _search(_Pair("", held, stored, is_untyped=True), all_fields=True) is not None
 
 
 def _search(first: _Pair, all_fields: bool) -> Difference | None:
+    """Walk both values, and return the first difference found.
+
+    `all_fields` includes the stored fields that are normally not compared (`schema.Field.is_compared`).
+    """
     pending = [first]
-    seen = {}  # a hook may link a child to its parent; holding the pairs keeps their ids unique
+    # A hook may link a child to its parent, so there can be cycles. Holding the pairs keeps their ids unique.
+    seen = {}
     while pending:
         pair = pending.pop()
         identity = id(pair.put), id(pair.read), pair.is_untyped
         if identity in seen:
             continue
         seen[identity] = pair
+
         inner = _inner_pairs(pair, all_fields)
         if inner is None:
             return Difference(pair.path.removeprefix("."), type(pair.put), type(pair.read))
@@ -61,19 +81,29 @@ def _search(first: _Pair, all_fields: bool) -> Difference | None:
 
 
 def _inner_pairs(pair: _Pair, all_fields: bool) -> Iterable[_Pair] | None:
-    """The parts that remain to be compared, or None if the two values differ."""
+    """Compare the outermost level of a pair.
+
+    Returns None if the two values differ there. Otherwise it returns the parts that remain to be compared,
+    which may be none.
+    """
     path, put, read, is_untyped = pair
     if isinstance(put, Mapping) and isinstance(read, Mapping):
         if put.keys() == read.keys():
             return _items(pair, list(put.values()), [read[key] for key in put])
+        # The keys may have been converted, so pair keys and values by position.
         return _items(pair, [*put, *put.values()], [*read, *read.values()])
+
+    # The type of a collection may change, except from one named tuple to another.
     if isinstance(put, _COLLECTIONS) and isinstance(read, _COLLECTIONS):
         if isinstance(put, _SETS) or isinstance(read, _SETS):
             return () if _have_same_members(pair, all_fields) else None
         is_other_class = hasattr(put, "_fields") and hasattr(read, "_fields") and type(put) is not type(read)
         return None if is_other_class else _items(pair, put, read)
+
+    # Without a declared type, a value such as a UUID is expected to come back as a plain one.
     if is_untyped and type(put) not in _PLAIN and type(read) in _PLAIN and read is not None:
         return ()
+
     if schema.fields(put.__class__) or schema.is_model(type(put)):
         return _fields(pair, all_fields) if _class_of(put) is _class_of(read) else None
     if hasattr(put, "get_secret_value") and hasattr(read, "get_secret_value"):
@@ -82,6 +112,7 @@ def _inner_pairs(pair: _Pair, all_fields: bool) -> Iterable[_Pair] | None:
 
 
 def _items(pair: _Pair, put: Any, read: Any) -> list[_Pair] | None:
+    """Pair the items of two sequences, omitting equal scalars. Return None if the lengths differ."""
     if len(put) != len(read):
         return None
     return [
@@ -92,8 +123,11 @@ def _items(pair: _Pair, put: Any, read: Any) -> list[_Pair] | None:
 
 
 def _have_same_members(pair: _Pair, all_fields: bool) -> bool:
+    """Compare two collections without regard to order."""
     if len(pair.put) != len(pair.read):
         return False
+
+    # Only the members that `==` cannot match need the slow comparison of each with each.
     try:
         lost = set(pair.put).difference(pair.read)
         gained = set(pair.read).difference(pair.put)
@@ -107,6 +141,7 @@ def _have_same_members(pair: _Pair, all_fields: bool) -> bool:
 
 
 def _fields(pair: _Pair, all_fields: bool) -> Iterator[_Pair]:
+    """Yield the fields of two instances that remain to be compared, including pydantic's extra fields."""
     for name, field in schema.fields(pair.put.__class__).items():
         put = getattr(pair.put, name, None)
         read = getattr(pair.read, name, None)
@@ -116,12 +151,13 @@ def _fields(pair: _Pair, all_fields: bool) -> Iterator[_Pair]:
         if put is field.default and type(put) in (str, int, float) and type(read) not in _PLAIN:
             continue
         yield _Pair(f"{pair.path}.{name}", put, read, field.is_untyped)
+
     if extra := getattr(pair.put, "__pydantic_extra__", None):
         yield _Pair(pair.path, extra, pair.read.__pydantic_extra__, is_untyped=True)
 
 
 def _class_of(value: Any) -> Any:
-    """Pydantic makes `Box[int]` a subclass of `Box`."""
+    """Return the class without its type arguments. Pydantic makes `Box[int]` a subclass of `Box`."""
     return getattr(value, "__pydantic_generic_metadata__", {}).get("origin") or type(value)
 
 
@@ -130,6 +166,7 @@ def _is_same_scalar(put: Any, read: Any) -> bool:
 
 
 def _are_equal(put: Any, read: Any) -> bool:
+    """Compare two values that are not taken apart further."""
     if _is_nan(put) or _is_nan(read):
         return _is_nan(put) and _is_nan(read)
     if isinstance(put, datetime) and isinstance(read, datetime) and put.tzinfo and read.tzinfo:
@@ -138,6 +175,7 @@ def _are_equal(put: Any, read: Any) -> bool:
         return False
     if put.__class__.__eq__ is object.__eq__ and not isinstance(put, Enum):
         return type(put) is type(read)  # a custom type without equality
+
     equal = put == read
     return bool(equal.all() if hasattr(equal, "all") else equal)  # arrays compare item by item
 

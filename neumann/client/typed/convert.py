@@ -1,7 +1,12 @@
-"""Instances to plain values and back. Pydantic converts its own classes, and msgspec all others.
+"""Converts instances of models to the plain values that rows store (`dump`), and back (`load`).
+
+A plain value consists of maps, lists and scalars. Pydantic converts its own classes, and msgspec all others.
+Models of both kinds can contain each other, so `in_pydantic` tells a function that its value is inside a
+model that pydantic converts.
 
 Pydantic's dataclasses are the exception. Release 0.4 stored them as standard ones, and their validators may
-reject or change what it stored. So pydantic converts one only if msgspec cannot."""
+reject or change what it stored. So pydantic converts one only if msgspec cannot.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ _BINARY = (bytes, bytearray)  # MessagePack holds them, so they need no base64
 
 
 def dump(value: Any, in_pydantic: bool = False) -> Any:
-    """The plain form of a model's instance. `in_pydantic` says that one of pydantic's models contains it."""
+    """Return the plain form of a model's instance."""
     if in_pydantic and schema.is_pydantic(type(value)):
         return _dump_pydantic(value)
     if schema.traits(value.__class__).has_pydantic_dataclass:
@@ -28,21 +33,27 @@ def dump(value: Any, in_pydantic: bool = False) -> Any:
 
 
 def dump_part(value: Any) -> Any:
-    """The plain form of a field's value. Pydantic's JSON mode would store a secret as asterisks."""
+    """Return the plain form of a field's value.
+
+    This avoids pydantic's JSON mode, which would store a secret as asterisks.
+    """
     return _to_builtins(value, _dump_other)
 
 
 def _to_builtins(value: Any, hook: Callable[[Any], Any]) -> Any:
+    """Convert a value with msgspec, which calls `hook` for each type that it does not know."""
     import msgspec  # a program without typed tables starts faster
 
     return msgspec.to_builtins(value, builtin_types=_BINARY, enc_hook=hook)
 
 
 def _dump_other(value: Any) -> Any:
+    """Convert a type that msgspec does not know, such as a secret or a URL, for `dump_part`."""
     if isinstance(value, date):
         return dates.to_standard(value)
     if hasattr(value, "get_secret_value"):
         return value.get_secret_value()
+
     from pydantic_core import to_jsonable_python
 
     return to_jsonable_python(value, fallback=_refuse)
@@ -54,9 +65,10 @@ def _refuse(value: Any) -> NoReturn:
 
 
 def _dump_float_or_custom(value: Any) -> Any:
-    """Also accept a subclass of float, such as NumPy's float64.
+    """Convert like `_dump_custom`, but also accept a subclass of float, such as NumPy's float64.
 
-    Pydantic's dataclasses must not get here: the subclass's serializer decides their stored form."""
+    Pydantic's dataclasses must not get here: the subclass's serializer decides their stored form.
+    """
     return float(value) if isinstance(value, float) else _dump_custom(value)
 
 
@@ -66,20 +78,23 @@ def _dump_custom(value: Any) -> Any:
 
 
 def _dump_pydantic(value: Any) -> Any:
+    """Dump a value with its pydantic serializer. Raises TypeError if it is not of a pydantic class."""
     if not schema.is_pydantic(type(value)):
         _refuse(value)
+
     options = {"by_alias": False, "round_trip": True, "warnings": False}  # a warning would quote the value
     if schema.is_pydantic_dataclass(type(value)):
         plain = dump_part(value.__pydantic_serializer__.to_python(value, **options))
     else:
         plain = dump_part(value.model_dump(**options))
+
     if schema.traits(value.__class__).has_non_init_fields:
         _add_non_init_fields(value, plain)
     return plain
 
 
 def _add_non_init_fields(value: Any, plain: Any) -> None:
-    """Pydantic omits the fields of a dataclass that have `init=False` and no default."""
+    """Add to `plain` the dataclass fields that pydantic omits: those with `init=False` and no default."""
     if schema.is_model(type(value)) and isinstance(plain, dict):
         for name, field in schema.fields(value.__class__).items():
             if name in plain:
@@ -95,15 +110,20 @@ def _add_non_init_fields(value: Any, plain: Any) -> None:
 
 
 def _dump_dataclasses(value: Any) -> Any:
-    """Dump pydantic's dataclasses first, because they may hold types that msgspec lacks."""
+    """Replace the models inside a value with maps, before msgspec converts the rest.
+
+    Pydantic's dataclasses need this step, because they may hold types that msgspec lacks.
+    """
     cls = value.__class__
     if schema.is_pydantic_dataclass(cls):
+        # Prefer msgspec, and fall through to pydantic if that fails.
         with suppress(TypeError):
             return _to_builtins(_dump_fields(value), _dump_custom)
     if schema.is_pydantic(cls):
         return _dump_pydantic(value)
     if schema.is_model(cls):
         return _dump_fields(value)
+
     if isinstance(value, dict):
         return {key: _dump_dataclasses(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
@@ -117,18 +137,19 @@ def _dump_fields(value: Any) -> dict[str, Any]:
 
 
 def load(model: Any, plain: Any) -> Any:
-    """The instance as the model's library creates it, with validators and `__post_init__`."""
+    """Create an instance as the model's library does, with validators and `__post_init__`."""
     if schema.is_pydantic(model):
         if dataclasses.is_dataclass(model):
             return _load_pydantic_dataclass(model, plain)
         return _load_pydantic(model, plain)
+
     if schema.traits(model).has_pydantic_dataclass:
         plain = _prepare(model, plain, in_pydantic=False)
     return _convert(plain, model)
 
 
 def load_field(model: Any, field: schema.Field, plain: Any, in_pydantic: bool) -> Any:
-    """The value of one field by its type alone, without the hooks of `model`."""
+    """Create the value of one field by its type alone, without the validators and other hooks of `model`."""
     plain = _prepare(field.annotation, plain, in_pydantic)
     if in_pydantic:
         return _adapter(model, field).validate_python([plain], strict=False, by_alias=False, by_name=True)[0]
@@ -143,7 +164,10 @@ def _convert(plain: Any, annotation: Any) -> Any:
 
 @lru_cache(schema.CACHED_MAX)
 def _adapter(model: Any, field: schema.Field) -> Any:
-    """It takes a list, because pydantic refuses a `config` for a type that has its own."""
+    """Return a pydantic adapter that validates a list of this field's values.
+
+    It takes a list, because pydantic refuses a `config` for a type that has its own.
+    """
     from pydantic import TypeAdapter
 
     holder: Any = list.__class_getitem__(field.annotation)
@@ -151,6 +175,7 @@ def _adapter(model: Any, field: schema.Field) -> Any:
 
 
 def _load_pydantic_dataclass(annotation: Any, plain: Any) -> Any:
+    """Create a pydantic dataclass with msgspec if possible, and otherwise with pydantic."""
     import msgspec
 
     cls = get_origin(annotation) or annotation
@@ -163,7 +188,10 @@ def _load_pydantic_dataclass(annotation: Any, plain: Any) -> Any:
 
 
 def _missing_defaults(cls: Any, plain: dict[Any, Any]) -> dict[str, Any]:
-    """The defaults that `Field(...)` declares. Msgspec would take that object itself for the default."""
+    """Return the defaults that pydantic's `Field(...)` declares for the fields that `plain` lacks.
+
+    Msgspec would take the `Field` object itself for the default.
+    """
     from pydantic.fields import FieldInfo
 
     defaults = {}
@@ -185,18 +213,24 @@ def _load_custom(cls: Any, plain: Any) -> Any:
 
 
 def _load_pydantic(model: Any, plain: Any) -> Any:
+    """Create an instance with pydantic. Raises TypeError if the model is not a pydantic class."""
     if not schema.is_pydantic(model):
         raise TypeError(f"a {model!r} can't be stored")
+
     traits = schema.traits(model)
     if traits.has_aliases or traits.has_non_init_fields:
         is_flat = not (traits.has_nested_models or traits.has_non_init_fields) and isinstance(plain, dict)
         plain = by_name(model, plain) if is_flat else _prepare(model, plain, in_pydantic=True)
+
     validate = getattr(model, "model_validate", None) or model.__pydantic_validator__.validate_python
     return validate(plain, strict=False, by_alias=False, by_name=True)
 
 
 def by_name(model: Any, plain: dict[Any, Any]) -> dict[Any, Any]:
-    """A copy in which absent fields have the values of their aliases. Pydantic would prefer an alias."""
+    """Return a copy of a stored map in which absent fields have the values of their aliases.
+
+    Aliases are resolved here because pydantic would prefer an alias to the field's own name.
+    """
     named = dict(plain)
     extra = schema.config(model).get("extra")
     for name, field in schema.fields(model).items():
@@ -204,12 +238,14 @@ def by_name(model: Any, plain: dict[Any, Any]) -> dict[Any, Any]:
             if name not in named:
                 with suppress(LookupError):
                     named[name] = _follow(plain, path)
+            # Pydantic would take a leftover alias for an extra field, and refuse or keep it.
             if extra == "forbid" or (extra == "allow" and name in named and name not in plain):
                 named.pop(path[0], None)
     return named
 
 
 def _follow(plain: Any, path: tuple[str | int, ...]) -> Any:
+    """Return the item at the path of an alias. Raises LookupError if there is none."""
     for step in path:
         if not isinstance(plain, dict if isinstance(step, str) else dict | list):
             raise LookupError(step)
@@ -218,28 +254,39 @@ def _follow(plain: Any, path: tuple[str | int, ...]) -> Any:
 
 
 def _prepare(annotation: Any, plain: Any, in_pydantic: bool) -> Any:
-    """Resolve aliases at every depth, and create those of pydantic's dataclasses that msgspec would get."""
+    """Prepare a stored value for loading, by walking it together with its declared type.
+
+    This resolves aliases at every depth. It also creates those of pydantic's dataclasses that msgspec would
+    otherwise get.
+    """
     if not isinstance(plain, dict | list):
         return plain
+
+    # In a union, follow the member that fits the value best.
     members = schema.alternatives(annotation)
     member = members[0] if len(members) == 1 else max(members, key=lambda one: _fit(one, plain))
     cls: Any = get_origin(member) or member
+
     if schema.is_pydantic(cls) and not in_pydantic:
         return _load_pydantic_dataclass(member, plain) if schema.is_pydantic_dataclass(cls) else plain
     if schema.is_root_model(cls):
         return _prepare(schema.fields(cls)["root"].annotation, plain, in_pydantic)
     if isinstance(plain, dict) and schema.is_model(cls):
         return _prepare_fields(member, plain, in_pydantic)
+
+    # What remains is a container. A TypedDict or NamedTuple declares a type for each item.
     named = schema.hints(cls) if isinstance(cls, type) and schema.has_named_items(cls) else {}
     types = [one for one in named.values() or get_args(member) if one is not ...]
     if not types:
         return plain
     if isinstance(plain, dict):
         return {key: _prepare(named.get(key, types[-1]), item, in_pydantic) for key, item in plain.items()}
+    # `list[X]` repeats its one type, and `tuple[X, Y]` has one for each position.
     return [_prepare(types[at % len(types)], item, in_pydantic) for at, item in enumerate(plain)]
 
 
 def _prepare_fields(model: Any, plain: dict[Any, Any], in_pydantic: bool) -> dict[Any, Any]:
+    """Apply `_prepare` to the fields of one model, and return them in a new map."""
     cls = get_origin(model) or model
     plain = by_name(cls, plain)
     variables = dict(zip(getattr(cls, "__parameters__", ()), get_args(model), strict=False))
@@ -252,7 +299,8 @@ def _prepare_fields(model: Any, plain: dict[Any, Any], in_pydantic: bool) -> dic
 
 
 def _substitute(annotation: Any, variables: dict[Any, Any]) -> Any:
-    """The type of a field in a generic dataclass, such as `Box[User]`."""
+    """Fill in the type variables of a field's type: in `Box[User]`, `list[T]` becomes `list[User]`."""
+    # Inside a list, even a bare type variable can be substituted by subscription.
     holder = list.__class_getitem__(annotation)
     if not variables or not holder.__parameters__:
         return annotation
@@ -260,7 +308,11 @@ def _substitute(annotation: Any, variables: dict[Any, Any]) -> Any:
 
 
 def _fit(member: Any, plain: dict[Any, Any] | list[Any]) -> tuple[int, int]:
-    """How many items this member of a union accounts for: with its aliases, and without them."""
+    """Score how well a member of a union fits a stored value. Higher is better.
+
+    The score is the number of items that the member accounts for: with its aliases, and without them. It is
+    (-1, -1) if the member cannot hold the value.
+    """
     cls = get_origin(member) or member
     if schema.is_model(cls) and isinstance(plain, dict):
         fields = schema.fields(cls)
@@ -273,6 +325,7 @@ def _fit(member: Any, plain: dict[Any, Any] | list[Any]) -> tuple[int, int]:
 
 
 def _holds(cls: type, plain: object) -> bool:
+    """Return whether a class is the right kind of container for a stored map or list."""
     if isinstance(plain, dict):
         return issubclass(cls, Mapping)
     is_collection = hasattr(cls, "__len__") and not issubclass(cls, Mapping | str | bytes)
@@ -280,4 +333,5 @@ def _holds(cls: type, plain: object) -> bool:
 
 
 def _is_other_tag(annotation: Any, plain: Any) -> bool:
+    """Return whether a Literal field, which tells the members of a union apart, excludes this value."""
     return get_origin(annotation) is Literal and plain not in dump_part(get_args(annotation))

@@ -32,8 +32,9 @@ def to_standard(value: date) -> Any:
 
 
 def to_standard_exactly(value: date) -> Any:
-    """Raise TypeError if the subclass holds more. Some have nanoseconds that their `==` ignores."""
+    """Convert like `to_standard`, but raise TypeError if that would lose precision."""
     standard = to_standard(value)
+    # Some subclasses have nanoseconds that their `==` ignores.
     is_exact = value == standard and not getattr(value, "nanosecond", 0)
     if not is_exact:
         raise TypeError(

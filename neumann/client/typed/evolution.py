@@ -1,4 +1,11 @@
-"""Rows that were written with another version of their model: they have more fields, or fewer."""
+"""Detects rows that were written with another version of their model.
+
+- A row may have more fields than the model. A write would drop these *unknown* fields.
+- A row may lack a field. If its default factory varies, as `uuid4` does, the field is *unstable*: every read
+  gives it another value.
+
+`TableCodec` (models.py) warns of both, and can keep unknown fields.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +31,8 @@ def unknown_fields(model: Any, plain: Any) -> dict[Any, Any]:
 
 @lru_cache(schema.CACHED_MAX)
 def _known_names(model: Any) -> frozenset[object] | None:
-    """None if the instance holds every field. A pydantic dataclass is stored without its extras."""
+    """Return the top-level names and aliases that a model reads, or None if it holds every stored field."""
+    # A pydantic dataclass is stored without its extras.
     has_extras = schema.config(model).get("extra") == "allow" and not schema.is_pydantic_dataclass(model)
     if has_extras or schema.is_root_model(model):
         return None
@@ -33,10 +41,13 @@ def _known_names(model: Any) -> frozenset[object] | None:
 
 
 class Part(NamedTuple):
-    """A model within a row, and its fields whose default factory may vary.
+    """A model within a row that may have unstable fields.
 
-    Each step to it is the name of a field, or None for the first item of a collection. One put has written
-    all items, so the first stands for all."""
+    Attributes:
+        steps: The path from the row's value to the model. Each step is the name of a field, or None for the
+            first item of a collection. One put has written all items, so the first stands for all.
+        generated: The fields whose default factory may vary.
+    """
 
     steps: tuple[str | None, ...]
     model: Any
@@ -45,7 +56,10 @@ class Part(NamedTuple):
 
 @lru_cache(schema.CACHED_MAX)
 def watched_parts(model: Any) -> tuple[Part, ...]:
-    """Return the parts that have such fields. A model may contain itself, so only its least depth counts."""
+    """Return the parts of a model, including the model itself, that `unstable_fields` must check.
+
+    A model may contain itself, so the search is breadth-first, and a type counts only at its least depth.
+    """
     parts = []
     depths: dict[str, int] = {}
     pending: deque[tuple[tuple[str | None, ...], Any]] = deque([((), model)])
@@ -54,6 +68,7 @@ def watched_parts(model: Any) -> tuple[Part, ...]:
         for member in schema.alternatives(annotation):
             if depths.setdefault(repr(member), len(steps)) < len(steps) or not schema.models_in(member):
                 continue
+
             cls = get_origin(member) or member
             if not schema.is_model(cls):
                 pending += [((*steps, None), item) for item in get_args(member)]
@@ -67,9 +82,12 @@ def watched_parts(model: Any) -> tuple[Part, ...]:
 def unstable_fields(parts: tuple[Part, ...], plain: Any, value: Any) -> list[str]:
     """Return the paths of the fields that a stored value lacks, and that another read would fill differently.
 
-    `value` is what was read from `plain`. HOT PATH: a complete row is checked without it."""
+    `value` is the instance that was read from `plain`. HOT PATH: the check of a complete row looks only at
+    `plain`.
+    """
     paths = []
     for part in parts:
+        # Descend to the stored map of this part.
         stored = plain
         for step in part.steps:
             if type(stored) is dict:
@@ -84,6 +102,7 @@ def unstable_fields(parts: tuple[Part, ...], plain: Any, value: Any) -> list[str
 
 
 def _generated(cls: Any) -> frozenset[str]:
+    """Return the public, stored fields with a default factory that is not known to be constant."""
     return frozenset(
         name
         for name, field in schema.fields(cls).items()
@@ -95,13 +114,19 @@ def _generated(cls: Any) -> frozenset[str]:
 
 
 def _is_unstable(part: Part, name: str, stored: dict[Any, Any], value: Any) -> bool:
+    """Return whether the field `name`, which `stored` lacks, was filled by a factory that varies.
+
+    `stored` is the map of this part, and `value` is the instance of the whole row.
+    """
     for step in part.steps:
         value = getattr(value, step, None) if step else _first(value)
     if not isinstance(value, part.model):  # It is another member of a union.
         return False
+
     field = schema.fields(part.model)[name]
     if field.aliases and name in convert.by_name(part.model, stored):
         return False
+
     try:
         return _factory_of(field).varies(getattr(value, name, None))
     except Exception:  # The factory has just worked for the read, so it is not constant.
@@ -118,7 +143,8 @@ class _Factory:
         self._has_varied = isinstance(self._sample, date | time)  # Today's date would differ only tomorrow.
 
     def varies(self, read: Any) -> bool:
-        """A hook may have changed the value that was `read`, so the factory has to confirm a difference."""
+        """Return whether the factory is known to vary, given the value that a read has just produced."""
+        # A validator or another hook may have changed `read`, so the factory has to confirm a difference.
         if not self._has_varied and read != self._sample:
             self._has_varied = is_changed(self._create(), self._sample)
         return self._has_varied

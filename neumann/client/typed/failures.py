@@ -15,6 +15,7 @@ _PATH = re.compile(r" - at (?:`key` in )?`\$\.?([\w.\[\]]*)`$")
 
 
 def describe(model: type, error: BaseException) -> str:
+    """Return the reason for an error in converting `model`, in words that are safe to show."""
     import msgspec
 
     if isinstance(error, RecursionError):
@@ -26,6 +27,8 @@ def describe(model: type, error: BaseException) -> str:
     if type(error).__module__.startswith("pydantic_core") and hasattr(error, "errors"):
         names = {name for cls in schema.models_in(model) for name in schema.fields(cls)}
         return "; ".join(_describe_pydantic(model, names, one) for one in error.errors()[:10])
+
+    # For any other error, report where it was raised, unless its message is known to be safe.
     name = type(error).__name__
     frames = list(traceback.walk_tb(error.__traceback__))
     if not frames:
@@ -38,6 +41,7 @@ def describe(model: type, error: BaseException) -> str:
 
 
 def _describe_msgspec(model: type, error: Exception) -> str:
+    """Return the path of the field, and the safe part of msgspec's message."""
     path = _PATH.search(str(error))
     if error.__cause__:
         reason = describe(model, error.__cause__)
@@ -48,6 +52,7 @@ def _describe_msgspec(model: type, error: Exception) -> str:
 
 
 def _describe_pydantic(model: type, names: set[str], problem: Any) -> str:
+    """Describe one item of a ValidationError. `names` are the declared fields, which are safe to show."""
     steps = [step if step in names else "*" for step in problem["loc"]]  # the key of a map is data
     if steps and problem["type"] in ("missing", "extra_forbidden"):
         steps[-1] = str(problem["loc"][-1])

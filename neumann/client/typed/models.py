@@ -1,4 +1,8 @@
-"""Conversion between the instances of a dataclass or a pydantic model and the plain maps that rows hold."""
+"""Converts between the instances of a dataclass or a pydantic model and the plain maps that rows hold.
+
+`Codec` converts single values, for queues and tables. Rows carry no class names, so it reads back each value
+that it encodes, and refuses one that would change. `TableCodec` adds what only a table needs.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,8 @@ from neumann.format.command import unpack_value
 from neumann.format.search import Search
 
 M = TypeVar("M")
+
+# Remedies of ModelMismatch.
 _KEEP_TYPE = (
     "convert the value or declare its type; in a union, give each model a Literal field that tells them apart"
 )
@@ -25,6 +31,8 @@ _KEEP_VALUE = "assign a value that the model's validators and serializers leave 
 _DEFINE_ONCE = (
     "define the class in an imported module, because a notebook or Streamlit defines it again at each run"
 )
+
+# Warnings about rows of another version of the model (evolution.py).
 _DROPPED = (
     "a write to %s drops the stored field %.80r, which %s lacks; "
     "pass keep_unknown=True to db.table to keep such fields, or keep_unknown=False to drop them"
@@ -50,8 +58,11 @@ if not TYPE_CHECKING:
 
 
 class FoundRow(TypedRow[M]):
-    """A result of `find`. It keeps the stored row for `after`, because a default factory, a validator or the
-    caller can give the instance another value than the one that the node sorted by."""
+    """A result of `find`, which keeps the stored row so that another `find` can resume `after` it.
+
+    The instance is not enough: a default factory, a validator or the caller can give it another value than
+    the one that the node sorted by.
+    """
 
     stored: Row
 
@@ -70,9 +81,13 @@ class Codec(Generic[M]):
             raise BadInput(f"the model must be a dataclass or a pydantic model, not {given}")
 
     def encode(self, key: str, value: M, kept: dict[Any, Any] | None = None) -> Any:
-        """The plain map with the `kept` fields. ModelMismatch unless `decode` returns the same value."""
+        """Return the plain form of a value. Raises ModelMismatch unless `decode` would return the same value.
+
+        `kept` holds stored fields that the model lacks, which are added to the result.
+        """
         if not isinstance(value, self.model):
             raise self._wrong_class(key, type(value))
+
         try:
             plain = convert.dump(value)
             if kept:
@@ -96,7 +111,7 @@ class Codec(Generic[M]):
         raise self._mismatch("the value for", key, cause)
 
     def decode(self, key: str, plain: Any) -> M:
-        """The instance, or ModelMismatch."""
+        """Return the instance for a stored value. Raises ModelMismatch if it does not fit the model."""
         try:
             value: M = stored_values.read(self.model, plain)
         except Exception as error:
@@ -106,6 +121,7 @@ class Codec(Generic[M]):
         raise self._mismatch("the row", key, cause)
 
     def _wrong_class(self, key: str, cls: type) -> ModelMismatch:
+        """Build the error for a value that is not an instance of the model."""
         cause, remedy = f"it is a {cls.__name__}", ""
         if _full_name(cls) == _full_name(self.model):
             cause, remedy = "it belongs to another definition of that class", _DEFINE_ONCE
@@ -114,6 +130,7 @@ class Codec(Generic[M]):
         return self._mismatch("the value for", key, cause, remedy)
 
     def _refusal(self, key: str, difference: compare.Difference) -> ModelMismatch:
+        """Build the error for a value that would be read back changed."""
         path, put, read = difference
         subject = f"its field {path}" if path else "it"
         if put is read:
@@ -127,7 +144,10 @@ class Codec(Generic[M]):
         return self._mismatch("the value for", key, cause, remedy)
 
     def _mismatch(self, what: str, key: str, cause: str, remedy: str = "") -> ModelMismatch:
-        """Raise it outside of `except`. The original error may quote a value, and must not be its context."""
+        """Build a ModelMismatch, which the caller must raise outside of any `except` block.
+
+        The original error may quote a value, so it must not become the context of this one.
+        """
         message = f"{what} {self.table}/{key} does not fit {self.model.__name__}: {cause}"
         return ModelMismatch(message, remedy=remedy, detail={"table": self.table, "key": key})
 
@@ -137,7 +157,11 @@ def _full_name(cls: type) -> str:
 
 
 class TableCodec(Codec[M]):
-    """Also converts rows and searches, and handles the rows of other versions of the model."""
+    """A codec that also converts rows and searches, and handles the rows of other versions of the model.
+
+    `keep_unknown` decides what `encode_over` does with stored fields that the model lacks: True keeps them,
+    False drops them, and None drops them with a warning.
+    """
 
     def __init__(self, table: str, model: type[M], keep_unknown: bool | None, warnings: Warnings) -> None:
         super().__init__(table, model)
@@ -147,12 +171,14 @@ class TableCodec(Codec[M]):
         self._warnings = warnings
 
     def row(self, row: Row) -> TypedRow[M]:
-        """HOT PATH of a cached get. The constructor of a named tuple would be one more Python call."""
+        """Decode a row, and warn if it lacks a field whose default varies from read to read."""
         table, key, plain, revision, time_ns = row
         value = self.decode(key, plain)
         if parts := evolution.watched_parts(self.model):
             for path in evolution.unstable_fields(parts, plain, value):
                 self._warnings.once(_UNSTABLE, table, path)
+
+        # HOT PATH of a cached get. The constructor of a named tuple would be one more Python call.
         return tuple.__new__(TypedRow, (table, key, value, revision, time_ns))
 
     def optional_row(self, row: Row | None) -> TypedRow[M] | None:
@@ -173,12 +199,13 @@ class TableCodec(Codec[M]):
         after: TypedRow[M] | str | None = None,
         reverse: bool = False,
     ) -> Search:
-        """The arguments of a `find` or a `count`, checked and compared by the model's types."""
+        """Check the arguments of a `find` or a `count`, and build a search that uses the model's types."""
         if isinstance(where, Mapping):
             where = {name: search.equality(self.model, name, value) for name, value in where.items()}
         if isinstance(order_by, str):
             start = search.operand(self.model, order_by, start)
             stop = search.operand(self.model, order_by, stop)
+
         built = build_search(
             self.table,
             where,
@@ -192,11 +219,12 @@ class TableCodec(Codec[M]):
         return built if order_by is None else built._replace(checks_types=True)
 
     def _stored_row(self, row: TypedRow[M]) -> Row:
+        """Return the stored form of a row: the original of a `FoundRow`, or else its value encoded again."""
         stored: Row | None = getattr(row, "stored", None)
         return stored or Row(row.table, row.key, self.encode(row.key, row.value), row.revision, row.time_ns)
 
     def updater(self, key: str, function: Callable[[M | None], M]) -> Callable[[Any], Any]:
-        """The function of an `update`, on plain values."""
+        """Wrap the function of an `update`, so that it takes and returns plain values."""
 
         def update(plain: Any) -> Any:
             old = None if plain is None else self.decode(key, plain)
@@ -205,7 +233,7 @@ class TableCodec(Codec[M]):
         return update
 
     def encode_over(self, key: str, value: M, stored: Any) -> Any:
-        """`encode` for a value that replaces a stored one, which may have fields that the model lacks."""
+        """Encode a value that replaces a stored one, which may have fields that the model lacks."""
         unknown = evolution.unknown_fields(self.model, stored)
         plain = self.encode(key, value, unknown if self.keep_unknown else None)
         if self.keep_unknown is None:

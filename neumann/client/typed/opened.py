@@ -1,4 +1,8 @@
-"""The typed tables that a store object has opened."""
+"""Remembers the models with which a store object has opened its typed tables.
+
+Transactions use them to handle stored fields that a model lacks. SQL queries use them for what the node
+cannot see in the rows: the declared fields, their defaults, and which texts are Decimals.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +19,18 @@ from neumann.storage.query.spelling import names_in
 
 
 class OpenedTables:
-    """Any thread may use it. It reads no model's fields early, because their types may not be defined yet."""
+    """The models of each opened table. Any thread may use it.
+
+    It reads a model's fields only when they are needed, because their types may not be defined yet when the
+    table is opened.
+    """
 
     def __init__(self) -> None:
+        # By table, and then by `_identity`.
         self._models: dict[str, dict[tuple[str, ...], type]] = {}
+        # SQL ignores case, so one case-folded name can refer to several tables.
         self._names_by_fold: dict[str, set[str]] = {}
+        # By `_identity`. The key `(table,)` has the last setting with any model.
         self._keep_unknown: dict[tuple[str, ...], bool] = {}
 
     def add(self, table: str, model: type, keep_unknown: bool | None) -> None:
@@ -34,13 +45,14 @@ class OpenedTables:
         return list(self._models.get(table, {}).values())
 
     def keep_unknown(self, table: str, model: type) -> bool | None:
-        """Return what was last given for the table with this model, or else with any model."""
+        """Return the `keep_unknown` last given for the table with this model, or else with any model."""
         return self._keep_unknown.get(_identity(table, model), self._keep_unknown.get((table,)))
 
     def fields_for(self, sql: str) -> dict[str, list[str]]:
         """Return the stored fields of each table that a statement may name."""
         if not self._models:
             return {}
+
         tables = {
             table for word in set(names_in(sql)) for table in list(self._names_by_fold.get(fold(word), ()))
         }
@@ -50,7 +62,10 @@ class OpenedTables:
         }
 
     def unhandled_defaults(self, sql: str, table: str) -> list[str]:
-        """Return the fields with a default other than None, unless the statement treats NULL like it."""
+        """Return the fields with a default other than None, unless the statement treats NULL like it.
+
+        If a row lacks such a field, SQL sees NULL where the model sees the default.
+        """
         named = {*map(fold, names_in(sql))}
         unhandled = set()
         for model in self.models(table):
@@ -65,7 +80,9 @@ class OpenedTables:
     def sql_warnings(self, sql: str, tables: Iterable[str], of_node: Iterable[str]) -> list[str]:
         """Return the node's warnings, and one for each Decimal field that the statement compares as text.
 
-        To the node, a Decimal is any text. Its advice to compare it with text would be wrong."""
+        The node cannot tell a Decimal from other text. Its advice to compare such a field with text would be
+        wrong, and is removed.
+        """
         found = list(of_node)
         for table in tables:
             if fields := sorted({name for model in self.models(table) for name in _decimal_fields(model)}):
@@ -82,7 +99,10 @@ def _decimal_fields(model: Any) -> Iterator[str]:
 
 
 def _has_default(model: Any, name: str) -> bool:
-    """A factory counts without being called, because it may have side effects, or need the other fields."""
+    """Return whether a field has a default other than None.
+
+    A factory counts without being called, because it may have side effects, or need the other fields.
+    """
     field = schema.fields(model)[name]
     declared = getattr(model, "__pydantic_fields__", {}).get(name)
     if field.factory or getattr(declared, "default_factory", None):
@@ -91,11 +111,12 @@ def _has_default(model: Any, name: str) -> bool:
 
 
 def _identity(table: str, model: type) -> tuple[str, ...]:
-    """A model counts by its name, because a function may define its class again at every call."""
+    """Identify a table's model by name, because a function may define its class again at every call."""
     return table, model.__module__, model.__qualname__
 
 
 def _stored_fields(model: Any) -> list[str]:
+    """Return the names of a model's stored fields as SQL sees them."""
     if schema.is_root_model(model):
         return ["value"]
     return [name for name, field in schema.fields(model).items() if field.is_stored]

@@ -1,4 +1,9 @@
-"""How `find` compares the fields of a model. The node sees only stored values, and runs none of its code."""
+"""Translates the fields and values of a typed `find` into what the node compares.
+
+The node sees only stored values, and runs none of the model's code. So `field_of` tells it a field's *kind*,
+which decides how values compare (format/sort_keys.py): a Decimal, for example, is stored as text but sorts as
+a number. `equality` and `operand` convert the caller's values to their stored form.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,10 @@ _SERIALIZERS = {"PlainSerializer", "WrapSerializer", "EncodedStr", "EncodedBytes
 
 @lru_cache(schema.CACHED_MAX)
 def field_of(model: Any, name: str) -> Field:
-    """The kind, the stored names and the constant default of a field, or BadInput."""
+    """Describe a field for the node: its stored names, its kind and its constant default.
+
+    Raises BadInput if the model stores no such field, or if the node cannot compare it.
+    """
     stored = {one.name: one for one in schema.fields(model).values() if one.is_stored}
     if name not in stored:
         remedy = isinstance(name, str) and remedy_for(name)
@@ -45,6 +53,8 @@ def field_of(model: Any, name: str) -> Field:
             remedy=remedy or f"use one of {', '.join(stored)}",
         )
     field = stored[name]
+
+    # All members of a union, apart from None, must be of one kind.
     classes = [cls for cls in _classes(field.annotation) if cls is not NoneType]
     kinds = {_kind(cls) for cls in classes}
     kind = kinds.pop() if len(kinds) == 1 else None
@@ -54,6 +64,7 @@ def field_of(model: Any, name: str) -> Field:
         raise _unsupported(model, name, "a serializer decides how it is stored")
     if any(len(path) > 1 for path in field.aliases):
         raise _unsupported(model, name, "one of its aliases is a nested path")
+
     if schema.is_pydantic(model):
         kind = _coercing_kind(classes) or kind
     described = Field((name, *(str(path[0]) for path in field.aliases)), kind)
@@ -63,12 +74,13 @@ def field_of(model: Any, name: str) -> Field:
 
 
 def equality(model: Any, name: str, value: Any) -> Any:
-    """The stored form of a condition. A text is stripped and changes case as it would in the model."""
+    """Return the stored form of a value in `where`. Text is stripped and changes case as in the model."""
     if isinstance(value, OneOf):
         return OneOf(tuple(equality(model, name, one) for one in value.values))
     stored = operand(model, name, value)
     if not isinstance(stored, str):
         return stored
+
     options = _text_options(model, name)
     stored = stored.strip() if "strip_whitespace" in options else stored
     if "to_lower" in options:
@@ -78,12 +90,14 @@ def equality(model: Any, name: str, value: Any) -> Any:
 
 @lru_cache(schema.CACHED_MAX)
 def _text_options(model: Any, name: str) -> set[str]:
-    """The options that change a text. Those of the field override those of the model's configuration."""
+    """Return the names of the pydantic options that change the text of this field."""
     field = schema.fields(model)[name]
     if not schema.is_pydantic(model) or str not in schema.alternatives(field.annotation):
         return set()
+
     options = set()
     for option in ("strip_whitespace", "to_lower", "to_upper"):
+        # The last setting wins, so those of the field override the model's configuration.
         settings = [schema.config(model).get(f"str_{option}")]
         settings += [getattr(one, option, None) for one in (*_metadata(field.annotation), *field.metadata)]
         if next((one for one in reversed(settings) if one is not None), False):
@@ -92,10 +106,11 @@ def _text_options(model: Any, name: str) -> set[str]:
 
 
 def _metadata(annotation: Any) -> list[Any]:
-    """The arguments of `Annotated`, also inside unions and aliases, with the outermost last."""
+    """Return the arguments of `Annotated`, also inside unions and aliases, with the outermost last."""
     if get_origin(annotation) is Annotated:
         inner, *metadata = get_args(annotation)
         return _metadata(inner) + metadata
+    # These attributes hold the target of a NewType, and of an alias from a `type` statement.
     aliased = [
         getattr(annotation, name) for name in ("__supertype__", "__value__") if hasattr(annotation, name)
     ]
@@ -103,15 +118,21 @@ def _metadata(annotation: Any) -> list[Any]:
 
 
 def operand(model: Any, name: str, value: Any) -> Any:
-    """The stored form of a condition or a bound. One of a wrong type is refused: it would match nothing."""
+    """Return the stored form of a value in `where`, or of the bound of a range.
+
+    Raises BadInput for a value of a wrong type, which would match nothing.
+    """
+    # This raises if the field cannot be compared at all.
     field_of(model, name)
     field = schema.fields(model)[name]
+
     if isinstance(value, float) and float in _exact_types(field):
         return float(value)  # It may be of a subclass, such as NumPy's float64.
     cls = dates.standard_class(type(value)) or type(value)
     if value is None or cls in _exact_types(field):
         return convert.dump_part(value)
-    with suppress(Exception):  # it may quote the value, so the error below replaces it
+
+    with suppress(Exception):  # The exception may quote the value, so the error below replaces it.
         parsed = convert.load_field(model, field, convert.dump_part(value), schema.is_pydantic(model))
         return convert.dump_part(parsed)
     raise BadInput(
@@ -122,7 +143,7 @@ def operand(model: Any, name: str, value: Any) -> Any:
 
 @lru_cache(schema.CACHED_MAX)
 def _exact_types(field: schema.Field) -> list[Any]:
-    """The types of operands that need no parsing."""
+    """Return the types of operands that need no parsing."""
     types = schema.alternatives(field.annotation)
     if int in types or float in types:
         types += [int, float]
@@ -132,7 +153,7 @@ def _exact_types(field: schema.Field) -> list[Any]:
 
 
 def _classes(annotation: Any) -> list[Any]:
-    """The classes that a field can hold, with an enum or a Literal replaced by those of its values."""
+    """Return the classes that a field can hold, with an enum or a Literal replaced by those of its values."""
     found = []
     for member in schema.alternatives(annotation):
         if get_origin(member) is Literal:
@@ -145,6 +166,7 @@ def _classes(annotation: Any) -> list[Any]:
 
 
 def _kind(cls: Any) -> str | None:
+    """Return the kind by which the node compares this class, or None if it is not supported."""
     if cls is Any:
         return PLAIN
     if standard := dates.standard_class(cls):
@@ -158,15 +180,20 @@ def _kind(cls: Any) -> str | None:
 
 
 def _coercing_kind(classes: list[Any]) -> str | None:
-    """Pydantic reads 1 as True, and "7" as 7, unless another member of a union takes them as they are."""
+    """Return the kind that imitates pydantic's coercion to these classes, if there is one.
+
+    Pydantic reads 1 as True, and "7" as 7, unless another member of a union takes them as they are.
+    """
     if set(classes) == {bool}:
         return BOOLEAN
     return NUMBER if set(classes) <= {int, float} else None
 
 
 def _has_serializer(model: Any, field: schema.Field) -> bool:
+    """Return whether a custom pydantic serializer decides how this field is stored."""
     if not schema.is_pydantic(model):
         return False
+
     declared = model.__pydantic_decorators__
     in_union = [one for member in get_args(field.annotation) for one in getattr(member, "__metadata__", ())]
     found = [one for one in (*field.metadata, *in_union) if type(one).__name__ in _SERIALIZERS]
@@ -174,6 +201,8 @@ def _has_serializer(model: Any, field: schema.Field) -> bool:
     found += [
         one.info for one in declared.field_serializers.values() if {field.name, "*"} & {*one.info.fields}
     ]
+
+    # Rows are dumped in Python mode, so a serializer that is only for JSON never runs.
     return any(not getattr(one, "when_used", "").startswith("json") for one in found)
 
 

@@ -1,7 +1,15 @@
-"""Reads a row, and undoes the changes that the model's own code makes to it.
+"""Reads a row, and undoes the changes that the model's hooks make to it.
 
-That code still runs, because it rejects bad rows and sets attributes that are not stored. But it already ran
-before the put, and a second run may generate a new id or hash a password again."""
+A hook is the model's own code, such as a validator or `__post_init__`. Hooks still run at a read, because
+they reject bad rows and set attributes that are not stored. But they already ran before the put, and a second
+run may generate a new id or hash a password again.
+
+So `read` creates the instance, dumps it again, and resets the fields that differ from the row. It keeps the
+changes that bring an old row up to date (`_migrated` and `_normalized`).
+
+Throughout, `value` is the instance or a part of it, and `plain` is its stored form. `in_pydantic` says that a
+pydantic model contains it.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +23,7 @@ from neumann.format.command import pack_value, unpack_value
 
 
 def read(model: Any, plain: Any) -> Any:
+    """Return the instance of `model` for a stored value."""
     if not schema.traits(model).has_hooks:
         return convert.load(model, plain)
     value = convert.load(model, _copy(plain))
@@ -23,14 +32,16 @@ def read(model: Any, plain: Any) -> Any:
 
 
 def _copy(plain: Any) -> Any:
-    """A hook may change a list or a map in place."""
+    """Return a deep copy, because a hook may change a list or a map in place."""
     return unpack_value(pack_value(plain)) if isinstance(plain, dict | list | tuple) else plain
 
 
 def _restore(value: Any, plain: Any, in_pydantic: bool) -> None:
+    """Restore the stored values in the models that `value` is or contains, in place."""
     if schema.is_model(type(value)):
         _restore_model(value, plain, in_pydantic)
     elif isinstance(value, dict) and isinstance(plain, dict):
+        # Pair the items by key if possible, and otherwise by position.
         if value.keys() == plain.keys():
             plain = {key: plain[key] for key in value}
         _restore(list(value.values()), list(plain.values()), in_pydantic)
@@ -40,10 +51,13 @@ def _restore(value: Any, plain: Any, in_pydantic: bool) -> None:
 
 
 def _restore_model(value: Any, plain: Any, in_pydantic: bool) -> None:
+    """Restore the fields of one instance."""
     cls = value.__class__
     dumped = _try_dump(value, in_pydantic)
     if dumped == plain:
         return
+
+    # Bring both forms into maps by field name.
     in_pydantic = in_pydantic or schema.is_pydantic(cls)
     if schema.is_root_model(cls):
         plain = {"root": plain}
@@ -51,6 +65,7 @@ def _restore_model(value: Any, plain: Any, in_pydantic: bool) -> None:
     if not isinstance(plain, dict) or not isinstance(dumped, dict):
         return
     plain = convert.by_name(cls, plain)
+
     changed = [
         field
         for name, field in schema.fields(cls).items()
@@ -58,6 +73,7 @@ def _restore_model(value: Any, plain: Any, in_pydantic: bool) -> None:
     ]
     if not changed:
         return
+
     kept = _migrated(value, plain, dumped) or _normalized(value, changed)
     for field in changed:
         if field in kept:
@@ -65,6 +81,7 @@ def _restore_model(value: Any, plain: Any, in_pydantic: bool) -> None:
         if schema.has_hooks(cls) and not _is_generic(field):
             _restore_field(value, field, plain[field.name], in_pydantic)
         else:
+            # Keep the field's own value, and restore only the models inside it.
             _restore(getattr(value, field.name, None), plain[field.name], in_pydantic)
 
 
@@ -76,25 +93,31 @@ def _try_dump(value: Any, in_pydantic: bool) -> Any:
 
 
 def _is_generic(field: schema.Field) -> bool:
-    """The instance does not tell what a type variable stands for."""
+    """Return whether the field's type has a type variable, whose meaning the instance does not tell."""
     return field.is_untyped and any(isinstance(part, TypeVar) for part in schema.parts(field.annotation))
 
 
 def _migrated(value: Any, plain: dict[Any, Any], dumped: dict[Any, Any]) -> list[schema.Field]:
-    """The fields to keep if a hook has migrated an old row, for example by moving an amount to a new field.
+    """Return the fields to keep if a hook has migrated an old row, and otherwise an empty list.
 
-    To restore only the stored fields would undo half of that, and count the amount twice. A migration shows
-    in that the hook gives another result once the row has the new fields."""
+    For example, a hook may move an amount to a new field. To restore only the stored fields would undo half
+    of that, and count the amount twice.
+    """
     cls = value.__class__
     new = [field for name, field in schema.fields(cls).items() if name in dumped and name not in plain]
     if not schema.has_hooks(cls) or all(getattr(value, field.name) is field.default for field in new):
         return []
+
+    # A migration shows in that the hook gives another result once the row has the new fields.
     stable = _reproduced(value, dumped, list(schema.fields(cls).values()))
     return [] if _reproduced(value, dumped | plain, stable) == stable else stable
 
 
 def _normalized(value: Any, changed: list[schema.Field]) -> list[schema.Field]:
-    """The fields that a second validation leaves alone. Such changes migrate old rows, so they are kept."""
+    """Return the changed fields with a validator that leaves them alone when it runs a second time.
+
+    Such changes, like lowercasing an address, migrate old rows, so they are kept.
+    """
     cls = type(value)
     validated = [field for field in changed if schema.has_validator(cls, field)]
     if not validated or schema.is_pydantic_dataclass(cls):
@@ -103,7 +126,7 @@ def _normalized(value: Any, changed: list[schema.Field]) -> list[schema.Field]:
 
 
 def _reproduced(value: Any, plain: Any, fields: list[schema.Field]) -> list[schema.Field]:
-    """Those of `fields` that get the values they have in `value` when the model loads `plain`."""
+    """Return those of `fields` that get the values they have in `value` when the model loads `plain`."""
     try:
         again = convert.load(type(value), _copy(plain))
     except Exception:  # the hooks reject their own result
@@ -116,10 +139,12 @@ def _reproduced(value: Any, plain: Any, fields: list[schema.Field]) -> list[sche
 
 
 def _restore_field(value: Any, field: schema.Field, plain: Any, in_pydantic: bool) -> None:
+    """Reset a field to its stored value, which is loaded without the hooks of the enclosing model."""
     try:
         stored = convert.load_field(type(value), field, _copy(plain), in_pydantic)
     except Exception:  # only the model's validator can parse this form
         return
+
     _restore(stored, plain, in_pydantic)
     if not hasattr(value, field.name) or is_changed(getattr(value, field.name), stored):
         object.__setattr__(value, field.name, stored)  # the model may be frozen

@@ -1,5 +1,10 @@
 """`Store.revert`: writes back the rows that offline/changes/ has found in a repository.
 
+A *change* is one row in two states, `before` and `after`. A *chain* is a sequence of changes of one row, or
+of one field, in which each starts from the result of the previous one. A revert *folds* the newest chain into
+one change, and compares that with the current row. A *conflict* is a change that it cannot undo, because of
+a later write. A *spool* is a temporary file for intermediate results.
+
 row_change.py       one change of a row
 change.py           its internal form, with packed values
 extras.py           keeps `writer` and `warnings` in copies and pickles

@@ -1,4 +1,8 @@
-"""`Change`: the form that a change has between the log and the undo file. `RowChange` is its public view."""
+"""Defines `Change`, the internal form of one row's change in a diff, a history or a revert.
+
+A change has this form from the log to the undo file, with its values packed as MessagePack. `Change.public`
+converts it to the `RowChange` that users see, and `change_of` converts that back.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +22,13 @@ _CLASSES: dict[str, type[RowChange]] = {"expired": ExpiredChange, "restored": Re
 
 
 class RowState(Struct, array_like=True, frozen=True, gc=False):
-    """A row in one state of the store. `packed` is None if the row is absent.
+    """A row in one state of the store.
 
-    `due_ns` is its expiry time as it was written, which later restores have postponed by `postponed_ns`."""
+    Attributes:
+        packed: The value as MessagePack, or None if the row is absent.
+        due_ns: The expiry time as it was written, or None if the row has none.
+        postponed_ns: How far later restores have postponed that time.
+    """
 
     packed: bytes | None = None
     revision: int = 0
@@ -40,10 +48,11 @@ class RowState(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def expires_ns(self) -> int | None:
+        """The effective expiry time, including what restores have added."""
         return None if self.due_ns is None else self.due_ns + self.postponed_ns
 
     def keeps_expiry_of(self, earlier: RowState) -> bool:
-        """Whether no write has changed the expiry since an earlier state. A restore only postpones it."""
+        """Return whether no write has changed the expiry since `earlier`. A restore only postpones it."""
         if earlier.expires_ns is None or self.expires_ns is None:
             return earlier.expires_ns == self.expires_ns
         return 0 <= self.expires_ns - earlier.expires_ns <= self.postponed_ns
@@ -82,6 +91,7 @@ class Change(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def alters_expiry(self) -> bool:
+        """Whether the expiry time differs, both as it was written and as restores have postponed it."""
         return self.before.due_ns != self.after.due_ns and self.before.expires_ns != self.after.expires_ns
 
     def public(self, cluster_id: str) -> RowChange:
@@ -120,6 +130,7 @@ def change_of(change: object) -> Change:
     validation.check_names(table, key, _FORMAT_LIMITS)
     if command.is_internal_table(table):
         raise BadInput(f"{table} is an internal table, which cannot be reverted; nothing was written")
+
     postponed_ns = _integer("before_postponed_ns", change.before_postponed_ns)
     return Change(
         table,
@@ -136,15 +147,18 @@ def change_of(change: object) -> Change:
 
 
 def _state_of(row: object, expires_ns: int | None, postponed_ns: int) -> RowState:
+    """Validate the `before` or `after` of a caller's change, and pack its value."""
     if row is None:
         return ABSENT
     if not isinstance(row, Row):
         raise BadInput(f"before and after must each be a Row or None, not {reprlib.repr(row)}")
+
     packed = command.pack_value(row.value)
     try:
         command.unpack_value(packed)
     except (TypeError, ValueError) as error:  # as for a map with a tuple as a key
         raise BadInput(f"the value of {row.table}/{row.key} cannot be stored: {error}") from error
+
     return RowState(
         packed,
         revision=_integer("revision", row.revision),

@@ -1,4 +1,8 @@
-"""The conditions of `where` and --where: their text, and which values they match. No I/O."""
+"""Parses, prints and evaluates the conditions that select changes by a field's new value. No I/O.
+
+A condition is `where={"total": 0}` in Python, and `--where total=0` on the command line. A number matches by
+value, so this one also selects 0.0, and the text "0.00" that a typed table stores for a Decimal.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +22,11 @@ from neumann.remedy import shell_word
 
 _DECIMAL_TEXT = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,6})?")
 _NAMED_BYTES_MAX = 1000
-"""A larger value is not offered in a command."""
+"""The size of the largest value that a suggested --where option may contain."""
 _TYPES_WITH_FORMS = frozenset({dict, list, float})
 """Equal values of these types can have different bytes."""
 _INTEGER_DIGITS_MAX = 309
-"""Those of the largest float."""
+"""The number of digits of the largest float."""
 
 
 def parse_conditions(conditions: Sequence[str]) -> dict[str, Any] | None:
@@ -42,7 +46,7 @@ def parse_conditions(conditions: Sequence[str]) -> dict[str, Any] | None:
 
 
 def is_field_name(field: str) -> bool:
-    """Whether --where can name this field. It refuses what looks like another comparison, such as a>=1."""
+    """Return whether --where can name this field. It refuses what looks like a comparison such as a>=1."""
     return bool(field) and "=" not in field and field[-1] not in "<>! "
 
 
@@ -65,19 +69,20 @@ def _parse_value(value: str) -> Any:
 
 
 def wanted_value(value: object) -> Decimal | bytes:
-    """A finite number is compared as a decimal, and any other value in its packed form."""
+    """Prepare a condition's value for `matches`: a finite number as a Decimal, and any other value packed."""
     number = _number(value)
     return pack_value(value) if number is None else number
 
 
 def is_numeric(value: object) -> bool:
-    """Whether this is a number, or text with a decimal point, which is how a typed table stores an amount."""
+    """Return whether this is a number, or text with a decimal point, as a typed table stores an amount."""
     if isinstance(value, str):
         return "." in value and _DECIMAL_TEXT.fullmatch(value) is not None
     return _number(value) is not None
 
 
 def _number(value: object) -> Decimal | None:
+    """Return a finite number as a Decimal, and None for anything else, including a bool."""
     if isinstance(value, bool) or not isinstance(value, int | float | Decimal):
         return None
     number = Decimal(str(value)) if isinstance(value, float) else Decimal(value)
@@ -85,6 +90,7 @@ def _number(value: object) -> Decimal | None:
 
 
 def matches(value: object, wanted: Decimal | bytes) -> bool:
+    """Return whether a stored value satisfies a condition. `wanted` comes from `wanted_value`."""
     if isinstance(wanted, bytes):
         return values.are_equal(pack_value(value), wanted)
     if isinstance(value, str):
@@ -98,6 +104,7 @@ def number_of(value: object) -> int | float | None:
     number = Decimal(str(value)) if is_decimal_text else _number(value)
     if number is None:
         return None
+
     if not number or (number.adjusted() < _INTEGER_DIGITS_MAX and number == number.to_integral_value()):
         return int(number)
     return float(number) if _number(float(number)) == number else None
@@ -109,6 +116,8 @@ def match_key(value: object) -> str | bytes | None:
         return repr(value)
     if isinstance(value, str | float) and (number := number_of(value)) is not None:
         return repr(number)
+
+    # Skip a value that would be too large even after it is normalized.
     packed = pack_value(value)
     if len(packed) > 9 * _NAMED_BYTES_MAX:  # 5.0 equals 5, and takes nine times its bytes.
         return None
@@ -119,7 +128,7 @@ def match_key(value: object) -> str | bytes | None:
 
 
 def _normalized(value: Any) -> Any:
-    """Remove the differences that `values.are_equal` ignores."""
+    """Remove the differences that `values.are_equal` ignores, such as the order of keys, or 5.0 for 5."""
     kind = type(value)
     if kind is dict:
         if not has_fields(value):  # As keys, even true and 1 are equal.
@@ -129,18 +138,21 @@ def _normalized(value: Any) -> Any:
             item = value[key]
             ordered[key] = _normalized(item) if type(item) in _TYPES_WITH_FORMS else item
         return ordered
+
     if kind is list:
         return [_normalized(item) if type(item) in _TYPES_WITH_FORMS else item for item in value]
+
     if kind is float:
         if math.isnan(value):
             raise ValueError("NaN does not equal itself")
+        # This is the range of MessagePack's integers.
         if value.is_integer() and -(2**63) <= value < 2**64:
             return int(value)
     return value
 
 
 def can_name(field: str, value: object) -> bool:
-    """Whether --where has a text of practical length that selects this value of this field."""
+    """Return whether --where has a text of practical length that selects this value of this field."""
     if not is_field_name(field) or (isinstance(value, str) and len(value) > _NAMED_BYTES_MAX):
         return False
     parsed = parse_conditions([condition_text(field, values.plain(value))])

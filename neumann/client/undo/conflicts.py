@@ -25,7 +25,7 @@ class Conflict(Struct, array_like=True, frozen=True):
 
 
 class Conflicts(Spool):
-    """They are read back in key order, with the oldest of each row first."""
+    """A temporary file of conflicts, which are read back in key order, with the oldest of each row first."""
 
     def __init__(self) -> None:
         super().__init__("CREATE TABLE conflicts (name, key, entry, encoded, UNIQUE (name, key, entry))")
@@ -42,7 +42,7 @@ class Conflicts(Spool):
 
     @scratch_errors()
     def forget(self, changes: Iterable[Change]) -> None:
-        """These changes are about to be compared with their rows again."""
+        """Remove the conflicts of these changes, before they are compared with their rows again."""
         self.count -= self._db.executemany(
             "DELETE FROM conflicts WHERE name = ? AND key = ? AND entry = ?",
             ((change.table, change.key, change.index) for change in changes),

@@ -1,4 +1,7 @@
-"""What a revert does with one change."""
+"""Describes what a revert does with one change. revert_rules.py and merge.py make these decisions.
+
+`before` and `after` are the two states of the row in that change.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +23,11 @@ class Action(Enum):
     EXPIRE = "expire"
     """The row is deleted, because `before` would have expired by now."""
     NONE = "none"
+    """The row needs no write."""
     CONFLICT = "conflict"
+    """The row is left alone, because it has changed again."""
     REWRITTEN = "rewritten"
-    """A conflict that `by_value` would accept."""
+    """A conflict with a later write of the same value, which the option `by_value` would accept."""
     OLDER = "older"
     """A conflict, because a write that is not selected came between this change and a newer one."""
 
@@ -32,7 +37,12 @@ _CONFLICTS = (Action.CONFLICT, Action.REWRITTEN, Action.OLDER)
 
 
 class FieldConflict(NamedTuple):
-    """A field to which another write gave the value `later`, as text for people."""
+    """A field that another write has changed.
+
+    Attributes:
+        later: The value from that write, as text for display.
+        is_number: Whether that value and the one to undo are both numeric, as with a counter.
+    """
 
     name: str
     later: str
@@ -40,7 +50,13 @@ class FieldConflict(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """An action, and the value that it puts. A merge can put a value although some `fields` conflict."""
+    """An action, with the details of its write.
+
+    Attributes:
+        value: The packed value to put, if any.
+        keeps_expiry: Whether the row keeps its current expiry, instead of getting that of `before`.
+        fields: The fields that conflict. A merge can still put a value that reverts the others.
+    """
 
     action: Action
     value: bytes | None = None
@@ -53,6 +69,7 @@ class Decision(NamedTuple):
 
 
 def field_conflict(path: Path, written: object, later: object) -> FieldConflict:
+    """Describe a field that the change set to `written`, and another write to `later`."""
     return FieldConflict(
         path_text(path) or "(value)", value_text(later), is_numeric(written) and is_numeric(later)
     )

@@ -1,4 +1,8 @@
-"""Which fields of two values differ. Filters, summaries, previews and merges all use this. No I/O."""
+"""Finds and describes the fields in which two stored values differ. No I/O.
+
+The filters, summaries, previews and merges of changes all use this comparison. It is stricter than `==`: 1,
+1.0 and True are three different values.
+"""
 
 from __future__ import annotations
 
@@ -27,15 +31,17 @@ _LEVELS_MAX = 100
 
 
 def is_same(one: Any, other: Any) -> bool:
-    """Whether two values have the same types and contents. The order of a map's keys does not matter."""
+    """Return whether two values have the same types and contents, ignoring the order of a map's keys."""
     kind = type(one)
     if kind is not type(other):
         return False
     if kind in _EXACT_TYPES:
         return bool(one == other)
+
     packed, other_packed = pack_value(one), pack_value(other)
     if packed == other_packed:
         return True
+
     # Another order of keys would only move bytes.
     if len(packed) != len(other_packed) or sum(packed) != sum(other_packed):
         return False
@@ -68,6 +74,7 @@ def differences(old: Any, new: Any, names: Collection[str] = ()) -> list[Differe
 
 
 def _compare(old: Any, new: Any, path: Path, found: list[Difference]) -> None:
+    """Append the differences at or below `path` to `found`."""
     if has_fields(old) and has_fields(new) and len(path) < _LEVELS_MAX:
         for key in _changed_keys(old, new):
             _compare(old.get(key, MISSING), new.get(key, MISSING), (*path, key), found)
@@ -76,7 +83,7 @@ def _compare(old: Any, new: Any, path: Path, found: list[Difference]) -> None:
 
 
 def has_fields(value: Any) -> bool:
-    """Whether this is a map whose keys can name fields. Python confuses the keys 1.0 and True with 1."""
+    """Return whether this is a map whose keys can name fields. Python confuses 1.0 and True with 1."""
     return isinstance(value, dict) and _NAME_TYPES.issuperset(map(type, value))
 
 
@@ -92,7 +99,7 @@ def path_text(path: Path) -> str:
 
 
 def value_text(value: object) -> str:
-    """Return the start of a value, for people."""
+    """Format a value for display, as JSON that is cut off if it is long."""
     return shortened("(absent)" if value is MISSING else json.dumps(values.plain(value), ensure_ascii=False))
 
 

@@ -1,7 +1,11 @@
-"""The three-way merge of a revert, field by field. The expiry is one more field. No I/O.
+"""Reverts a row field by field, as a three-way merge. No I/O.
 
-The changes of a row are folded first, and compared with the current row once. Undoing one after another
-would erase a good write: after A to B and B to C, a user's later B would become A.
+A field gets its old value back if it still has the value that the change wrote. Later writes to other fields
+survive. The row's expiry counts as one more field.
+
+`Fold` first combines the changes of a row into one, and `merge` then compares that with the current row once.
+Undoing one change after another would erase a good write: after A to B and B to C, a user's later B would
+become A.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from neumann.client.undo.revert_check import Current, has_passed
 from neumann.format.command import pack_value
 
 _EXPIRY: Path = (None,)
-"""No field of a value has this path."""
+"""The path that stands for the row's expiry. No field of a value has it."""
 
 
 def is_mergeable(change: Change) -> bool:
@@ -26,15 +30,23 @@ def is_mergeable(change: Change) -> bool:
 
 
 class Fold:
-    """Folds the newest unbroken chain of each field into one change. `names` limits the top-level fields."""
+    """Combines the changes of one row, from the newest to the oldest, into one change.
+
+    Each field has its own *chain*: changes of which each starts from the value that the previous one wrote.
+    Another write in between breaks the chain, and only the newest unbroken chain is included. `names` limits
+    the top-level fields, unless it is empty.
+    """
 
     def __init__(self, newest: Change, names: Collection[str]) -> None:
         self._names = names
+        # The result so far. Its two values are kept decoded beside it, until `change` packs them.
         self._change = replace(newest, before=newest.after, writes=0)
         self._before = newest.after.value
         self._after = newest.after.value
+        # The fields whose chain has begun, and those whose chain cannot be extended further.
         self._begun = _Paths()
         self._broken = _Paths()
+
         self.add(newest)
 
     def add(self, older: Change) -> tuple[FieldConflict, ...]:
@@ -43,6 +55,7 @@ class Fold:
         for path, old, new in differences(older.before.value, older.after.value, self._names):
             later = value_at(self._before, path)
             if not self._begun.overlaps(path):
+                # This is the newest change of the field.
                 _assign(self._after, path, new)
             elif (
                 self._broken.overlaps(path)
@@ -54,18 +67,23 @@ class Fold:
                 continue
             self._begun.add(path)
             _assign(self._before, path, old)
+
         if not self._names and older.alters_expiry and not self._add_expiry(older):
             conflicts.append(expiry_conflict(self._change.before))
+
+        # Take the revision and time of the older state. Only `_add_expiry` changes the expiry.
         before = _with_expiry(older.before, self._change.before)
         self._change = replace(self._change, before=before, writes=self._change.writes + older.writes)
         return tuple(conflicts)
 
     def change(self) -> Change:
+        """Return the combination of the changes added so far."""
         before = replace(self._change.before, packed=pack_value(self._before))
         after = replace(self._change.after, packed=pack_value(self._after))
         return replace(self._change, before=before, after=after)
 
     def _add_expiry(self, older: Change) -> bool:
+        """Extend the chain of the expiry with an older change. Return False if that chain is broken."""
         before, after = self._change.before, self._change.after
         if not self._begun.overlaps(_EXPIRY):
             self._begun.add(_EXPIRY)
@@ -82,6 +100,8 @@ def merge(change: Change, current: Current, names: Collection[str], now_ns: int)
     before, after, value = change.before.value, change.after.value, current.value
     if not (has_fields(before) and has_fields(after) and has_fields(value)):
         return None
+
+    # Put back the fields that still have their new value. One that has its old value needs nothing.
     conflicts: dict[Path, FieldConflict] = {}
     needs_write = False
     for path, old, new in differences(before, after, names):
@@ -92,6 +112,8 @@ def merge(change: Change, current: Current, names: Collection[str], now_ns: int)
             needs_write = True
         elif reached != path or not is_same(later, old):
             conflicts[reached] = field_conflict(reached, new, later)
+
+    # Do the same for the expiry, unless the revert is limited to named fields.
     keeps_expiry = True
     if not names and change.alters_expiry and not current.has_expiry_of(change.before):
         # An undo file has the intended expiry time, and the record counts from the slightly later commit.
@@ -103,6 +125,7 @@ def merge(change: Change, current: Current, names: Collection[str], now_ns: int)
             return Decision(Action.EXPIRE)
         else:
             conflicts[_EXPIRY] = expiry_conflict(current)
+
     if needs_write:
         return Decision(Action.PUT, pack_value(value), keeps_expiry, tuple(conflicts.values()))
     return Decision(Action.CONFLICT if conflicts else Action.NONE, fields=tuple(conflicts.values()))
@@ -120,7 +143,7 @@ class _Paths:
         self._parents.update(path[:length] for length in range(len(path)))
 
     def overlaps(self, path: Path) -> bool:
-        """Whether the set has this field, a field inside it, or a map around it."""
+        """Return whether the set has this field, a field inside it, or a map around it."""
         return path in self._parents or any(path[:length] in self._paths for length in range(len(path) + 1))
 
 

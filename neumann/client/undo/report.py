@@ -1,4 +1,9 @@
-"""`Report`: what a revert does, and what it leaves. The command prints it, and `Store.revert` logs it."""
+"""Collects what a revert does, and what it leaves undone.
+
+`Revert` (revert.py) passes each change of its input to `Report.select`. It then checks the selected changes
+against the current rows, and passes each decision to `Report.add`. The command prints the report, and
+`Store.revert` logs its warnings, which report_warnings.py puts into words.
+"""
 
 from __future__ import annotations
 
@@ -29,21 +34,24 @@ OUTCOMES = {
     Action.OLDER: "conflict",
 }
 _FIELDS_COUNTED = 1000
-"""The keys of a map can be data, so the number of fields has no limit."""
+"""How many fields of a table are counted by name. Map keys can be data, so there may be any number."""
 
 
 class Report:
-    """The findings of one revert. report_warnings.py puts them into words.
+    """The findings of one revert. Only the thread that runs the revert changes them.
+
+    Below, `fields` is the option that limits a revert to some top-level fields.
 
     Attributes:
         source: The diff or history, or None for a list or a file of changes.
         selected: The number of changes, without those that `fields` leaves out.
         left_alone: The number of inserts and deletes that `fields` leaves out, by kind.
         unaltered_fields: The `fields` that no update has altered.
+        updates: Statistics of the selected updates, which show whether they are all alike.
         listed: The first decisions of the check.
         actions: The number of decisions, by action.
-        tables: The same by table and outcome. A row that is partly merged also counts as a conflict.
-        written_more_than_once: The number of decisions about more than one write.
+        tables: The number of decisions, by table and outcome. A partly merged row also counts as a conflict.
+        written_more_than_once: The number of decisions whose change covers more than one write.
         loses_writes: The number of rows that lose several writes, of which some may be good ones.
         deleted_later: The number of conflicts whose rows are absent.
         changed_numbers: By table and field, how many of the damaged numbers others have changed since.
@@ -55,11 +63,15 @@ class Report:
 
     def __init__(self, rules: Rules, listed_max: int) -> None:
         self.rules = rules
+
+        # Findings about the input.
         self.source: Source | None = None
         self.selected = 0
         self.left_alone: Counter[str] = Counter()
         self.unaltered_fields = set(rules.fields)
         self.updates = Updates(rules.fields)
+
+        # Findings of the check and of the writes.
         self.listed: list[tuple[Step, Decision]] = []
         self.actions: Counter[Action] = Counter()
         self.tables: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -72,6 +84,7 @@ class Report:
         self.reverted = 0
         self.splits: SplitTransactions | None = None
         self.jobs = JobCounts(Counter(), Counter())
+
         self._listed_max = listed_max
         self._left_out = SpooledList(list[Kept])
 
@@ -80,6 +93,7 @@ class Report:
         if self.rules.fields and not self._alters_a_field(change):
             self._left_out.extend([Kept(change.table, change.key, change.index, change.writes > 1)])
             return False
+
         self.selected += 1
         if change.is_update:
             self.updates.add(change)
@@ -95,6 +109,7 @@ class Report:
         self.actions[action] += 1
         self.tables[change.table][OUTCOMES[action]] += 1
         self.written_more_than_once += change.writes > 1
+
         if action in WRITES:
             self.planned += 1
             if decision.fields:
@@ -103,6 +118,7 @@ class Report:
                 self.loses_writes += change.writes > 1
         elif action is Action.CONFLICT and step.current is None:
             self.deleted_later += 1
+
         self.add_conflicts(step, decision)
         for name in self._changed_numbers(step, decision):
             _count(self.changed_numbers[change.table], name)
@@ -113,12 +129,12 @@ class Report:
             self.conflicts.add(Conflict(step.change, decision.action, decision.fields))
 
     def count_jobs(self) -> None:
-        """The job of a transaction counts even if its rows are conflicts, because it still runs."""
+        """Set `jobs`. The job of a transaction counts even if its rows conflict, because it still runs."""
         if self.source is not None:
             self.jobs = self.source.jobs(self._left_out, with_separate=not self.rules.fields)
 
     def find_splits(self) -> None:
-        """Call this when the conflicts are complete."""
+        """Set `splits`. Call this after all conflicts have been recorded."""
         if self.source is not None:
             conflicts = (
                 Kept(one.change.table, one.change.key, one.change.index, is_partial=one.is_partial)
@@ -160,6 +176,7 @@ class Report:
             spool.close()
 
     def _alters_a_field(self, change: Change) -> bool:
+        """Return whether a change updates one of the `fields`, and record what it leaves unaffected."""
         if not change.is_update:
             self.left_alone["inserted" if change.before.packed is None else "deleted"] += 1
             return False
@@ -168,10 +185,14 @@ class Report:
         return bool(altered)
 
     def _changed_numbers(self, step: Step, decision: Decision) -> list[str]:
-        """A counter can reach its old value again, so a number counts even if it is not a conflict."""
+        """Return the numeric fields of a change that another write has changed since.
+
+        A counter can reach its old value again, so a number counts even if it is not a conflict.
+        """
         change, current = step.change, step.current
         if current is None or current.packed == change.after.packed or not change.is_update:
             return [field.name for field in decision.fields if field.is_number]
+
         value = current.value
         changed = (
             field_conflict(path, new, later)
@@ -192,4 +213,5 @@ def count_fields(steps: Iterable[Step]) -> dict[str, Counter[str]]:
 
 
 def _count(fields: Counter[str], name: str) -> None:
+    """Count a field by its name, or under "(others)" once there are too many names."""
     fields[name if name in fields or len(fields) < _FIELDS_COUNTED else "(others)"] += 1

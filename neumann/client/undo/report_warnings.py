@@ -1,6 +1,7 @@
-"""What a revert leaves behind, and what it may undo wrongly, in words.
+"""Turns the `Report` of a revert into warnings: what it leaves behind, and what it may undo wrongly.
 
-They name the options of the command. The arguments of `history` and `revert` in Python correspond to them.
+The warnings name the options of the command. The arguments of `history` and `revert` in Python correspond to
+those options.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ _NAMES_LISTED = 10
 
 
 class RevertWarning(NamedTuple):
-    """For some topics, the command line adds a command that continues from here."""
+    """One warning. For some topics, the command line adds a command to run next.
+
+    The topic "transient" is about rows that were both created and deleted within a diff, "mixed" about
+    updates that are not all alike, and "jobs" about the jobs of queues.
+    """
 
     text: str
     topic: Literal["transient", "mixed", "jobs", ""] = ""
@@ -29,16 +34,21 @@ class RevertWarning(NamedTuple):
 
 
 def warnings_of(report: Report) -> Iterator[RevertWarning]:
+    """Yield the warnings of a revert, in the order in which they are shown."""
     if report.source is not None:
         yield from map(RevertWarning, report.source.warnings)
         if report.rules.fields and (warning := report.source.field_warning):
             yield RevertWarning(warning)
         for table, transient in report.source.transient.items():
             yield RevertWarning(_transient_text(table, transient), "transient", table)
+
+    # Other effects of the same writes, which remain.
     if report.splits is not None and report.splits.entries:
         yield RevertWarning(_splits_text(report.splits, has_conflicts=report.conflicts.count > 0))
     if report.jobs.added or report.jobs.finished:
         yield RevertWarning(_jobs_text(report.jobs), "jobs")
+
+    # Good writes that may be mixed with the bad ones.
     for table in report.updates.totals:
         yield from _good_updates(report, table)
     for table, numbers in report.changed_numbers.items():
@@ -47,12 +57,16 @@ def warnings_of(report: Report) -> Iterator[RevertWarning]:
             " If one is a counter or a balance, it may still include the mistake, even if it has its old"
             " value again. Correct it with a compensating transaction."
         )
+
+    # What a revert of named fields skips.
     if report.unaltered_fields:
         names = ", ".join(map(_name, sorted(report.unaltered_fields)))
         yield RevertWarning(f"no selected update altered these top-level fields: {names}")
     if report.left_alone:
         kinds = " and ".join(f"{rows:,} {kind}" for kind, rows in sorted(report.left_alone.items()))
         yield RevertWarning(f"a revert of named fields leaves inserts and deletes alone: {kinds}.")
+
+    # Where the revert may undo too much.
     if report.loses_writes:
         yield RevertWarning(
             f"{row_count(report.loses_writes)} had more than one write, and all are undone."
@@ -73,6 +87,7 @@ def counts_text(counts: Mapping[str, int], *, rarest_first: bool = False) -> str
 
 
 def _good_updates(report: Report, table: str) -> Iterator[RevertWarning]:
+    """Warn if some updates of a table are unlike the others, and so may not belong to the mistake."""
     for usual in report.updates.usual_values(table):
         text = (
             f"most selected updates of {_name(table)} ({usual.updates:,}) set {_name(usual.field)} to"
@@ -81,12 +96,14 @@ def _good_updates(report: Report, table: str) -> Iterator[RevertWarning]:
         if is_field_name(usual.field):
             text += f"\nTo spare them, select with {where_option(usual.field, values.plain(usual.value))}"
         yield RevertWarning(text)
+
     heading, groups = "They changed", report.updates.field_sets(table)
     # If `where` names the new value of every reverted field, then the old types do not matter.
     where = report.source.where_fields if report.source else ()
     are_alike = report.rules.fields and set(report.rules.fields) <= set(where)
     if len(groups) < 2 and not are_alike:
         heading, groups = "This puts back", report.updates.patterns(table)
+
     if len(groups) > 1:
         lines = [f"the updates of {_name(table)} are not all alike, so some may be good ones. {heading}:"]
         lines += [f"{updates:>9,}  {_name(label)}" for label, updates in groups]
@@ -127,11 +144,12 @@ def _jobs_text(jobs: JobCounts) -> str:
 
 
 def _name(name: str) -> str:
-    """Names are stored text, which must not start a line of its own in a terminal or a log."""
+    """Escape a stored name if necessary, so that it cannot start a line of its own in a terminal or a log."""
     return name if name.isprintable() else repr(name)
 
 
 def _key(key: str) -> str:
+    """Format a key for display. A tuple key is shown as its parts."""
     try:
         return _name(str(tuple_keys.split_key(key) or key))
     except BadInput:  # an ordinary key

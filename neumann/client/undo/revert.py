@@ -1,4 +1,12 @@
-"""`Store.revert`: spool the changes, check every row, and then write with conditions.
+"""Runs a revert, which undoes changes of rows with new writes. It serves `Store.revert` and the command.
+
+A revert has three phases:
+
+1. `Revert.spooled` validates the changes, and stores them in a temporary file, the *spool*.
+2. `Revert.check` compares them with the current rows (revert_rules.py), and plans a `Step` for each row that
+   needs a write. A change that cannot be undone because of a later write is a *conflict*.
+3. `Revert.write` commits the steps, in one batch if possible. Each has the condition that its row is still as
+   it was checked. If a condition fails, the rows of that batch are checked again.
 
 The work blocks, because its input and its spool read files. An async store runs it in a thread.
 """
@@ -51,10 +59,12 @@ Wait = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 """Starts a coroutine of the transport, and blocks until it has a result."""
 
 _CHECK_ROWS = 250
-"""This bounds memory: the current rows can be far larger than their changes."""
+"""How many rows are read at a time. This bounds memory: a row can be far larger than its change."""
 _BATCH_ROWS = 1000
+"""The most rows in each batch of a revert that needs several."""
 _CONFLICTS_NAMED = 10
 _ATTEMPTS_PER_SIZE = 4
+"""How often concurrent writes may fail a batch before `_write` considers smaller ones."""
 
 
 class _ResultFields(NamedTuple):
@@ -82,13 +92,16 @@ class Journal(Protocol):
     """Saves the changes that a revert makes, one batch at a time."""
 
     def prepare(self, changes: Iterable[RowChange]) -> None:
-        """The batch with these pending changes is about to be sent."""
+        """Save the pending changes of the batch that is about to be sent."""
 
     def commit(self, index: int) -> None:
-        """The batch was applied at this index."""
+        """Record that the batch was applied at this index."""
 
     def abort(self) -> None:
-        """The batch was refused. After an unknown outcome, neither this nor `commit` is called."""
+        """Record that the batch was refused.
+
+        After an unknown outcome, neither this nor `commit` is called.
+        """
 
 
 async def revert_in_thread(
@@ -102,6 +115,7 @@ async def revert_in_thread(
     confirm: bool,
     progress: Progress | None,
 ) -> RevertResult:
+    """Run a revert for an async store. Its requests still run on the caller's event loop."""
     bridge = Bridge()
     revert = Revert(transport, bridge.wait, skip_conflicts, fields, by_value, merge)
     try:
@@ -112,9 +126,11 @@ async def revert_in_thread(
 
 
 class Revert:
-    """One revert. `run` does all of it. A preview calls only `check`, inside `spooled`.
+    """One revert, which a single thread drives. Its requests go through `wait`, which blocks that thread.
 
-    Its report keeps the first `listed_max` decisions."""
+    `run` does all phases. A preview calls only `check`, inside `spooled`. `Rules` describes the options, and
+    the report keeps the first `listed_max` decisions.
+    """
 
     def __init__(
         self,
@@ -143,6 +159,7 @@ class Revert:
         self._steps = SpooledList(list[Step])
 
     def run(self, changes: Iterable[RowChange], progress: Progress | None, *, confirm: bool) -> RevertResult:
+        """Check the changes, log the warnings, and write if `confirm` is set."""
         arguments.check_callback("progress", progress)
         with self.spooled(changes, consume=confirm):
             report = self.check()
@@ -151,6 +168,7 @@ class Revert:
                 self.write(progress or no_progress)
                 warnings = self._log_warnings(logged=warnings)  # A conflict can arise during the writes.
             conflicts = [conflict.change.public(self.cluster_id) for conflict in report.conflicts]
+
         result = RevertResult(report.reverted if confirm else report.planned, conflicts)
         result.warnings = warnings
         return result
@@ -159,10 +177,13 @@ class Revert:
     def spooled(
         self, changes: Iterable[RowChange], progress: Progress = no_progress, *, consume: bool = True
     ) -> Iterator[None]:
-        """Read and validate all changes, and keep them for the block. Without `consume`, a diff or a history
-        can be read again."""
+        """Read and validate all changes, and keep them on disk until the block ends.
+
+        Without `consume`, a diff or a history can be read again.
+        """
         if isinstance(changes, RowChange) or not isinstance(changes, Iterable):
             raise BadInput(f"changes must be an iterable of RowChange, not {reprlib.repr(changes)}")
+
         with closing(self._changes), closing(self._steps), closing(self.report):
             self.cluster_id = self._call(self._read_status)
             self._changes.extend(self._selection(self._validated(changes, consume), progress))
@@ -175,6 +196,7 @@ class Revert:
             self._planned_bytes += sum(step.size for step in steps)
             self._needs_expiry |= any(step.restored_expiry_ns is not None for step in steps)
             progress(self.report.actions.total(), self.report.selected)
+
         self.report.count_jobs()
         self.report.find_splits()
         return self.report
@@ -184,15 +206,18 @@ class Revert:
         return count_fields(self._steps)
 
     def write(self, progress: Progress, journal: Journal | None = None) -> None:
-        """Carry out what `check` has decided. An error reports how far it came."""
+        """Write the steps that `check` has planned. An error reports how many rows were reverted."""
         try:
             self._refuse_conflicts()
             if self._needs_expiry:
                 command.check_expiry(self._call(self._transport.feature_level))
+
             if self.report.planned <= self._batch_rows_max and self._planned_bytes <= OPERATIONS_BYTES_MAX:
                 self._write(list(self._steps), progress, journal)
             else:
                 self._write_in_batches(self._steps, self._batch_rows_max, progress, journal)
+
+            # A second check may have found new conflicts, which leave more transactions partly undone.
             if self._was_checked_again:
                 self.report.find_splits()
         except NeumannError as error:
@@ -206,7 +231,7 @@ class Revert:
             raise
 
     def how_far(self, *, is_in_doubt: bool) -> str:
-        """Describe a revert that has stopped."""
+        """Describe how far a stopped revert came. `is_in_doubt` means that one more batch may be written."""
         reverted, planned = self.report.reverted, self.report.planned
         if not reverted and not is_in_doubt:
             return "nothing was written"
@@ -214,6 +239,8 @@ class Revert:
         return f"it reverted {reverted:,} of {row_count(planned)}{doubt}; run it again for the rest"
 
     def _call(self, function: Callable[..., Coroutine[Any, Any, T]], *args: object) -> T:
+        """Run a coroutine function and wait for its result, unless the store has been closed."""
+
         async def call() -> T:
             self._lifetime.check()
             return await function(*args)
@@ -222,6 +249,7 @@ class Revert:
         return result
 
     def _log_warnings(self, logged: Sequence[str]) -> list[str]:
+        """Log the warnings that are not in `logged`, and return all of them."""
         warnings = [warning.text for warning in warnings_of(self.report)]
         for text in warnings:
             if text not in logged:
@@ -236,6 +264,7 @@ class Revert:
         status = StatusView.from_json(await self._transport.request("status", ()))
         if status.cluster is None:
             raise Unavailable("the node is not a member of a cluster yet", remedy="try again")
+
         if (leader := status.leader) is not None:
             if leader.time_ns is not None:  # Releases up to 0.4.0 do not report it.
                 self._leader_ahead_ns = leader.time_ns - self._context.wall_ns()
@@ -247,18 +276,21 @@ class Revert:
         return self._context.wall_ns() + self._leader_ahead_ns
 
     def _validated(self, changes: Iterable[RowChange], consume: bool) -> Iterator[Change]:
+        """Yield the changes in their internal form. Those of a diff or a history already have it."""
         if source := source_of(changes):
             self.report.source = source
             for change in source.remaining(consume=consume):
                 self._check_cluster_and_expiry(change, source.cluster_id)
                 yield change
             return
+
         for given in changes:
             change = change_of(given)
             self._check_cluster_and_expiry(change, given.cluster_id)
             yield change
 
     def _selection(self, changes: Iterable[Change], progress: Progress) -> Iterator[Change]:
+        """Yield the changes that the revert concerns, and report the progress of reading them."""
         for number, change in enumerate(changes, 1):
             if self.report.select(change):
                 yield change
@@ -302,9 +334,11 @@ class Revert:
             yield steps
 
     def _refuse_conflicts(self) -> None:
+        """Raise ConditionFailed if there are conflicts, unless the caller chose to skip them."""
         conflicts = self.report.conflicts
         if self.rules.skip_conflicts or not conflicts.count:
             return
+
         rows = [[one.change.table, one.change.key] for one in islice(conflicts, _CONFLICTS_NAMED)]
         table, key = rows[0]
         others = f" and {conflicts.count - 1:,} more" if conflicts.count > 1 else ""
@@ -326,6 +360,7 @@ class Revert:
             self._write(batch, progress, journal)
 
     def _checked_again(self, steps: list[Step]) -> list[Step]:
+        """Compare these steps' changes with the current rows again, and return the new steps."""
         self._was_checked_again = True
         changes = [step.change for step in steps]
         self.report.conflicts.forget(changes)
@@ -334,10 +369,15 @@ class Revert:
         return remaining
 
     def _write(self, steps: list[Step], progress: Progress, journal: Journal | None) -> None:
-        """Write these steps atomically, if the cluster's limits and concurrent writes allow it."""
+        """Write these steps atomically if possible, and otherwise in smaller batches.
+
+        The cluster's limits or concurrent writes can force a split.
+        """
+        # A guard is an extra operation that checks that a permanent row has not been given an expiry.
         guards_permanent = True
         is_whole = len(steps) in (1, self.report.planned)
         attempts = 0
+
         while steps:
             try:
                 self._commit(steps, guards_permanent, journal)
@@ -365,16 +405,19 @@ class Revert:
                 return
 
     def _commit(self, steps: list[Step], guards_permanent: bool, journal: Journal | None) -> None:
+        """Send the steps as one batch, and record it in the journal and the report."""
         now_ns = self._now_ns()
         batch = batch_of_steps(steps, now_ns, guards_permanent)
         if journal is not None:
             journal.prepare(step.own_change(now_ns).public(self.cluster_id) for step in steps)
+
         try:
             index = self._call(self._transport.commit, batch)
         except NeumannError as error:
             if journal is not None and not isinstance(error, OutcomeUnknown):
                 journal.abort()
             raise
+
         self.report.reverted += len(steps)
         if journal is not None:
             journal.commit(index)

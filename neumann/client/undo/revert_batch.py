@@ -1,4 +1,8 @@
-"""The conditional writes of a revert, and the changes that they make."""
+"""Builds the conditional batches that a revert writes.
+
+Each write applies only if the row is still as the revert read it. A row's expiry is stored separately, in an
+*expiry record* in an internal table, so a batch also checks or writes those records.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,13 @@ _IF_ABSENT = condition(True, None)
 
 
 class Step(Struct, array_like=True, frozen=True, gc=False):
-    """The write that reverts one change, if the row is still `current`. A `value` of None deletes the row."""
+    """The write that reverts one change.
+
+    Attributes:
+        current: The row as the revert read it, or None if it was absent. The write requires this state.
+        value: The packed value to put, or None to delete the row.
+        keeps_expiry: Whether the row keeps its current expiry, instead of getting its old one back.
+    """
 
     change: Change
     current: Current | None
@@ -46,6 +56,7 @@ class Step(Struct, array_like=True, frozen=True, gc=False):
         if self.value is not None and not has_passed(self.restored_expiry_ns, now_ns):
             expires_ns = before.expires_ns if self.keeps_expiry else change.before.expires_ns
             after = RowState(self.value, 0, now_ns, expires_ns)
+
         kind = kind_between(before, after)
         return Change(change.table, change.key, before, after, kind, 1, 0, now_ns, is_pending=True)
 
@@ -60,18 +71,25 @@ def _postponed_ns(current: Current, change: Change) -> int:
 
 
 def batch_of_steps(steps: Iterable[Step], now_ns: int, guards_permanent: bool) -> command.Command:
-    """`Extend` changes only the expiry record, so each record has a condition too. For a permanent row, that
-    takes one more operation, which is added only with `guards_permanent`."""
+    """Return the command that writes these steps atomically. Raises TooLarge if it has too many bytes.
+
+    The command `Extend` changes only a row's expiry record, so each record has a condition too. For a
+    permanent row, that takes one more operation, which is added only with `guards_permanent`.
+    """
     operations: list[command.Operation] = []
     records: list[command.Operation] = []
     for step in steps:
         change, current, value = step.change, step.current, step.value
         table, key = change.table, change.key
         expires_ns = step.restored_expiry_ns
+
+        # Require that the row and its expiry record are unchanged.
         same_row = _IF_ABSENT if current is None else condition(False, current.revision)
         same_record = None
         if current is not None and (guards_permanent or current.due_ns is not None):
             same_record = condition(current.record_revision is None, current.record_revision)
+
+        # Write the row. If it would have expired by now, delete it instead.
         record = None
         if value is None or has_passed(expires_ns, now_ns):
             operations.append((DELETE, table, key, same_row, None))
@@ -82,10 +100,13 @@ def batch_of_steps(steps: Iterable[Step], now_ns: int, guards_permanent: bool) -
             elif step.keeps_expiry and current is not None and (record := current.kept_record):
                 fence = command.fence_key(command.expiry_key(table, key))
                 operations.append((CHECK, EXPIRY_TABLE, fence, _IF_ABSENT, None))
+
+        # Write the new expiry record, or else only check the current one.
         if record is not None:
             records.append((PUT, EXPIRY_TABLE, command.expiry_key(table, key), same_record, record))
         elif same_record is not None:
             operations.append((CHECK, EXPIRY_TABLE, command.expiry_key(table, key), same_record, None))
+
     operations += records  # The leader looks for expiry records at the end of a batch.
     size = len(command.pack_value(operations))
     if size > OPERATIONS_BYTES_MAX:

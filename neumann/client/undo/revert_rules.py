@@ -1,7 +1,11 @@
-"""Folds the changes of a row into one, and decides what a revert does with it. No I/O.
+"""Decides what a revert does with each row. No I/O.
 
-The decision compares `after`, `before` and the current row: as whole rows, as some fields that stand or fall
-together, or field by field (merge.py).
+`Rules.fold` first combines the changes of a row into one. It follows their *chain* from the newest backwards,
+as long as each change starts from the result of the previous one. Another write in between breaks the chain,
+and the older changes are conflicts.
+
+`Rules.decide` then compares the change's `after` and `before` with the current row: as whole rows, as some
+fields that stand or fall together, or field by field (merge.py).
 """
 
 from __future__ import annotations
@@ -23,7 +27,14 @@ from neumann.format.command import pack_value
 
 
 class Rules(NamedTuple):
-    """The options of a revert. Without `fields` or `merge`, it puts back whole rows."""
+    """The options of a revert. Without `fields` or `merge`, it puts back whole rows.
+
+    Attributes:
+        skip_conflicts: Revert the other rows if some conflict, instead of failing.
+        fields: Put back only these top-level fields.
+        by_value: Accept a row that was written again with the same value.
+        merge: Decide for each nested field separately.
+    """
 
     skip_conflicts: bool = False
     fields: tuple[str, ...] = ()
@@ -31,6 +42,7 @@ class Rules(NamedTuple):
     merge: bool = False
 
     def decide(self, change: Change, current: Current | None, now_ns: int) -> Decision:
+        """Decide how to undo a folded change. `current` is None if the row is absent."""
         if current is None and (change.before.packed is None or has_passed(change.before.expires_ns, now_ns)):
             return Decision(Action.NONE)
         if self.merge and current is not None and (merged := merge(change, current, self.fields, now_ns)):
@@ -47,8 +59,11 @@ class Rules(NamedTuple):
             yield from self._fold_row(of_row)
 
     def _fold_row(self, changes: Iterator[Change]) -> Iterator[tuple[Change, Decision | None]]:
-        """A merge follows the chain of each field, up to the first change that has no fields. If the chain of
-        the whole row reaches that change, as for an insert followed by updates, it is used instead."""
+        """Yield the conflicts among one row's changes, and then the folded change, with None as its decision.
+
+        A merge follows the chain of each field, up to the first change that has no fields. If the chain of
+        the whole row reaches that change, as for an insert followed by updates, it is used instead.
+        """
         newest = whole = newer = next(changes)
         by_field = None
         has_fields = self.merge
@@ -56,11 +71,15 @@ class Rules(NamedTuple):
         for change in changes:
             if change.index == newer.index:
                 raise _repeated(change)
+
+            # Extend the chain of the whole row, or note in `broken_as` which kind of conflict broke it.
             if broken_as is None and self._leads_to(change, whole):
                 kind = kind_between(change.before, whole.after)
                 whole = replace(whole, before=change.before, kind=kind, writes=whole.writes + change.writes)
             elif broken_as is not Action.OLDER:
                 broken_as = Action.REWRITTEN if _have_same_value(change.after, newer.before) else Action.OLDER
+
+            # Extend the chains of the fields while that is possible. After that, the whole row decides.
             has_fields = (
                 has_fields and is_mergeable(change) and (by_field is not None or is_mergeable(newest))
             )
@@ -73,10 +92,11 @@ class Rules(NamedTuple):
             else:
                 yield change, Decision(broken_as)
             newer = change
+
         yield (whole if by_field is None else by_field.change()), None
 
     def _leads_to(self, older: Change, newer: Change) -> bool:
-        """Whether no other write that matters came between two changes of a row."""
+        """Return whether no other write that matters came between two changes of a row."""
         if older.after.packed is None or newer.before.packed is None:
             return older.after.packed is None and newer.before.packed is None
         if self.fields:
@@ -111,19 +131,27 @@ def _repeated(change: Change) -> BadInput:
 
 
 def _decide_row(change: Change, current: Current | None, by_value: bool, now_ns: int) -> Decision:
+    """Decide how to put back a whole row. The first rule that applies wins."""
+    # An absent row is put back if the change deleted it, or if its expiry explains the absence.
     if current is None:
         if change.after.packed is None:
             return Decision(Action.PUT, change.before.packed)
         if has_passed(change.after.expires_ns, now_ns):
             return Decision(Action.REVIVE, change.before.packed)
         return Decision(Action.CONFLICT)
+
+    # The row is already in its old state.
     if _have_same_value(current, change.before) and current.has_expiry_of(change.before):
         return Decision(Action.NONE)
+
+    # Refuse a row that was written again.
     # The revision is not enough, because two timelines can give one revision to different writes.
     if not _have_same_value(current, change.after):
         return Decision(Action.CONFLICT)
     if not by_value and not is_same_write(current, change):
         return Decision(Action.REWRITTEN)
+
+    # The row is as the change left it.
     if change.before.packed is None:
         return Decision(Action.DELETE)
     if has_passed(change.before.expires_ns, now_ns):
@@ -132,7 +160,7 @@ def _decide_row(change: Change, current: Current | None, by_value: bool, now_ns:
 
 
 def is_same_write(current: Current, change: Change) -> bool:
-    """Whether neither the row nor its expiry was written after the change."""
+    """Return whether neither the row nor its expiry was written after the change."""
     if change.after.packed is None or current.revision != change.after.revision:
         return False
     # `Extend` is a write too, but it leaves the row's revision as it is.
@@ -155,20 +183,26 @@ def altered_fields(old: Any, new: Any, names: Iterable[str]) -> list[str]:
 
 
 def _decide_fields(change: Change, current: Current | None, names: Iterable[str]) -> Decision:
-    """A conflict in one field leaves the whole row as it is, because its fields may belong together."""
+    """Decide how to put back the named fields of a row.
+
+    A conflict in one field leaves the whole row as it is, because its fields may belong together.
+    """
     before = change.before.value
     after = change.after.value
     altered = altered_fields(before, after, names)
-    if not altered:  # The changes of a run have cancelled each other.
+    if not altered:  # The changes of a chain have cancelled each other.
         return Decision(Action.NONE)
     if current is None:
         return Decision(Action.CONFLICT)
+
+    # Each field that does not have its old value must still have the value that the change wrote.
     value = current.value
     damaged = altered_fields(before, value, altered)
     if not damaged:
         return Decision(Action.NONE)
     if altered_fields(after, value, damaged) or not isinstance(before, dict) or not isinstance(value, dict):
         return Decision(Action.CONFLICT)
+
     for name in damaged:
         if name in before:
             value[name] = before[name]

@@ -1,4 +1,8 @@
-"""What a diff or a history knows beyond its changes. A list or a file of changes has lost these facts."""
+"""Declares what a revert can learn from a diff or a history, beyond the changes themselves.
+
+offline/changes/ implements `Source` from the log, and the revert's warnings use it. A list or a file of
+changes has lost these facts.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +48,7 @@ class Kept(NamedTuple):
     table: str
     key: str
     entry: int
+    """The log index of the newest of these writes."""
     includes_older: bool = True
     """Whether the writes before that entry stay too."""
     is_partial: bool = False
@@ -62,6 +67,7 @@ class Source(Protocol):
     field_warning: str
     """A warning that applies only if the revert selects fields."""
     where_fields: Collection[str]
+    """The fields by whose values the changes were selected."""
     transient: dict[str, TransientRows]
 
     def remaining(self, *, consume: bool) -> Iterator[Change]:
@@ -71,8 +77,11 @@ class Source(Protocol):
         """Find the entries of which a revert undoes only a part."""
 
     def jobs(self, left_out: Iterable[Kept], *, with_separate: bool) -> JobCounts:
-        """Count the jobs of the entries with a change that is not left out. If whole writers are selected,
-        `with_separate` adds the jobs that they queued in other entries."""
+        """Count the jobs of the log entries with a change that is not left out.
+
+        If whole writers (named programs) are selected, `with_separate` adds the jobs that they queued in
+        other entries.
+        """
 
 
 @runtime_checkable

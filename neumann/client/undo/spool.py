@@ -63,7 +63,9 @@ class SpooledList(Spool, Generic[Item]):
         self._decoder = msgpack.Decoder(kind)
 
     def extend(self, items: Iterable[Item]) -> None:
-        """`items` may read other files, whose errors are not those of the temporary file."""
+        """Append items, and store each group of them as one row."""
+        # Iterate outside `scratch_errors`: `items` may read other files, whose errors are not those of the
+        # temporary file.
         for group in groups(items):
             with scratch_errors():
                 self._db.execute("INSERT INTO items VALUES (?)", (encode(group),))
@@ -94,7 +96,7 @@ class ByRow(Spool):
 
 
 def groups(items: Iterable[Item], items_max: int = _GROUP_ITEMS) -> Iterator[list[Item]]:
-    """Split the items into lists with a bounded length and size."""
+    """Split the items into lists, each of which ends once it reaches `items_max` or `_GROUP_BYTES`."""
     group: list[Item] = []
     group_bytes = 0
     for item in items:

@@ -1,4 +1,8 @@
-"""Looks for good updates among the selected ones. The writes of one bug are usually alike."""
+"""Gathers statistics that reveal good updates among those selected for a revert.
+
+The writes of one bug are usually alike. If 990 updates set `total` to 0 and ten set other values, those ten
+may be corrections, which the revert would undo too. report_warnings.py warns of such exceptions.
+"""
 
 from __future__ import annotations
 
@@ -48,9 +52,17 @@ class UsualValue(NamedTuple):
 
 
 class Updates(Spool):
-    """Counts the updates of each table by what they changed. `names` are the fields of the revert.
+    """Counts the updates of each table by what they changed. `names` are the fields of the revert, if any.
 
-    The counts are on disk, because each update can have values, and even fields, of its own."""
+    A count has the key (table, topic, label, value). The topic says what is counted:
+
+    - "pattern": updates whose revert has the label as its `pattern_of`.
+    - "fields": updates that changed the top-level fields listed in the label.
+    - "assigned": updates that changed the field in the label, other than by adding 1 to an integer.
+    - "value": updates that set the field in the label to the packed value. Other topics have no value.
+
+    The counts are on disk, because each update can have values, and even fields, of its own.
+    """
 
     def __init__(self, names: Collection[str]) -> None:
         super().__init__(
@@ -59,28 +71,34 @@ class Updates(Spool):
         )
         self.totals: Counter[str] = Counter()
         self._names = names
+        # Up to two changed fields of each table, which is enough to tell whether there are several.
         self._first_fields: defaultdict[str, set[object]] = defaultdict(set)
+        # The counts that `_flush` has yet to add to the file.
         self._counts: Counter[tuple[str, str, str, bytes]] = Counter()
 
     def add(self, change: Change) -> None:
+        """Count one update under each topic that applies."""
         table, old, new = change.table, change.before.value, change.after.value
         self.totals[table] += 1
+
         undone = differences(new, old, self._names)
         if pattern := pattern_of(undone, change.alters_expiry and not self._names):
             self._counts[table, "pattern", pattern, b""] += 1
         if self._names and change.writes == 1:  # A diff merges unrelated writes.
             changed = ", ".join(changed_fields(old, new))
             self._counts[table, "fields", shortened(changed, _PATTERN_CHARACTERS), b""] += 1
+
         for path in {path[:1] for path, _, _ in undone}:
             if path and isinstance(path[0], str):
                 if len(self._first_fields[table]) < 2:
                     self._first_fields[table].add(path[0])
                 self._add_value(table, path[0], value_at(old, path), value_at(new, path))
+
         if len(self._counts) >= _COUNTS_IN_MEMORY:
             self._flush()
 
     def needs_choice_of_field(self, table: str) -> bool:
-        """Whether the updates changed several top-level fields, and the revert names none."""
+        """Return whether the updates changed several top-level fields, and the revert names none."""
         return not self._names and len(self._first_fields[table]) > 1
 
     def patterns(self, table: str) -> list[tuple[str, int]]:
@@ -88,12 +106,17 @@ class Updates(Spool):
         return self._most_common(table, "pattern")
 
     def field_sets(self, table: str) -> list[tuple[str, int]]:
-        """Count the updates of the named fields by all fields that they changed. A good update often changes
-        such a field together with another one, such as a total and its discount."""
+        """Count the updates of the named fields by all fields that they changed.
+
+        A good update often changes such a field together with another one, such as a total and its discount.
+        """
         return self._most_common(table, "fields")
 
     def usual_values(self, table: str) -> Iterator[UsualValue]:
-        """A field that was only incremented is left out: its updates are alike, whatever their values."""
+        """Yield the top few values that most updates of a table, but not all, gave to a field.
+
+        A field that was only incremented is left out: its updates are alike, whatever their values.
+        """
         total = self.totals[table]
         for field, packed, updates in self._select(
             "SELECT label, value, updates FROM counts"
@@ -116,6 +139,7 @@ class Updates(Spool):
             self._counts[table, "value", field, packed] += 1
 
     def _most_common(self, table: str, topic: str) -> list[tuple[str, int]]:
+        """Return the most frequent labels of a topic with their counts, and the rest as "others"."""
         rows = "FROM counts WHERE name = :table AND topic = :topic"
         [(total,)] = self._select(f"SELECT coalesce(sum(updates), 0) {rows}", table=table, topic=topic)
         listed = self._select(
@@ -143,7 +167,7 @@ class Updates(Spool):
 
 
 def pattern_of(changed: Iterable[Difference], alters_expiry: bool) -> str:
-    """Return the nested fields that an update changes, with any change of their types."""
+    """Describe the nested fields that an update changes, as in "status, total (number -> text)"."""
     parts = ["the expiry"] if alters_expiry else []
     for path, old, new in changed:
         old_type = _TYPE_NAMES.get(type(old), "extension")
