@@ -50,15 +50,15 @@ class _Pair(NamedTuple):
 
 def difference(put: Any, read: Any) -> Difference | None:
     """Return a difference, or None if there are only harmless ones, such as a tuple read as a list."""
-    return _search(_Pair("", put, read, is_untyped=False), all_fields=False)
+    return _find_difference(_Pair("", put, read, is_untyped=False), all_fields=False)
 
 
 def is_changed(held: Any, stored: Any) -> bool:
     """Return whether a hook did more to a stored value than to convert plain values to richer types."""
-    return _search(_Pair("", held, stored, is_untyped=True), all_fields=True) is not None
+    return _find_difference(_Pair("", held, stored, is_untyped=True), all_fields=True) is not None
 
 
-def _search(first: _Pair, all_fields: bool) -> Difference | None:
+def _find_difference(first: _Pair, all_fields: bool) -> Difference | None:
     """Walk both values, and return the first difference found.
 
     `all_fields` includes the stored fields that are normally not compared (`schema.Field.is_compared`).
@@ -89,29 +89,29 @@ def _inner_pairs(pair: _Pair, all_fields: bool) -> Iterable[_Pair] | None:
     path, put, read, is_untyped = pair
     if isinstance(put, Mapping) and isinstance(read, Mapping):
         if put.keys() == read.keys():
-            return _items(pair, list(put.values()), [read[key] for key in put])
+            return _item_pairs(pair, list(put.values()), [read[key] for key in put])
         # The keys may have been converted, so pair keys and values by position.
-        return _items(pair, [*put, *put.values()], [*read, *read.values()])
+        return _item_pairs(pair, [*put, *put.values()], [*read, *read.values()])
 
     # The type of a collection may change, except from one named tuple to another.
     if isinstance(put, _COLLECTIONS) and isinstance(read, _COLLECTIONS):
         if isinstance(put, _SETS) or isinstance(read, _SETS):
             return () if _have_same_members(pair, all_fields) else None
         is_other_class = hasattr(put, "_fields") and hasattr(read, "_fields") and type(put) is not type(read)
-        return None if is_other_class else _items(pair, put, read)
+        return None if is_other_class else _item_pairs(pair, put, read)
 
     # Without a declared type, a value such as a UUID is expected to come back as a plain one.
     if is_untyped and type(put) not in _PLAIN and type(read) in _PLAIN and read is not None:
         return ()
 
     if schema.fields(put.__class__) or schema.is_model(type(put)):
-        return _fields(pair, all_fields) if _class_of(put) is _class_of(read) else None
+        return _field_pairs(pair, all_fields) if _class_of(put) is _class_of(read) else None
     if hasattr(put, "get_secret_value") and hasattr(read, "get_secret_value"):
         return [_Pair(path, put.get_secret_value(), read.get_secret_value(), is_untyped)]
     return () if _are_equal(put, read) else None
 
 
-def _items(pair: _Pair, put: Any, read: Any) -> list[_Pair] | None:
+def _item_pairs(pair: _Pair, put: Any, read: Any) -> list[_Pair] | None:
     """Pair the items of two sequences, omitting equal scalars. Return None if the lengths differ."""
     if len(put) != len(read):
         return None
@@ -135,12 +135,12 @@ def _have_same_members(pair: _Pair, all_fields: bool) -> bool:
         lost = pair.put
         gained = pair.read
     return all(
-        any(_search(pair._replace(put=one, read=other), all_fields) is None for other in gained)
+        any(_find_difference(pair._replace(put=one, read=other), all_fields) is None for other in gained)
         for one in lost
     )
 
 
-def _fields(pair: _Pair, all_fields: bool) -> Iterator[_Pair]:
+def _field_pairs(pair: _Pair, all_fields: bool) -> Iterator[_Pair]:
     """Yield the fields of two instances that remain to be compared, including pydantic's extra fields."""
     for name, field in schema.fields(pair.put.__class__).items():
         put = getattr(pair.put, name, None)

@@ -37,7 +37,7 @@ def dump_part(value: Any) -> Any:
 
     This avoids pydantic's JSON mode, which would store a secret as asterisks.
     """
-    return _to_builtins(value, _dump_other)
+    return _to_builtins(value, _dump_custom_part)
 
 
 def _to_builtins(value: Any, hook: Callable[[Any], Any]) -> Any:
@@ -47,7 +47,7 @@ def _to_builtins(value: Any, hook: Callable[[Any], Any]) -> Any:
     return msgspec.to_builtins(value, builtin_types=_BINARY, enc_hook=hook)
 
 
-def _dump_other(value: Any) -> Any:
+def _dump_custom_part(value: Any) -> Any:
     """Convert a type that msgspec does not know, such as a secret or a URL, for `dump_part`."""
     if isinstance(value, date):
         return dates.to_standard(value)
@@ -145,7 +145,7 @@ def load(model: Any, plain: Any) -> Any:
 
     if schema.traits(model).has_pydantic_dataclass:
         plain = _prepare(model, plain, in_pydantic=False)
-    return _convert(plain, model)
+    return _load_msgspec(plain, model)
 
 
 def load_field(model: Any, field: schema.Field, plain: Any, in_pydantic: bool) -> Any:
@@ -153,10 +153,10 @@ def load_field(model: Any, field: schema.Field, plain: Any, in_pydantic: bool) -
     plain = _prepare(field.annotation, plain, in_pydantic)
     if in_pydantic:
         return _adapter(model, field).validate_python([plain], strict=False, by_alias=False, by_name=True)[0]
-    return _convert(plain, field.annotation)
+    return _load_msgspec(plain, field.annotation)
 
 
-def _convert(plain: Any, annotation: Any) -> Any:
+def _load_msgspec(plain: Any, annotation: Any) -> Any:
     import msgspec
 
     return msgspec.convert(plain, annotation, builtin_types=_BINARY, dec_hook=_load_custom)
@@ -183,7 +183,7 @@ def _load_pydantic_dataclass(annotation: Any, plain: Any) -> Any:
         # If the row is at fault, pydantic reports that below.
         with suppress(TypeError, ValueError, NameError, msgspec.ValidationError):
             prepared = _prepare_fields(annotation, plain, in_pydantic=False)
-            return _convert(prepared | _missing_defaults(cls, prepared), annotation)
+            return _load_msgspec(prepared | _missing_defaults(cls, prepared), annotation)
     return _load_pydantic(cls, plain)
 
 
@@ -206,7 +206,7 @@ def _missing_defaults(cls: Any, plain: dict[Any, Any]) -> dict[str, Any]:
 def _load_custom(cls: Any, plain: Any) -> Any:
     """Create a value of a declared type that msgspec does not know."""
     if standard := dates.standard_class(cls):
-        value = _convert(plain, standard)
+        value = _load_msgspec(plain, standard)
         # An annotation that was resolved under freezegun names its subclass, which accepts standard values.
         return value if isinstance(value, cls) else dates.as_class(cls, value)
     return _load_pydantic(cls, plain)
@@ -237,14 +237,14 @@ def by_name(model: Any, plain: dict[Any, Any]) -> dict[Any, Any]:
         for path in field.aliases:
             if name not in named:
                 with suppress(LookupError):
-                    named[name] = _follow(plain, path)
+                    named[name] = _follow_alias(plain, path)
             # Pydantic would take a leftover alias for an extra field, and refuse or keep it.
             if extra == "forbid" or (extra == "allow" and name in named and name not in plain):
                 named.pop(path[0], None)
     return named
 
 
-def _follow(plain: Any, path: tuple[str | int, ...]) -> Any:
+def _follow_alias(plain: Any, path: tuple[str | int, ...]) -> Any:
     """Return the item at the path of an alias. Raises LookupError if there is none."""
     for step in path:
         if not isinstance(plain, dict if isinstance(step, str) else dict | list):
@@ -264,7 +264,9 @@ def _prepare(annotation: Any, plain: Any, in_pydantic: bool) -> Any:
 
     # In a union, follow the member that fits the value best.
     members = schema.alternatives(annotation)
-    member = members[0] if len(members) == 1 else max(members, key=lambda one: _fit(one, plain))
+    member = (
+        members[0] if len(members) == 1 else max(members, key=lambda candidate: _fit_score(candidate, plain))
+    )
     cls: Any = get_origin(member) or member
 
     if schema.is_pydantic(cls) and not in_pydantic:
@@ -276,13 +278,13 @@ def _prepare(annotation: Any, plain: Any, in_pydantic: bool) -> Any:
 
     # What remains is a container. A TypedDict or NamedTuple declares a type for each item.
     named = schema.hints(cls) if isinstance(cls, type) and schema.has_named_items(cls) else {}
-    types = [one for one in named.values() or get_args(member) if one is not ...]
+    types = [item_type for item_type in named.values() or get_args(member) if item_type is not ...]
     if not types:
         return plain
     if isinstance(plain, dict):
         return {key: _prepare(named.get(key, types[-1]), item, in_pydantic) for key, item in plain.items()}
     # `list[X]` repeats its one type, and `tuple[X, Y]` has one for each position.
-    return [_prepare(types[at % len(types)], item, in_pydantic) for at, item in enumerate(plain)]
+    return [_prepare(types[index % len(types)], item, in_pydantic) for index, item in enumerate(plain)]
 
 
 def _prepare_fields(model: Any, plain: dict[Any, Any], in_pydantic: bool) -> dict[Any, Any]:
@@ -304,10 +306,10 @@ def _substitute(annotation: Any, variables: dict[Any, Any]) -> Any:
     holder = list.__class_getitem__(annotation)
     if not variables or not holder.__parameters__:
         return annotation
-    return get_args(holder[tuple(variables.get(one, Any) for one in holder.__parameters__)])[0]
+    return get_args(holder[tuple(variables.get(variable, Any) for variable in holder.__parameters__)])[0]
 
 
-def _fit(member: Any, plain: dict[Any, Any] | list[Any]) -> tuple[int, int]:
+def _fit_score(member: Any, plain: dict[Any, Any] | list[Any]) -> tuple[int, int]:
     """Score how well a member of a union fits a stored value. Higher is better.
 
     The score is the number of items that the member accounts for: with its aliases, and without them. It is
@@ -319,12 +321,12 @@ def _fit(member: Any, plain: dict[Any, Any] | list[Any]) -> tuple[int, int]:
         known = {name: item for name, item in by_name(cls, plain).items() if name in fields}
         if not any(_is_other_tag(fields[name].annotation, item) for name, item in known.items()):
             return len(known), len(known.keys() & plain.keys())
-    elif cls is Any or (isinstance(cls, type) and _holds(cls, plain)):
+    elif cls is Any or (isinstance(cls, type) and _can_hold(cls, plain)):
         return len(plain), len(plain)
     return -1, -1
 
 
-def _holds(cls: type, plain: object) -> bool:
+def _can_hold(cls: type, plain: object) -> bool:
     """Return whether a class is the right kind of container for a stored map or list."""
     if isinstance(plain, dict):
         return issubclass(cls, Mapping)

@@ -74,7 +74,7 @@ def watched_parts(model: Any) -> tuple[Part, ...]:
                 pending += [((*steps, None), item) for item in get_args(member)]
                 continue
             pending += [((*steps, name), field.annotation) for name, field in schema.fields(cls).items()]
-            if not schema.is_root_model(cls) and (generated := _generated(cls)):
+            if not schema.is_root_model(cls) and (generated := _generated_fields(cls)):
                 parts.append(Part(steps, cls, generated))
     return tuple(parts)
 
@@ -101,7 +101,7 @@ def unstable_fields(parts: tuple[Part, ...], plain: Any, value: Any) -> list[str
     return paths
 
 
-def _generated(cls: Any) -> frozenset[str]:
+def _generated_fields(cls: Any) -> frozenset[str]:
     """Return the public, stored fields with a default factory that is not known to be constant."""
     return frozenset(
         name
@@ -119,7 +119,7 @@ def _is_unstable(part: Part, name: str, stored: dict[Any, Any], value: Any) -> b
     `stored` is the map of this part, and `value` is the instance of the whole row.
     """
     for step in part.steps:
-        value = getattr(value, step, None) if step else _first(value)
+        value = getattr(value, step, None) if step else _first_item(value)
     if not isinstance(value, part.model):  # It is another member of a union.
         return False
 
@@ -128,12 +128,12 @@ def _is_unstable(part: Part, name: str, stored: dict[Any, Any], value: Any) -> b
         return False
 
     try:
-        return _factory_of(field).varies(getattr(value, name, None))
+        return _probe_of(field).varies(getattr(value, name, None))
     except Exception:  # The factory has just worked for the read, so it is not constant.
         return True
 
 
-class _Factory:
+class _FactoryProbe:
     """Finds out whether the default factory of a field returns different values."""
 
     def __init__(self, field: schema.Field) -> None:
@@ -150,10 +150,10 @@ class _Factory:
         return self._has_varied
 
 
-_factory_of = lru_cache(schema.CACHED_MAX)(_Factory)
+_probe_of = lru_cache(schema.CACHED_MAX)(_FactoryProbe)
 
 
-def _first(items: Any) -> Any:
+def _first_item(items: Any) -> Any:
     if not isinstance(items, Collection):
         return None
     return next(iter(items.values() if isinstance(items, dict) else items), None)

@@ -10,8 +10,10 @@ from typing import Any
 
 from neumann.client.typed import schema
 
-_SAFE = re.compile(r"Expected `.*|Object missing required field .*|Invalid (enum value|UUID|RFC3339 [a-z ]+)")
-_PATH = re.compile(r" - at (?:`key` in )?`\$\.?([\w.\[\]]*)`$")
+_SAFE_MESSAGE = re.compile(
+    r"Expected `.*|Object missing required field .*|Invalid (enum value|UUID|RFC3339 [a-z ]+)"
+)
+_PATH_SUFFIX = re.compile(r" - at (?:`key` in )?`\$\.?([\w.\[\]]*)`$")
 
 
 def describe(model: type, error: BaseException) -> str:
@@ -26,7 +28,7 @@ def describe(model: type, error: BaseException) -> str:
         return _describe_msgspec(model, error)
     if type(error).__module__.startswith("pydantic_core") and hasattr(error, "errors"):
         names = {name for cls in schema.models_in(model) for name in schema.fields(cls)}
-        return "; ".join(_describe_pydantic(model, names, one) for one in error.errors()[:10])
+        return "; ".join(_describe_pydantic(model, names, problem) for problem in error.errors()[:10])
 
     # For any other error, report where it was raised, unless its message is known to be safe.
     name = type(error).__name__
@@ -42,11 +44,11 @@ def describe(model: type, error: BaseException) -> str:
 
 def _describe_msgspec(model: type, error: Exception) -> str:
     """Return the path of the field, and the safe part of msgspec's message."""
-    path = _PATH.search(str(error))
+    path = _PATH_SUFFIX.search(str(error))
     if error.__cause__:
         reason = describe(model, error.__cause__)
     else:
-        safe = _SAFE.match(_PATH.sub("", str(error)))
+        safe = _SAFE_MESSAGE.match(_PATH_SUFFIX.sub("", str(error)))
         reason = safe[0] if safe else "the value is invalid"
     return f"{path[1]}: {reason}" if path else reason
 

@@ -86,7 +86,7 @@ class Codec(Generic[M]):
         `kept` holds stored fields that the model lacks, which are added to the result.
         """
         if not isinstance(value, self.model):
-            raise self._wrong_class(key, type(value))
+            raise self._wrong_class_error(key, type(value))
 
         try:
             plain = convert.dump(value)
@@ -106,7 +106,7 @@ class Codec(Generic[M]):
                     "the value for", key, cause, "declare it as an alias, or pass keep_unknown=False"
                 )
             if difference:
-                raise self._refusal(key, difference)
+                raise self._round_trip_error(key, difference)
             return unpack_value(packed)
         raise self._mismatch("the value for", key, cause)
 
@@ -120,7 +120,7 @@ class Codec(Generic[M]):
             return value
         raise self._mismatch("the row", key, cause)
 
-    def _wrong_class(self, key: str, cls: type) -> ModelMismatch:
+    def _wrong_class_error(self, key: str, cls: type) -> ModelMismatch:
         """Build the error for a value that is not an instance of the model."""
         cause, remedy = f"it is a {cls.__name__}", ""
         if _full_name(cls) == _full_name(self.model):
@@ -129,7 +129,7 @@ class Codec(Generic[M]):
             cause = f"it is a {_full_name(cls)}, not a {_full_name(self.model)}"
         return self._mismatch("the value for", key, cause, remedy)
 
-    def _refusal(self, key: str, difference: compare.Difference) -> ModelMismatch:
+    def _round_trip_error(self, key: str, difference: compare.Difference) -> ModelMismatch:
         """Build the error for a value that would be read back changed."""
         path, put, read = difference
         subject = f"its field {path}" if path else "it"

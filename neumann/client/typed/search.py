@@ -45,7 +45,7 @@ def field_of(model: Any, name: str) -> Field:
 
     Raises BadInput if the model stores no such field, or if the node cannot compare it.
     """
-    stored = {one.name: one for one in schema.fields(model).values() if one.is_stored}
+    stored = {field.name: field for field in schema.fields(model).values() if field.is_stored}
     if name not in stored:
         remedy = isinstance(name, str) and remedy_for(name)
         raise BadInput(
@@ -76,7 +76,7 @@ def field_of(model: Any, name: str) -> Field:
 def equality(model: Any, name: str, value: Any) -> Any:
     """Return the stored form of a value in `where`. Text is stripped and changes case as in the model."""
     if isinstance(value, OneOf):
-        return OneOf(tuple(equality(model, name, one) for one in value.values))
+        return OneOf(tuple(equality(model, name, choice) for choice in value.values))
     stored = operand(model, name, value)
     if not isinstance(stored, str):
         return stored
@@ -99,8 +99,8 @@ def _text_options(model: Any, name: str) -> set[str]:
     for option in ("strip_whitespace", "to_lower", "to_upper"):
         # The last setting wins, so those of the field override the model's configuration.
         settings = [schema.config(model).get(f"str_{option}")]
-        settings += [getattr(one, option, None) for one in (*_metadata(field.annotation), *field.metadata)]
-        if next((one for one in reversed(settings) if one is not None), False):
+        settings += [getattr(item, option, None) for item in (*_metadata(field.annotation), *field.metadata)]
+        if next((setting for setting in reversed(settings) if setting is not None), False):
             options.add(option)
     return options
 
@@ -114,7 +114,7 @@ def _metadata(annotation: Any) -> list[Any]:
     aliased = [
         getattr(annotation, name) for name in ("__supertype__", "__value__") if hasattr(annotation, name)
     ]
-    return [one for member in aliased or get_args(annotation) for one in _metadata(member)]
+    return [item for member in aliased or get_args(annotation) for item in _metadata(member)]
 
 
 def operand(model: Any, name: str, value: Any) -> Any:
@@ -147,7 +147,7 @@ def _exact_types(field: schema.Field) -> list[Any]:
     types = schema.alternatives(field.annotation)
     if int in types or float in types:
         types += [int, float]
-    if any(_kind(one) == DATETIME for one in types):
+    if any(_kind(cls) == DATETIME for cls in types):
         types.append(dates.standard_class(datetime))
     return types
 
@@ -159,7 +159,7 @@ def _classes(annotation: Any) -> list[Any]:
         if get_origin(member) is Literal:
             found += [cls for value in get_args(member) for cls in _classes(type(value))]
         elif isinstance(member, type) and issubclass(member, Enum):
-            found += [type(one.value) for one in member]
+            found += [type(item.value) for item in member]
         else:
             found.append(member)
     return found

@@ -5,7 +5,7 @@ they reject bad rows and set attributes that are not stored. But they already ra
 run may generate a new id or hash a password again.
 
 So `read` creates the instance, dumps it again, and resets the fields that differ from the row. It keeps the
-changes that bring an old row up to date (`_migrated` and `_normalized`).
+changes that bring an old row up to date (`_migrated_fields` and `_normalized_fields`).
 
 Throughout, `value` is the instance or a part of it, and `plain` is its stored form. `in_pydantic` says that a
 pydantic model contains it.
@@ -74,7 +74,7 @@ def _restore_model(value: Any, plain: Any, in_pydantic: bool) -> None:
     if not changed:
         return
 
-    kept = _migrated(value, plain, dumped) or _normalized(value, changed)
+    kept = _migrated_fields(value, plain, dumped) or _normalized_fields(value, changed)
     for field in changed:
         if field in kept:
             continue
@@ -97,7 +97,7 @@ def _is_generic(field: schema.Field) -> bool:
     return field.is_untyped and any(isinstance(part, TypeVar) for part in schema.parts(field.annotation))
 
 
-def _migrated(value: Any, plain: dict[Any, Any], dumped: dict[Any, Any]) -> list[schema.Field]:
+def _migrated_fields(value: Any, plain: dict[Any, Any], dumped: dict[Any, Any]) -> list[schema.Field]:
     """Return the fields to keep if a hook has migrated an old row, and otherwise an empty list.
 
     For example, a hook may move an amount to a new field. To restore only the stored fields would undo half
@@ -109,11 +109,11 @@ def _migrated(value: Any, plain: dict[Any, Any], dumped: dict[Any, Any]) -> list
         return []
 
     # A migration shows in that the hook gives another result once the row has the new fields.
-    stable = _reproduced(value, dumped, list(schema.fields(cls).values()))
-    return [] if _reproduced(value, dumped | plain, stable) == stable else stable
+    stable = _reproduced_fields(value, dumped, list(schema.fields(cls).values()))
+    return [] if _reproduced_fields(value, dumped | plain, stable) == stable else stable
 
 
-def _normalized(value: Any, changed: list[schema.Field]) -> list[schema.Field]:
+def _normalized_fields(value: Any, changed: list[schema.Field]) -> list[schema.Field]:
     """Return the changed fields with a validator that leaves them alone when it runs a second time.
 
     Such changes, like lowercasing an address, migrate old rows, so they are kept.
@@ -122,19 +122,19 @@ def _normalized(value: Any, changed: list[schema.Field]) -> list[schema.Field]:
     validated = [field for field in changed if schema.has_validator(cls, field)]
     if not validated or schema.is_pydantic_dataclass(cls):
         return []
-    return _reproduced(value, _try_dump(value, in_pydantic=True), validated)
+    return _reproduced_fields(value, _try_dump(value, in_pydantic=True), validated)
 
 
-def _reproduced(value: Any, plain: Any, fields: list[schema.Field]) -> list[schema.Field]:
+def _reproduced_fields(value: Any, plain: Any, fields: list[schema.Field]) -> list[schema.Field]:
     """Return those of `fields` that get the values they have in `value` when the model loads `plain`."""
     try:
         again = convert.load(type(value), _copy(plain))
     except Exception:  # the hooks reject their own result
         return []
     return [
-        one
-        for one in fields
-        if not is_changed(getattr(value, one.name, None), getattr(again, one.name, None))
+        field
+        for field in fields
+        if not is_changed(getattr(value, field.name, None), getattr(again, field.name, None))
     ]
 
 

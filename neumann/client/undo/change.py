@@ -18,7 +18,7 @@ from neumann.errors import BadInput
 from neumann.format import command, limits, validation
 
 _FORMAT_LIMITS = command.Limits(key_bytes_max=limits.KEY_BYTES_MAX)
-_CLASSES: dict[str, type[RowChange]] = {"expired": ExpiredChange, "restored": RestoredChange}
+_PUBLIC_CLASS_BY_KIND: dict[str, type[RowChange]] = {"expired": ExpiredChange, "restored": RestoredChange}
 
 
 class RowState(Struct, array_like=True, frozen=True, gc=False):
@@ -95,7 +95,7 @@ class Change(Struct, array_like=True, frozen=True, gc=False):
         return self.before.due_ns != self.after.due_ns and self.before.expires_ns != self.after.expires_ns
 
     def public(self, cluster_id: str) -> RowChange:
-        change_class = PendingChange if self.is_pending else _CLASSES.get(self.kind, RowChange)
+        change_class = PendingChange if self.is_pending else _PUBLIC_CLASS_BY_KIND.get(self.kind, RowChange)
         change = change_class(
             table=self.table,
             key=self.key,

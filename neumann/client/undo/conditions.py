@@ -23,7 +23,7 @@ from neumann.remedy import shell_word
 _DECIMAL_TEXT = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]{1,6})?")
 _NAMED_BYTES_MAX = 1000
 """The size of the largest value that a suggested --where option may contain."""
-_TYPES_WITH_FORMS = frozenset({dict, list, float})
+_TYPES_TO_NORMALIZE = frozenset({dict, list, float})
 """Equal values of these types can have different bytes."""
 _INTEGER_DIGITS_MAX = 309
 """The number of digits of the largest float."""
@@ -70,7 +70,7 @@ def _parse_value(value: str) -> Any:
 
 def wanted_value(value: object) -> Decimal | bytes:
     """Prepare a condition's value for `matches`: a finite number as a Decimal, and any other value packed."""
-    number = _number(value)
+    number = _finite_decimal(value)
     return pack_value(value) if number is None else number
 
 
@@ -78,10 +78,10 @@ def is_numeric(value: object) -> bool:
     """Return whether this is a number, or text with a decimal point, as a typed table stores an amount."""
     if isinstance(value, str):
         return "." in value and _DECIMAL_TEXT.fullmatch(value) is not None
-    return _number(value) is not None
+    return _finite_decimal(value) is not None
 
 
-def _number(value: object) -> Decimal | None:
+def _finite_decimal(value: object) -> Decimal | None:
     """Return a finite number as a Decimal, and None for anything else, including a bool."""
     if isinstance(value, bool) or not isinstance(value, int | float | Decimal):
         return None
@@ -95,19 +95,19 @@ def matches(value: object, wanted: Decimal | bytes) -> bool:
         return values.are_equal(pack_value(value), wanted)
     if isinstance(value, str):
         return _DECIMAL_TEXT.fullmatch(value) is not None and Decimal(value) == wanted
-    return _number(value) == wanted
+    return _finite_decimal(value) == wanted
 
 
 def number_of(value: object) -> int | float | None:
     """Return the number of --where that matches this number or decimal text, if JSON can express it."""
     is_decimal_text = isinstance(value, str) and _DECIMAL_TEXT.fullmatch(value)
-    number = Decimal(str(value)) if is_decimal_text else _number(value)
+    number = Decimal(str(value)) if is_decimal_text else _finite_decimal(value)
     if number is None:
         return None
 
     if not number or (number.adjusted() < _INTEGER_DIGITS_MAX and number == number.to_integral_value()):
         return int(number)
-    return float(number) if _number(float(number)) == number else None
+    return float(number) if _finite_decimal(float(number)) == number else None
 
 
 def match_key(value: object) -> str | bytes | None:
@@ -136,11 +136,11 @@ def _normalized(value: Any) -> Any:
         ordered = {}
         for key in sorted(value, key=repr):
             item = value[key]
-            ordered[key] = _normalized(item) if type(item) in _TYPES_WITH_FORMS else item
+            ordered[key] = _normalized(item) if type(item) in _TYPES_TO_NORMALIZE else item
         return ordered
 
     if kind is list:
-        return [_normalized(item) if type(item) in _TYPES_WITH_FORMS else item for item in value]
+        return [_normalized(item) if type(item) in _TYPES_TO_NORMALIZE else item for item in value]
 
     if kind is float:
         if math.isnan(value):

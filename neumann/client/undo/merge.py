@@ -59,7 +59,7 @@ class Fold:
                 _assign(self._after, path, new)
             elif (
                 self._broken.overlaps(path)
-                or _reachable(self._before, path) != path
+                or _reachable_prefix(self._before, path) != path
                 or not is_same(later, new)
             ):
                 self._broken.add(path)
@@ -105,7 +105,7 @@ def merge(change: Change, current: Current, names: Collection[str], now_ns: int)
     conflicts: dict[Path, FieldConflict] = {}
     needs_write = False
     for path, old, new in differences(before, after, names):
-        reached = _reachable(value, path)
+        reached = _reachable_prefix(value, path)
         later = value_at(value, reached)
         if reached == path and is_same(later, new):
             _assign(value, path, old)
@@ -151,7 +151,7 @@ def _with_expiry(state: RowState, other: RowState) -> RowState:
     return replace(state, due_ns=other.due_ns, postponed_ns=other.postponed_ns)
 
 
-def _reachable(value: Any, path: Path) -> Path:
+def _reachable_prefix(value: Any, path: Path) -> Path:
     """Return the path, cut at the first field on the way that is not a map."""
     for length, key in enumerate(path):
         if not isinstance(value, dict):

@@ -121,7 +121,7 @@ class Report:
 
         self.add_conflicts(step, decision)
         for name in self._changed_numbers(step, decision):
-            _count(self.changed_numbers[change.table], name)
+            _count_field(self.changed_numbers[change.table], name)
 
     def add_conflicts(self, step: Step, decision: Decision) -> None:
         """Record a decision if it is a conflict, of the row or of some fields."""
@@ -137,8 +137,13 @@ class Report:
         """Set `splits`. Call this after all conflicts have been recorded."""
         if self.source is not None:
             conflicts = (
-                Kept(one.change.table, one.change.key, one.change.index, is_partial=one.is_partial)
-                for one in self.conflicts
+                Kept(
+                    conflict.change.table,
+                    conflict.change.key,
+                    conflict.change.index,
+                    is_partial=conflict.is_partial,
+                )
+                for conflict in self.conflicts
             )
             self.splits = self.source.splits(chain(self._left_out, conflicts))
 
@@ -151,7 +156,7 @@ class Report:
         tables: defaultdict[str, Counter[str]] = defaultdict(Counter)
         for conflict in self.conflicts:
             for field in conflict.fields:
-                _count(tables[conflict.change.table], field.name)
+                _count_field(tables[conflict.change.table], field.name)
         return tables
 
     def rarest_conflicts(self, limit: int) -> list[Conflict]:
@@ -159,7 +164,7 @@ class Report:
 
         Every later write conflicts in a field such as `updated_at`, which would bury the real conflicts."""
         counts = self.conflicts_by_field()
-        whole_rows = Counter(one.change.table for one in self.conflicts if not one.fields)
+        whole_rows = Counter(conflict.change.table for conflict in self.conflicts if not conflict.fields)
 
         def with_rarest_first(conflict: Conflict) -> Conflict:
             fields = sorted(conflict.fields, key=lambda field: counts[conflict.change.table][field.name])
@@ -208,10 +213,10 @@ def count_fields(steps: Iterable[Step]) -> dict[str, Counter[str]]:
     for step in steps:
         if step.current is not None and step.value is not None:
             for name in changed_fields(step.current.value, unpack_value(step.value)):
-                _count(tables[step.change.table], name)
+                _count_field(tables[step.change.table], name)
     return tables
 
 
-def _count(fields: Counter[str], name: str) -> None:
+def _count_field(fields: Counter[str], name: str) -> None:
     """Count a field by its name, or under "(others)" once there are too many names."""
     fields[name if name in fields or len(fields) < _FIELDS_COUNTED else "(others)"] += 1

@@ -64,7 +64,7 @@ _BATCH_ROWS = 1000
 """The most rows in each batch of a revert that needs several."""
 _CONFLICTS_NAMED = 10
 _ATTEMPTS_PER_SIZE = 4
-"""How often concurrent writes may fail a batch before `_write` considers smaller ones."""
+"""How often concurrent writes may fail a batch before `_write_batch` considers smaller ones."""
 
 
 class _ResultFields(NamedTuple):
@@ -213,7 +213,7 @@ class Revert:
                 command.check_expiry(self._call(self._transport.feature_level))
 
             if self.report.planned <= self._batch_rows_max and self._planned_bytes <= OPERATIONS_BYTES_MAX:
-                self._write(list(self._steps), progress, journal)
+                self._write_batch(list(self._steps), progress, journal)
             else:
                 self._write_in_batches(self._steps, self._batch_rows_max, progress, journal)
 
@@ -339,7 +339,9 @@ class Revert:
         if self.rules.skip_conflicts or not conflicts.count:
             return
 
-        rows = [[one.change.table, one.change.key] for one in islice(conflicts, _CONFLICTS_NAMED)]
+        rows = [
+            [conflict.change.table, conflict.change.key] for conflict in islice(conflicts, _CONFLICTS_NAMED)
+        ]
         table, key = rows[0]
         others = f" and {conflicts.count - 1:,} more" if conflicts.count > 1 else ""
         remedy = "leave these rows out, or pass skip_conflicts=True to revert only the others"
@@ -357,9 +359,9 @@ class Revert:
         self, steps: Iterable[Step], rows_max: int, progress: Progress, journal: Journal | None
     ) -> None:
         for batch in groups(steps, min(rows_max, _BATCH_ROWS)):
-            self._write(batch, progress, journal)
+            self._write_batch(batch, progress, journal)
 
-    def _checked_again(self, steps: list[Step]) -> list[Step]:
+    def _check_again(self, steps: list[Step]) -> list[Step]:
         """Compare these steps' changes with the current rows again, and return the new steps."""
         self._was_checked_again = True
         changes = [step.change for step in steps]
@@ -368,7 +370,7 @@ class Revert:
         self._refuse_conflicts()
         return remaining
 
-    def _write(self, steps: list[Step], progress: Progress, journal: Journal | None) -> None:
+    def _write_batch(self, steps: list[Step], progress: Progress, journal: Journal | None) -> None:
         """Write these steps atomically if possible, and otherwise in smaller batches.
 
         The cluster's limits or concurrent writes can force a split.
@@ -388,13 +390,13 @@ class Revert:
                 if accepts_writes and attempts >= _ATTEMPTS_PER_SIZE and len(steps) > 1:
                     self._write_in_batches(steps, max(1, len(steps) // 4), progress, journal)
                     return
-                steps = self._checked_again(steps)
+                steps = self._check_again(steps)
             except TooLarge as error:
                 limit = error.detail.get("limit")
                 has_too_many_rows = isinstance(limit, int) and len(steps) > limit
                 if guards_permanent and is_whole and not has_too_many_rows:
                     guards_permanent = False  # The guards must not cost a revert its atomicity.
-                    steps = self._checked_again(steps)
+                    steps = self._check_again(steps)
                     continue
                 if len(steps) == 1 or limit is None:  # Splitting cannot help an oversized row.
                     raise

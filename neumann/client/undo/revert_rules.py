@@ -66,11 +66,11 @@ class Rules(NamedTuple):
         """
         newest = whole = newer = next(changes)
         by_field = None
-        has_fields = self.merge
+        can_merge = self.merge
         broken_as = None
         for change in changes:
             if change.index == newer.index:
-                raise _repeated(change)
+                raise _duplicate_error(change)
 
             # Extend the chain of the whole row, or note in `broken_as` which kind of conflict broke it.
             if broken_as is None and self._leads_to(change, whole):
@@ -80,10 +80,8 @@ class Rules(NamedTuple):
                 broken_as = Action.REWRITTEN if _have_same_value(change.after, newer.before) else Action.OLDER
 
             # Extend the chains of the fields while that is possible. After that, the whole row decides.
-            has_fields = (
-                has_fields and is_mergeable(change) and (by_field is not None or is_mergeable(newest))
-            )
-            if has_fields:
+            can_merge = can_merge and is_mergeable(change) and (by_field is not None or is_mergeable(newest))
+            if can_merge:
                 by_field = by_field or Fold(newest, self.fields)
                 if conflicts := by_field.add(change):
                     yield change, Decision(Action.OLDER, fields=conflicts)
@@ -118,7 +116,7 @@ def rules_of(skip_conflicts: bool, fields: Iterable[str] | None, by_value: bool,
     return Rules(skip_conflicts, tuple(dict.fromkeys(names)), by_value, merges)
 
 
-def _repeated(change: Change) -> BadInput:
+def _duplicate_error(change: Change) -> BadInput:
     return BadInput(
         f"the changes contain {change.table}/{change.key} twice with index {change.index};"
         " nothing was written",
