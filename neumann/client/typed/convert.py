@@ -23,6 +23,9 @@ from neumann.format.command import numpy_remedy
 _BINARY = (bytes, bytearray)  # MessagePack holds them, so they need no base64
 
 
+# --- dumping --------------------------------------------------------------------------------------
+
+
 def dump(value: Any, in_pydantic: bool = False) -> Any:
     """Return the plain form of a model's instance."""
     if in_pydantic and schema.is_pydantic(type(value)):
@@ -60,7 +63,8 @@ def _dump_custom_part(value: Any) -> Any:
 
 
 def _refuse(value: Any) -> NoReturn:
-    problem, remedy = f"the type {type(value).__name__} can't be stored", numpy_remedy(value)
+    problem = f"the type {type(value).__name__} can't be stored"
+    remedy = numpy_remedy(value)
     raise TypeError(f"{problem}; {remedy}" if remedy else problem)
 
 
@@ -134,6 +138,9 @@ def _dump_dataclasses(value: Any) -> Any:
 def _dump_fields(value: Any) -> dict[str, Any]:
     names = [field.name for field in dataclasses.fields(value) if hasattr(value, field.name)]
     return {name: _dump_dataclasses(getattr(value, name)) for name in names}
+
+
+# --- loading --------------------------------------------------------------------------------------
 
 
 def load(model: Any, plain: Any) -> Any:
@@ -224,6 +231,9 @@ def _load_pydantic(model: Any, plain: Any) -> Any:
 
     validate = getattr(model, "model_validate", None) or model.__pydantic_validator__.validate_python
     return validate(plain, strict=False, by_alias=False, by_name=True)
+
+
+# --- preparing a stored value for loading ---------------------------------------------------------
 
 
 def by_name(model: Any, plain: dict[Any, Any]) -> dict[Any, Any]:

@@ -99,12 +99,7 @@ class Codec(Generic[M]):
         else:
             if difference and kept:
                 self.encode(key, value)  # Unless this raises, the kept fields are the cause.
-                cause = (
-                    "the model reads a stored field that it does not declare, which would change the value"
-                )
-                raise self._mismatch(
-                    "the value for", key, cause, "declare it as an alias, or pass keep_unknown=False"
-                )
+                raise self._kept_fields_error(key)
             if difference:
                 raise self._round_trip_error(key, difference)
             return unpack_value(packed)
@@ -122,11 +117,18 @@ class Codec(Generic[M]):
 
     def _wrong_class_error(self, key: str, cls: type) -> ModelMismatch:
         """Build the error for a value that is not an instance of the model."""
-        cause, remedy = f"it is a {cls.__name__}", ""
+        cause = f"it is a {cls.__name__}"
+        remedy = ""
         if _full_name(cls) == _full_name(self.model):
-            cause, remedy = "it belongs to another definition of that class", _DEFINE_ONCE
+            cause = "it belongs to another definition of that class"
+            remedy = _DEFINE_ONCE
         elif cls.__name__ == self.model.__name__:
             cause = f"it is a {_full_name(cls)}, not a {_full_name(self.model)}"
+        return self._mismatch("the value for", key, cause, remedy)
+
+    def _kept_fields_error(self, key: str) -> ModelMismatch:
+        cause = "the model reads a stored field that it does not declare, which would change the value"
+        remedy = "declare it as an alias, or pass keep_unknown=False"
         return self._mismatch("the value for", key, cause, remedy)
 
     def _round_trip_error(self, key: str, difference: compare.Difference) -> ModelMismatch:

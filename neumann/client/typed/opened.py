@@ -69,11 +69,15 @@ class OpenedTables:
         named = {*map(fold, names_in(sql))}
         unhandled = set()
         for model in self.models(table):
-            for name in () if schema.is_root_model(model) else _stored_fields(model):
-                column, default = fold_of(name), schema.fields(model)[name].default
-                if _has_default(model, name) and not (
-                    column in named and treats_null_as(sql, column, default)
-                ):
+            if schema.is_root_model(model):
+                continue
+            for name in _stored_fields(model):
+                if not _has_default(model, name):
+                    continue
+                column = fold_of(name)
+                default = schema.fields(model)[name].default
+                is_handled = column in named and treats_null_as(sql, column, default)
+                if not is_handled:
                     unhandled.add(name)
         return sorted(unhandled)
 
@@ -85,7 +89,8 @@ class OpenedTables:
         """
         found = list(of_node)
         for table in tables:
-            if fields := sorted({name for model in self.models(table) for name in _decimal_fields(model)}):
+            fields = sorted({name for model in self.models(table) for name in _decimal_fields(model)})
+            if fields:
                 replaced = {warnings.of_text_field(table, field) for field in fields}
                 found = [warning for warning in found if warning not in replaced]
                 found += warnings.of_decimals(sql, table, fields)

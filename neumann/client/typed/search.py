@@ -82,7 +82,8 @@ def equality(model: Any, name: str, value: Any) -> Any:
         return stored
 
     options = _text_options(model, name)
-    stored = stored.strip() if "strip_whitespace" in options else stored
+    if "strip_whitespace" in options:
+        stored = stored.strip()
     if "to_lower" in options:
         return stored.lower()
     return stored.upper() if "to_upper" in options else stored
@@ -195,15 +196,15 @@ def _has_serializer(model: Any, field: schema.Field) -> bool:
         return False
 
     declared = model.__pydantic_decorators__
-    in_union = [one for member in get_args(field.annotation) for one in getattr(member, "__metadata__", ())]
-    found = [one for one in (*field.metadata, *in_union) if type(one).__name__ in _SERIALIZERS]
-    found += [one.info for one in declared.model_serializers.values()]
-    found += [
-        one.info for one in declared.field_serializers.values() if {field.name, "*"} & {*one.info.fields}
-    ]
+    in_union = [item for member in get_args(field.annotation) for item in getattr(member, "__metadata__", ())]
+    serializers = [item for item in (*field.metadata, *in_union) if type(item).__name__ in _SERIALIZERS]
+    serializers += [decorator.info for decorator in declared.model_serializers.values()]
+    for decorator in declared.field_serializers.values():
+        if field.name in decorator.info.fields or "*" in decorator.info.fields:
+            serializers.append(decorator.info)
 
     # Rows are dumped in Python mode, so a serializer that is only for JSON never runs.
-    return any(not getattr(one, "when_used", "").startswith("json") for one in found)
+    return any(not getattr(serializer, "when_used", "").startswith("json") for serializer in serializers)
 
 
 def _unsupported(model: type, name: str, reason: str) -> BadInput:
