@@ -105,7 +105,9 @@ def number_of(value: object) -> int | float | None:
     if number is None:
         return None
 
-    if not number or (number.adjusted() < _INTEGER_DIGITS_MAX and number == number.to_integral_value()):
+    if not number:
+        return 0
+    if number.adjusted() < _INTEGER_DIGITS_MAX and number == number.to_integral_value():
         return int(number)
     return float(number) if _finite_decimal(float(number)) == number else None
 

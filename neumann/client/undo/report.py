@@ -91,7 +91,8 @@ class Report:
     def select(self, change: Change) -> bool:
         """Count a change of the input, and return whether the revert concerns it."""
         if self.rules.fields and not self._alters_a_field(change):
-            self._left_out.extend([Kept(change.table, change.key, change.index, change.writes > 1)])
+            kept = Kept(change.table, change.key, change.index, includes_older=change.writes > 1)
+            self._left_out.extend([kept])
             return False
 
         self.selected += 1

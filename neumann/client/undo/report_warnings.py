@@ -50,7 +50,8 @@ def warnings_of(report: Report) -> Iterator[RevertWarning]:
 
     # Good writes that may be mixed with the bad ones.
     for table in report.updates.totals:
-        yield from _good_update_warnings(report, table)
+        yield from _usual_value_warnings(report, table)
+        yield from _mixed_update_warnings(report, table)
     for table, numbers in report.changed_numbers.items():
         yield RevertWarning(
             f"others have since changed these numbers in {_printable(table)}: {counts_text(numbers)}."
@@ -86,8 +87,8 @@ def counts_text(counts: Mapping[str, int], *, rarest_first: bool = False) -> str
     return ", ".join(listed) + (", ..." if len(counts) > len(listed) else "")
 
 
-def _good_update_warnings(report: Report, table: str) -> Iterator[RevertWarning]:
-    """Warn if some updates of a table are unlike the others, and so may not belong to the mistake."""
+def _usual_value_warnings(report: Report, table: str) -> Iterator[RevertWarning]:
+    """Warn if most updates set a field to one value, because the others may be corrections."""
     for usual in report.updates.usual_values(table):
         text = (
             f"most selected updates of {_printable(table)} ({usual.updates:,}) set {_printable(usual.field)} to"
@@ -97,12 +98,18 @@ def _good_update_warnings(report: Report, table: str) -> Iterator[RevertWarning]
             text += f"\nTo spare them, select with {where_option(usual.field, values.plain(usual.value))}"
         yield RevertWarning(text)
 
-    heading, groups = "They changed", report.updates.field_sets(table)
+
+def _mixed_update_warnings(report: Report, table: str) -> Iterator[RevertWarning]:
+    """Warn if the updates differ in their fields or types, because some may not belong to the mistake."""
+    heading = "They changed"
+    groups = report.updates.field_sets(table)
+
     # If `where` names the new value of every reverted field, then the old types do not matter.
     where = report.source.where_fields if report.source else ()
     are_alike = report.rules.fields and set(report.rules.fields) <= set(where)
     if len(groups) < 2 and not are_alike:
-        heading, groups = "This puts back", report.updates.patterns(table)
+        heading = "This puts back"
+        groups = report.updates.patterns(table)
 
     if len(groups) > 1:
         lines = [

@@ -145,18 +145,23 @@ class Revert:
     ) -> None:
         self.rules = rules_of(skip_conflicts, fields, by_value, merge)
         self.report = Report(self.rules, listed_max)
-        self._was_checked_again = False
-        self._planned_bytes = 0
-        self._needs_expiry = False
-        self._leader_ahead_ns = 0
-        self._batch_rows_max = limits.BATCH_ROWS_MAX
         self._transport = transport
         self._context = transport.context
         self._lifetime = transport.lifetime()
         self._wait = wait
+
+        # `spooled` reads these from the cluster's status and from the input.
         self.cluster_id = ""
+        self._leader_ahead_ns = 0  # how far the leader's clock is ahead of the client's
+        self._batch_rows_max = limits.BATCH_ROWS_MAX
         self._changes = ByRow()
+
+        # `check` leaves this plan for `write`.
         self._steps = SpooledList(list[Step])
+        self._planned_bytes = 0
+        self._needs_expiry = False  # whether a step sets an expiry, which the cluster must support
+
+        self._was_checked_again = False
 
     def run(self, changes: Iterable[RowChange], progress: Progress | None, *, confirm: bool) -> RevertResult:
         """Check the changes, log the warnings, and write if `confirm` is set."""
@@ -186,7 +191,8 @@ class Revert:
 
         with closing(self._changes), closing(self._steps), closing(self.report):
             self.cluster_id = self._call(self._read_status)
-            self._changes.extend(self._selection(self._validated(changes, consume), progress))
+            validated = self._validated(changes, consume)
+            self._changes.extend(self._selection(validated, progress))
             yield
 
     def check(self, progress: Progress = no_progress) -> Report:
@@ -260,7 +266,8 @@ class Revert:
 
     async def _read_status(self) -> str:
         """Note the leader's clock and its limit on batches, and return the id of the cluster."""
-        await self._transport.read(*reads.READY_ROW, False)  # Unlike the status, a read waits for a leader.
+        # Unlike the status, a read waits for a leader.
+        await self._transport.read(*reads.READY_ROW, stale=False)
         status = StatusView.from_json(await self._transport.request("status", ()))
         if status.cluster is None:
             raise Unavailable("the node is not a member of a cluster yet", remedy="try again")
@@ -315,7 +322,7 @@ class Revert:
             if conflict is None:
                 yield change
             else:
-                self.report.add(Step(change, None, None, False), conflict)
+                self.report.add(Step(change, current=None, value=None, keeps_expiry=False), conflict)
 
     def _plan(
         self, changes: Iterable[Change], record: Callable[[Step, Decision], None]
@@ -377,7 +384,7 @@ class Revert:
         """
         # A guard is an extra operation that checks that a permanent row has not been given an expiry.
         guards_permanent = True
-        is_whole = len(steps) in (1, self.report.planned)
+        is_one_row_or_all = len(steps) in (1, self.report.planned)
         attempts = 0
 
         while steps:
@@ -394,7 +401,7 @@ class Revert:
             except TooLarge as error:
                 limit = error.detail.get("limit")
                 has_too_many_rows = isinstance(limit, int) and len(steps) > limit
-                if guards_permanent and is_whole and not has_too_many_rows:
+                if guards_permanent and is_one_row_or_all and not has_too_many_rows:
                     guards_permanent = False  # The guards must not cost a revert its atomicity.
                     steps = self._check_again(steps)
                     continue

@@ -19,7 +19,7 @@ from neumann.format import command, limits
 from neumann.format.command import CHECK, DELETE, EXPIRY_TABLE, PUT
 
 OPERATIONS_BYTES_MAX = limits.COMMAND_BYTES_MAX - 32  # The rest is for the command's other fields.
-_IF_ABSENT = condition(True, None)
+_IF_ABSENT = condition(if_absent=True, if_revision=None)
 
 
 class Step(Struct, array_like=True, frozen=True, gc=False):
@@ -55,10 +55,12 @@ class Step(Struct, array_like=True, frozen=True, gc=False):
             before = RowState(current.packed, current.revision, current.time_ns, current.due_ns, postponed_ns)
         if self.value is not None and not has_passed(self.restored_expiry_ns, now_ns):
             expires_ns = before.expires_ns if self.keeps_expiry else change.before.expires_ns
-            after = RowState(self.value, 0, now_ns, expires_ns)
+            after = RowState(self.value, revision=0, time_ns=now_ns, due_ns=expires_ns)
 
         kind = kind_between(before, after)
-        return Change(change.table, change.key, before, after, kind, 1, 0, now_ns, is_pending=True)
+        return Change(
+            change.table, change.key, before, after, kind, writes=1, index=0, time_ns=now_ns, is_pending=True
+        )
 
 
 def _postponed_ns(current: Current, change: Change) -> int:
@@ -84,10 +86,12 @@ def batch_of_steps(steps: Iterable[Step], now_ns: int, guards_permanent: bool) -
         expires_ns = step.restored_expiry_ns
 
         # Require that the row and its expiry record are unchanged.
-        same_row = _IF_ABSENT if current is None else condition(False, current.revision)
+        same_row = _IF_ABSENT if current is None else condition(if_absent=False, if_revision=current.revision)
         same_record = None
         if current is not None and (guards_permanent or current.due_ns is not None):
-            same_record = condition(current.record_revision is None, current.record_revision)
+            same_record = condition(
+                if_absent=current.record_revision is None, if_revision=current.record_revision
+            )
 
         # Write the row. If it would have expired by now, delete it instead.
         record = None

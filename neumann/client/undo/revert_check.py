@@ -84,7 +84,7 @@ async def _read_sorted(transport: Transport, table: str, keys: Sequence[str]) ->
     versions: dict[str, Version] = {key: version for key, *version in page.rows}
     if page.cursor:
         rest = [key for key in keys if key >= page.cursor]
-        fetched = await transport.read_many([(table, key) for key in rest], False)
+        fetched = await transport.read_many([(table, key) for key in rest], stale=False)
         versions.update(zip(rest, fetched, strict=True))
     return [versions.get(key) for key in keys]
 

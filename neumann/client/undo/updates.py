@@ -78,11 +78,13 @@ class Updates(Spool):
 
     def add(self, change: Change) -> None:
         """Count one update under each topic that applies."""
-        table, old, new = change.table, change.before.value, change.after.value
+        table = change.table
+        old, new = change.before.value, change.after.value
         self.totals[table] += 1
 
         undone = differences(new, old, self._names)
-        if pattern := pattern_of(undone, change.alters_expiry and not self._names):
+        pattern = pattern_of(undone, alters_expiry=change.alters_expiry and not self._names)
+        if pattern:
             self._counts[table, "pattern", pattern, b""] += 1
         if self._names and change.writes == 1:  # A diff merges unrelated writes.
             changed = ", ".join(changed_fields(old, new))
@@ -118,7 +120,7 @@ class Updates(Spool):
         A field that was only incremented is left out: its updates are alike, whatever their values.
         """
         total = self.totals[table]
-        for field, packed, updates in self._select(
+        rows = self._select(
             "SELECT label, value, updates FROM counts"
             " WHERE name = :table AND topic = 'value' AND updates >= :least AND updates < :total"
             " AND label IN (SELECT label FROM counts WHERE name = :table AND topic = 'assigned')"
@@ -127,7 +129,8 @@ class Updates(Spool):
             least=max(total // 2 + 1, _USUAL_UPDATES_MIN),
             total=total,
             listed=_USUAL_LISTED,
-        ):
+        )
+        for field, packed, updates in rows:
             yield UsualValue(field, unpack_value(packed), updates, total - updates)
 
     def _add_value(self, table: str, field: str, old: Any, new: Any) -> None:
