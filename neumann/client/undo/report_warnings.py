@@ -54,14 +54,14 @@ def warnings_of(report: Report) -> Iterator[RevertWarning]:
         yield from _mixed_update_warnings(report, table)
     for table, numbers in report.changed_numbers.items():
         yield RevertWarning(
-            f"others have since changed these numbers in {_printable(table)}: {counts_text(numbers)}."
+            f"others have since changed these numbers in {_escaped(table)}: {counts_text(numbers)}."
             " If one is a counter or a balance, it may still include the mistake, even if it has its old"
             " value again. Correct it with a compensating transaction."
         )
 
     # What a revert of named fields skips.
     if report.unaltered_fields:
-        names = ", ".join(map(_printable, sorted(report.unaltered_fields)))
+        names = ", ".join(map(_escaped, sorted(report.unaltered_fields)))
         yield RevertWarning(f"no selected update altered these top-level fields: {names}")
     if report.left_alone:
         kinds = " and ".join(f"{rows:,} {kind}" for kind, rows in sorted(report.left_alone.items()))
@@ -83,7 +83,7 @@ def warnings_of(report: Report) -> Iterator[RevertWarning]:
 def counts_text(counts: Mapping[str, int], *, rarest_first: bool = False) -> str:
     """Return the most frequent names, as in "total (12), status (1)", or the rarest."""
     names = sorted(counts, key=lambda name: counts[name], reverse=not rarest_first)
-    listed = [f"{_printable(name)} ({counts[name]:,})" for name in names[:_NAMES_LISTED]]
+    listed = [f"{_escaped(name)} ({counts[name]:,})" for name in names[:_NAMES_LISTED]]
     return ", ".join(listed) + (", ..." if len(counts) > len(listed) else "")
 
 
@@ -91,7 +91,7 @@ def _usual_value_warnings(report: Report, table: str) -> Iterator[RevertWarning]
     """Warn if most updates set a field to one value, because the others may be corrections."""
     for usual in report.updates.usual_values(table):
         text = (
-            f"most selected updates of {_printable(table)} ({usual.updates:,}) set {_printable(usual.field)} to"
+            f"most selected updates of {_escaped(table)} ({usual.updates:,}) set {_escaped(usual.field)} to"
             f" {value_text(usual.value)}. The others ({usual.others:,}) may be corrections."
         )
         if is_field_name(usual.field):
@@ -112,10 +112,8 @@ def _mixed_update_warnings(report: Report, table: str) -> Iterator[RevertWarning
         groups = report.updates.patterns(table)
 
     if len(groups) > 1:
-        lines = [
-            f"the updates of {_printable(table)} are not all alike, so some may be good ones. {heading}:"
-        ]
-        lines += [f"{updates:>9,}  {_printable(label)}" for label, updates in groups]
+        lines = [f"the updates of {_escaped(table)} are not all alike, so some may be good ones. {heading}:"]
+        lines += [f"{updates:>9,}  {_escaped(label)}" for label, updates in groups]
         if report.updates.needs_choice_of_field(table):
             lines.append("If only one field is wrong, select it with --field.")
         yield RevertWarning("\n".join(lines), "mixed", table)
@@ -123,9 +121,9 @@ def _mixed_update_warnings(report: Report, table: str) -> Iterator[RevertWarning
 
 def _transient_text(table: str, transient: TransientRows) -> str:
     return (
-        f"this does not bring back {row_count(transient.rows)} of {_printable(table)}, created and deleted"
-        f" inside the window, such as {', '.join(map(_key_text, transient.keys))}. The table's history has those"
-        f" deletes after index {transient.since} and up to index {transient.until}."
+        f"this does not bring back {row_count(transient.rows)} of {_escaped(table)}, created and deleted"
+        f" inside the window, such as {', '.join(map(_key_text, transient.keys))}. The table's history has"
+        f" those deletes after index {transient.since} and up to index {transient.until}."
     )
 
 
@@ -152,7 +150,7 @@ def _jobs_text(jobs: JobCounts) -> str:
     return " ".join([*sentences, "`neumann-admin jobs` lists and cancels jobs."])
 
 
-def _printable(name: str) -> str:
+def _escaped(name: str) -> str:
     """Escape a stored name if necessary, so that it cannot start a line of its own in a terminal or a log."""
     return name if name.isprintable() else repr(name)
 
@@ -160,6 +158,6 @@ def _printable(name: str) -> str:
 def _key_text(key: str) -> str:
     """Format a key for display. A tuple key is shown as its parts."""
     try:
-        return _printable(str(tuple_keys.split_key(key) or key))
+        return _escaped(str(tuple_keys.split_key(key) or key))
     except BadInput:  # an ordinary key
-        return _printable(key)
+        return _escaped(key)

@@ -102,6 +102,7 @@ def batch_of_steps(steps: Iterable[Step], now_ns: int, guards_permanent: bool) -
             if expires_ns is not None:
                 record = reverted_record(table, key, expires_ns, now_ns)
             elif step.keeps_expiry and current is not None and (record := current.kept_record):
+                # Fail if the leader has written a fence, which it does in order to delete the expired row.
                 fence = command.fence_key(command.expiry_key(table, key))
                 operations.append((CHECK, EXPIRY_TABLE, fence, _IF_ABSENT, None))
 
