@@ -27,7 +27,7 @@ class Action(Enum):
     CONFLICT = "conflict"
     """The row is left alone, because it has changed again."""
     REWRITTEN = "rewritten"
-    """A conflict with a later write of the same value, which the option `by_value` would accept."""
+    """A conflict with a later write that left the same value, which the option `by_value` would accept."""
     OLDER = "older"
     """A conflict, because a write that is not selected came between this change and a newer one."""
 

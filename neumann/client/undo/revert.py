@@ -237,7 +237,7 @@ class Revert:
             raise
 
     def how_far(self, *, is_in_doubt: bool) -> str:
-        """Describe how far a stopped revert came. `is_in_doubt` means that one more batch may be written."""
+        """Describe how far a stopped revert came. `is_in_doubt` means that a batch's outcome is unknown."""
         reverted, planned = self.report.reverted, self.report.planned
         if not reverted and not is_in_doubt:
             return "nothing was written"

@@ -59,7 +59,8 @@ class Updates(Spool):
     - "pattern": updates whose revert has the label as its `pattern_of`.
     - "fields": updates that changed the top-level fields listed in the label.
     - "assigned": updates that changed the field in the label, other than by adding 1 to an integer.
-    - "value": updates that set the field in the label to the packed value. Other topics have no value.
+    - "value": updates that set the field in the label to the packed value, if that is small. Other topics
+      have no value.
 
     The counts are on disk, because each update can have values, and even fields, of its own.
     """
