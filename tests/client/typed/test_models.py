@@ -312,3 +312,19 @@ def test_cycles_and_huge_numbers_are_refused(library):
         value.part = part
         with pytest.raises(ModelMismatch):
             round_trip(value)
+
+
+def test_a_dataclass_field_may_set_compare_to_none():
+    """Bug: None in place of False raised a TypeError while the model was inspected."""
+    model = define("dataclass", part=(int, field(compare=None)))
+
+    assert round_trip(model(part=1)).part == 1
+
+
+def test_a_pydantic_model_may_set_use_enum_values_to_none():
+    """Bug: None in place of False raised a TypeError while the model was inspected."""
+
+    class Paint(BaseModel, use_enum_values=None):
+        color: Color
+
+    assert round_trip(Paint(color=Color.RED)).color is Color.RED
