@@ -70,6 +70,17 @@ def test_fields_that_leave_a_part_of_a_batch_cause_a_warning(db, repo):
     assert mentions(db.revert(repo().history("parts", since=since), fields=["x"]), f"index {until}")
 
 
+def test_a_field_that_no_update_altered_is_named(db, repo):
+    since = write(db, "prices", a={"net": 1, "gross": 2})
+    write(db, "prices", a={"net": 3, "gross": 4})
+
+    result = db.revert(repo().history("prices", since=since), fields=["net", "gorss"], confirm=False)
+
+    [warning] = result.warnings
+    assert "gorss" in warning
+    assert "net" not in warning
+
+
 def test_rows_that_a_diff_cannot_bring_back_are_named(db, repo):
     since = write(db, "people", old=1)
     write(db, "people", newcomer=2)
