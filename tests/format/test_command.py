@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+from types import NoneType
 from typing import Any
 
 import msgpack
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from neumann.errors import BadInput, NeumannError, TooLarge
@@ -91,13 +92,36 @@ def test_any_bytes_are_a_refusal(data: bytes) -> None:
 
 @pytest.mark.integration
 @settings(deadline=None, max_examples=60)
-@given(data=st.data())
-def test_a_field_of_anything_else(data: st.DataObject) -> None:
+@given(replacements=st.dictionaries(st.integers(0, 6), strategies.plain, min_size=1))
+# Random replacements are rarely valid, so try a valid one, and a wrong type in each field alone.
+@example(replacements={2: "another key"})
+@example(replacements={0: True})
+@example(replacements={1: 7})
+@example(replacements={2: 7})
+@example(replacements={3: "absent"})
+@example(replacements={4: 0.0})
+@example(replacements={5: 0.0})
+@example(replacements={6: "not packed"})
+def test_a_field_of_anything_else(replacements: dict[int, Any]) -> None:
+    """A put with replaced fields is refused, or is read from a frame unchanged and with the right types."""
     fields: list[Any] = [command.PUT, "t", "k", None, 0, 0, b"\xc0"]
-    for position in data.draw(st.sets(st.integers(0, 6), min_size=1)):
-        fields[position] = data.draw(strategies.plain)
-    if is_taken(packed(fields)):
-        assert command.decode_body(b"\xdd\x00\x00\x00\x01" + packed(fields)) is not None
+    assert is_taken(packed(fields))
+    for position, replacement in replacements.items():
+        fields[position] = replacement
+
+    if not is_taken(packed(fields)):
+        return
+
+    array_of_one = b"\xdd\x00\x00\x00\x01"
+    commands = command.decode_body(array_of_one + packed(fields))
+    assert commands is not None
+    assert packed(commands) == packed([fields])
+
+    op, table, key, condition, session, serial, value = commands[0]
+    assert [type(field) for field in (op, table, key, session, serial)] == [int, str, str, int, int]
+    assert condition is None or type(condition) is tuple
+    value_types = {command.PUT: bytes, command.DELETE: NoneType, command.BATCH: tuple, command.OPEN: NoneType}
+    assert type(value) is value_types[op]
 
 
 @pytest.mark.integration

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.sources import Source
-from neumann.backup.archive.targets import parse_target
+from neumann.backup.archive.targets import Target, parse_target
 from neumann.backup.data_directory.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
 from neumann.backup.replay import replay
 from neumann.backup.restorable.survey import survey
@@ -27,6 +27,7 @@ from neumann.errors import (
     Corrupt,
     InUse,
     NeumannError,
+    NotFound,
     RefusedByState,
 )
 from neumann.format import names
@@ -345,13 +346,24 @@ def test_to_refuses_a_directory_that_holds_something(tmp_path: Path) -> None:
         run_restore(request(parse_target(until="latest"), cluster, f"{tmp_path}/r"))
 
 
-def test_every_refusal_is_an_error_of_the_product(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("target", "error"),
+    [
+        pytest.param(parse_target(until="latest"), NotFound, id="latest"),
+        pytest.param(parse_target(until_index=5), BeyondArchive, id="index"),
+        pytest.param(parse_target(until_name="x"), BeyondArchive, id="restore-point"),
+    ],
+)
+def test_every_refusal_is_an_error_of_the_product(
+    tmp_path: Path, target: Target, error: type[NeumannError]
+) -> None:
+    """The archive of a new cluster has no log and no snapshot, so no target can be restored."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 12)
-    for target in (parse_target(until="latest"), parse_target(until_index=5), parse_target(until_name="x")):
-        try:
-            plan_restore(make_env(DISK), request(target, cluster, f"{tmp_path}/r"))
-        except NeumannError as error:
-            assert str(error)
+
+    with pytest.raises(error) as refused:
+        plan_restore(make_env(DISK), request(target, cluster, f"{tmp_path}/r"))
+
+    assert str(refused.value)
 
 
 def test_start_paused_takes_no_writes_until_resumed(tmp_path: Path) -> None:

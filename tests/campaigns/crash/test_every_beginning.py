@@ -72,7 +72,11 @@ def test_a_snapshot_of_a_later_term_may_replace_a_longer_uncommitted_tail() -> N
         before.durable.index > after.durable.index == after.snapshot > before.snapshot
         for before, after in pairwise(seen.promises_made)
     ), "choose a seed that installs such a snapshot"
-    go_through(seen, Bounds(path="/scratch/old/wal", subsets=4), Tally())
+
+    tally = Tally()
+    go_through(seen, Bounds(path="/scratch/old/wal", subsets=4), tally)
+
+    assert tally.counts["restarts"] > 0, "no crash was tried: does an install still move the log there?"
 
 
 def test_a_promise_that_is_not_kept_is_found(seen: Witness) -> None:

@@ -113,7 +113,12 @@ async def test_a_request_that_is_sent_again_gets_the_same_row(node, connect):
     db = await connect()
     await db.queue("q").put(1)
     params = ("q", 7, 0, db.transport.context.now_ns())
-    assert await node.call("offer", params) == await node.call("offer", params)
+
+    first_offer = await node.call("offer", params)
+    second_offer = await node.call("offer", params)
+
+    assert first_offer is not None
+    assert second_offer == first_offer
 
 
 async def test_a_worker_with_a_slow_clock_delays_no_other(node, connect):
