@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from neumann.cli.command_table import COMMANDS
+from neumann.cli.commands import COMMANDS  # Earlier releases run this file too, and lack command_table.py.
 
 READ_LATEST = (
     "export t --until latest",
