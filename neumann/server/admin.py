@@ -1,7 +1,10 @@
-"""The HTTP server of a node, and its routes /admin, /health, /metrics and /openapi.json.
+"""Assembles the HTTP server of a node, and serves the routes that concern its process.
 
 Any node accepts any request and forwards what only the leader can do. `serve` starts listening, and
-`AdminServer.close` ends it. The caller starts and stops the node itself.
+`AdminServer.close` stops the server. The caller starts and stops the node itself.
+
+A connection is accepted by listener.py and read by http_fast_path.py, which hands it to aiohttp if necessary.
+On both paths, dispatch.py passes each request to a route of one of the `HANDLERS`.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ from neumann.server.snapshots import SnapshotRoutes
 
 _TIMEOUT = timeout()
 _CATCH_UP_S = 2.0
+"""How long /health/ready waits for this node to catch up."""
 
 
 class AdminRoutes:
@@ -60,13 +64,16 @@ class AdminRoutes:
 
     @route("GET", "/health", "anybody")
     async def get_health(self, request: Request, inputs: Inputs) -> Response:
-        """200 if this node serves requests; otherwise 503, with the reason and the remedy. `tls_errors` lists
-        recent failed handshakes with other nodes, if there are any."""
+        """Return 200 if this node serves requests; otherwise 503, with the reason and the remedy.
+
+        `tls_errors` lists recent failed handshakes with other nodes, if there are any.
+        """
         serves, reason, remedy = self._node.host.serving(is_anonymous=True)
         failures = self._reload.access.tls.failures()
         body: dict[str, object] = {"serving": serves, **({"tls_errors": failures} if failures else {})}
         if serves:
             return json_response(body)
+
         if failures and failures[0] not in reason:
             reason, remedy = f"{reason}; {failures[0]}", "run neumann-admin config-check on each node"
         body |= {"error": reason, "code": "unavailable", "remedy": remedy}
@@ -74,15 +81,18 @@ class AdminRoutes:
 
     @route("GET", "/health/ready", "anybody", query=[Flag("serving")])
     async def get_ready(self, request: Request, inputs: Inputs) -> Response:
-        """200 if this node serves, has caught up, and can vote if it is meant to, so that a rollout may stop
-        the next one; otherwise 503, with the reason and the remedy. A load balancer adds ?serving=true, which
-        checks only that the node serves and has caught up."""
+        """Return 200 if this node serves, has caught up, and can vote if it is meant to.
+
+        A rollout may then stop the next node. Otherwise the status is 503, with the reason and the remedy. A
+        load balancer adds ?serving=true, which checks only that the node serves and has caught up.
+        """
         if inputs["serving"]:
             serves, reason, remedy = self._node.host.serving(is_anonymous=True)
             if not serves:
                 raise Unavailable(reason, remedy=remedy)
         elif (problem := readiness.problem(self._node.host, is_embedded=False)) is not None:
             raise problem
+
         try:
             await self._node.barrier(_CATCH_UP_S)
         except NeumannError as error:
@@ -91,19 +101,19 @@ class AdminRoutes:
 
     @route("GET", "/health/live", "anybody")
     async def get_live(self, request: Request, inputs: Inputs) -> Response:
-        """200 while the process runs and its event loop turns."""
+        """Return 200 while the process runs and its event loop responds."""
         return json_response({"live": True})
 
     @route("GET", "/metrics", "metrics", returns=PLAIN)
     async def get_metrics(self, request: Request, inputs: Inputs) -> Response:
-        """All metrics, in the text format of Prometheus."""
+        """Return all metrics, in the text format of Prometheus."""
         await self._node.jobs.refresh()
         text = metrics_text(self._node.gauges() | self._reload.access.gauges(), self._counters)
         return Response(text, "text/plain; version=0.0.4; charset=utf-8")
 
     @route("GET", "/openapi.json", "metrics")
     async def get_openapi(self, request: Request, inputs: Inputs) -> Response:
-        """All routes as an OpenAPI document."""
+        """Describe all routes as an OpenAPI document."""
         return Response(self._document)
 
     @route("POST", "/admin/reload", "operate", query=[_TIMEOUT], body=[_TIMEOUT])
@@ -123,14 +133,15 @@ HANDLERS = (
     SnapshotRoutes,
     PageRoutes,
 )
-"""The classes of handlers; together they are everything that is served."""
+"""The classes that declare all routes. The OpenAPI document and the reference are generated from them."""
+
 _CLOSE_S = 2.0
 _LINE_BYTES_MAX = 4 * 3 * KEY_BYTES_MAX + 4096
 """A scan can have four percent-encoded keys in its request line: prefix, start, stop and cursor."""
 
 
 class AdminServer:
-    """A listening server."""
+    """A running HTTP server, as `serve` returns it."""
 
     def __init__(self, routes: Routes, connections: Connections, listening: Listener, *ends: End) -> None:
         self.accept = listening.make
@@ -149,11 +160,16 @@ class AdminServer:
 async def serve(
     node: Node, config: Config, reload: Reload | None = None, *, is_local: bool = False
 ) -> AdminServer:
-    """Listen on `node.admin_listen`. InUse if the port is taken, ConfigError for a bad token file.
+    """Start the HTTP server on `node.admin_listen`.
 
-    With `is_local` it opens no port and requires no credentials: the caller connects a Unix socket."""
+    With `is_local`, it opens no port and requires no credentials: the caller passes the connections of a Unix
+    socket to `AdminServer.accept`.
+
+    Raises InUse if the port is taken, and ConfigError for an unusable address or a bad token file.
+    """
     counters = HttpCounters()
     reload = reload or Reload(node, config)
+
     query, snapshots = QueryRoutes(node), SnapshotRoutes(node)
     admin = AdminRoutes(node, counters, reload)
     backups, changes = BackupRoutes(node), ChangeRoutes(node)
@@ -186,6 +202,7 @@ async def serve(
         config.limits.connections_max,
         partial(reload.access.handshake_failed, "http"),
     )
+
     ends = (
         partial(fast_path.close, _CLOSE_S),
         runner.cleanup,

@@ -11,7 +11,8 @@ log = logging.getLogger("neumann.server.access")
 
 PORTS = ("http", "rpc")
 REASONS = ("missing", "invalid", "expired", "forbidden", "tls")
-"""No credential, an unknown one, an expired token, a role that is too low, a failed handshake."""
+"""Why a request is denied, in this order: no credential, an unknown credential, an expired token, a role that
+is too low, or a failed TLS handshake."""
 
 _WINDOW_S = 60.0
 _LINES_MAX = 30
@@ -19,8 +20,11 @@ _ARGUMENTS_MAX = 8
 
 
 class Denials:
-    """Counts every denied request. Per window, it logs each distinct denial once, up to a limit, and then the
-    number of the others: an unauthenticated client must not be able to fill the disk."""
+    """Counts denied requests and logs them at a limited rate, on the event loop.
+
+    An unauthenticated client must not be able to fill the disk. So within a time window, each distinct denial
+    is logged once, up to a limit. When the window ends, one line reports how many were suppressed.
+    """
 
     def __init__(self) -> None:
         self.counts = {(port, reason): 0 for port in PORTS for reason in REASONS}
@@ -28,13 +32,15 @@ class Denials:
         self._suppressed = 0
 
     def add(self, port: str, reason: str, name: str, host: str, request: str) -> None:
-        """Record one. `name` is "" for an unknown caller, whose requests all count as the same."""
+        """Record a denial. `name` is "" for an unknown caller, whose requests all count as the same."""
         self.counts[port, reason] += 1
+
         key = (port, reason, host, name, request if name else "")
         if key in self._logged or len(self._logged) >= _LINES_MAX:
             self._suppressed += 1
             return
-        if not self._logged:
+
+        if not self._logged:  # The first denial starts a window.
             asyncio.get_running_loop().call_later(_WINDOW_S, self._end_window)
         self._logged.add(key)
         log.warning("%s: %.200s: denied (%s)", _who(name, host), request, reason)
@@ -59,6 +65,7 @@ def log_call(name: str, host: str, call: str, arguments: Iterable[object], resul
 
 
 def _short(value: object) -> str:
+    """Format an argument for the log. Text is truncated, and bytes and containers show only their type."""
     if isinstance(value, str):
         return repr(value[:200])
     return repr(value) if value is None or isinstance(value, int | float) else f"<{type(value).__name__}>"

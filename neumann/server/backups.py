@@ -31,7 +31,7 @@ NOTHING: _EmptyListing = {"repo": None, "lines": [], "windows": [], "backups": [
 
 
 class BackupRoutes:
-    """The handler."""
+    """Lists the node's repository over HTTP."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -43,5 +43,5 @@ class BackupRoutes:
 
     @route("GET", "/admin/backups", "metrics")
     async def get_backups(self, request: Request, inputs: Inputs) -> Response:
-        """The output of neumann-admin backup-list. In a large repository, the log may be an hour old."""
+        """List backups like neumann-admin backup-list. In a large repository, the log may be an hour old."""
         return json_response(await self._listings.read() if self._node.config.backup.repo else NOTHING)

@@ -34,6 +34,7 @@ def _integer(description: str) -> Schema:
 
 
 def _json(name: str, *headers: Header) -> Content:
+    """Declare a JSON response that has the schema `SCHEMAS[name]` and these headers."""
     return Content("application/json", _reference(name), headers)
 
 
@@ -86,11 +87,12 @@ SCHEMAS: dict[str, Schema] = {
         detail=_DETAIL,
     ),
 }
-"""By the names that a generated client gives to its types."""
+"""The named schemas. A generated client uses these names for its types."""
 
 _INDEX = Header("X-Neumann-Index", "the response reflects every write up to this log index")
 _ETAG = Header("ETag", 'the revision, for If-Match: "17"')
 
+# Routes declare their responses with these, as in `@route(..., returns=bodies.VALUE)`.
 VALUE = Content(
     "application/json", _VALUE, (_INDEX, _ETAG, Header("X-Neumann-Time", "the time of the write"))
 )

@@ -30,13 +30,16 @@ SUMMARIZE_CHANGES = HelperJob[SummarizeChangesRequest, SummarizeChangesResult]("
 
 
 class ChangeRoutes:
-    """The handler, and a thread that removes scratch files: large ones would block the event loop."""
+    """Serves summaries of changes, one at a time, and reports the progress of the running one.
+
+    An I/O thread removes the scratch files, because large ones would block the event loop.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._turn = asyncio.Lock()
         self._progress_file = ""
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()  # the running summary and the waiting ones
         self._io_thread = node.env.io_thread("changes")
 
     async def close(self) -> None:
@@ -54,9 +57,11 @@ class ChangeRoutes:
         query=[Text(name, filled=True) for name in ("table", "writer", "field", "since", "until")],
     )
     async def get_changes(self, request: Request, inputs: Inputs) -> Response:
-        """The list of writers, or the summary of a `table` or a `writer`, as history shows it. `field`,
-        `since` and `until` are like --field, --from and --to. It reads only the repository, for one request
-        at a time."""
+        """List the writers, or summarize a `table` or a `writer`, as history does.
+
+        `field`, `since` and `until` are like --field, --from and --to. It reads only the repository, for one
+        request at a time.
+        """
         if not self._node.config.backup.repo:
             raise RefusedByState(
                 "this store has no repository, which is where its history is kept",
@@ -68,12 +73,16 @@ class ChangeRoutes:
                 "this node is a frozen program, which cannot start a helper process",
                 remedy="run neumann-admin history",
             )
+
         summary = await while_connected(request, self._summarize(inputs))
         return Response(summary)
 
     @route("GET", "/admin/changes/progress", "backup")
     async def get_changes_progress(self, request: Request, inputs: Inputs) -> Response:
-        """The `step` of the running GET /admin/changes, with its `done`, `total` and `elapsed_s`; or {}."""
+        """Report the progress of the running GET /admin/changes.
+
+        The response is its `step`, with `done`, `total` and `elapsed_s`; or {}.
+        """
         return Response(await self._io_thread.run(self._read_progress))
 
     def _read_progress(self) -> bytes:
@@ -83,12 +92,14 @@ class ChangeRoutes:
             return b"{}\n"
 
     async def _summarize(self, inputs: Inputs) -> bytes:
-        """The scratch directory belongs to the node, because a helper that is killed removes nothing."""
+        """Wait for earlier requests, run the helper process, and return its summary as JSON."""
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
         async with self._turn:
+            # The scratch directory belongs to the node, because a helper that is killed removes nothing.
             files = ExitStack()
             try:
                 scratch = await self._io_thread.run(lambda: files.enter_context(scratch_directory()))

@@ -1,7 +1,7 @@
 """Limits the HTTP connections of a node, so that it keeps descriptors for its files and peers.
 
-If all are taken, a new one replaces the one that has been idle longest, starting with those that
-have not sent a complete request yet. If none is idle, the new one gets 503.
+At the limit, a new connection replaces the one that has been idle longest, starting with those that have not
+sent a complete request yet. If none is idle, the new connection gets a 503.
 """
 
 from __future__ import annotations
@@ -13,8 +13,7 @@ from typing import cast
 from neumann.server.request import Connection
 
 IDLE_S = 60.0
-"""After this time a connection without a complete request is closed: one that is kept, or has an unfinished
-header."""
+"""A connection is closed after this long without a complete request, even if part of a header has come."""
 _REFUSAL = (
     b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n"
     b"Content-Type: application/json\r\n\r\n"
@@ -25,7 +24,7 @@ _BUSY = float("inf")
 
 
 class Connections:
-    """The connections of one server, at most so many."""
+    """Tracks when each connection of a server was last used. Runs on the event loop."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -44,27 +43,29 @@ class Connections:
         return make()
 
     def living(self) -> list[Connection]:
-        """Those that have not ended."""
+        """Return the connections that are still open."""
         return [one for one in self._last_used if one.transport is not None]
 
     def opened(self, connection: Connection) -> None:
-        """It has not sent a request yet."""
+        """Register a connection that has not sent a request yet."""
         self._last_used[connection] = 0.0
 
     def begin(self, connection: Connection) -> None:
-        """A request has started: its connection stays."""
+        """Mark a connection as busy with a request, so that no new connection replaces it."""
         self._last_used[connection] = _BUSY
 
     def end(self, connection: Connection) -> None:
-        """The request has been handled."""
+        """Mark a connection as idle, because its request has been handled."""
         self._last_used[connection] = asyncio.get_running_loop().time()
 
     def idle_s(self, connection: Connection) -> float:
-        """For how long it has had no request; 0 while it has one."""
+        """Return how long a connection has been idle, or 0 while it is busy."""
         return max(0.0, asyncio.get_running_loop().time() - self._last_used[connection])
 
 
 class _Refusal(asyncio.Protocol):
+    """Sends a 503 and closes the connection, without reading a request."""
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         out = cast(asyncio.Transport, transport)
         out.write(_REFUSAL)

@@ -1,6 +1,7 @@
-"""What happens to each HTTP request, on either path (http_aiohttp.py, http_fast_path.py).
+"""Takes each HTTP request from its arrival to its response, for http_fast_path.py and http_aiohttp.py.
 
-From the outside in: count, turn errors into responses, check the origin and who calls, run the handler.
+`Dispatch.handle` finds the route, checks the request's origin, authenticates and authorizes the caller, and
+runs the handler. It turns errors into responses, writes the audit log, and counts the request.
 """
 
 from __future__ import annotations
@@ -24,16 +25,17 @@ GUARDING_HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
 }
-"""Every response has them, so that a browser runs nothing of it, frames it nowhere and keeps no copy."""
+"""Sent with every response, so that a browser does not execute, frame or cache it."""
 _NOWHERE = "unknown"
-"""In the metrics: requests that match no route."""
+"""The name, in metrics and logs, for requests that match no route."""
 _OTHER_ORIGIN = Caller("", frozenset())
+"""The caller to which a denied cross-origin request is attributed."""
 
 _log = logging.getLogger("neumann.http")
 
 
 class Dispatch:
-    """Handles requests, and holds their shared state."""
+    """Handles the requests of one HTTP server, on the event loop."""
 
     def __init__(
         self, node: Node, access: Access, routes: Routes, counters: HttpCounters, connections: Connections
@@ -45,25 +47,32 @@ class Dispatch:
         self._connections = connections
         self._clock = node.env.clock
         self._in_flight: dict[Request, Route] = {}
+        """The requests whose handlers are running. They are checked again when credentials change."""
         access.changed.append(self._check_in_flight)
         self.common_headers = {"X-Neumann-Node": node.config.node.id, **GUARDING_HEADERS}
-        """Those of every response."""
+        """The headers of every response."""
 
     def now_s(self) -> int:
-        """For the header Date."""
+        """Return the Unix time for the Date header."""
         return self._clock.wall_ns() // NS_PER_S
 
     async def handle(self, request: Request) -> Reply:
-        """Handle one request, whatever happens. Raises only NeedsStreaming."""
+        """Return the response to a request, which is an error response if anything fails.
+
+        Raises only NeedsStreaming, which tells the fast path to hand the request to aiohttp.
+        """
         started_ns = self._clock.monotonic_ns()
         method = "GET" if request.method == "HEAD" else request.method
         methods, path_values = self._routes.find(request.path)
         route, owner = methods.get(method, (None, None))
         self._connections.begin(request.connection)
+
         is_logged = method != "GET" and route is not None and route.path.startswith("/admin/")
         caller, host = ANONYMOUS, host_of(request.connection.transport) if is_logged else ""
+
         reply: Reply
         try:
+            # Host names need no check if a token is required (see `check_origin`).
             config = None if self._access.authenticates_http() else self._node.config
             try:
                 check_origin(request.method, request.headers, config)
@@ -72,6 +81,7 @@ class Dispatch:
                 raise
             caller = self._caller(request, route)
             self._admit(request, route, caller)
+
             if route is None:
                 reply = _no_route(request, sorted(methods))
             else:
@@ -93,6 +103,7 @@ class Dispatch:
         finally:
             self._connections.end(request.connection)
             self._in_flight.pop(request, None)
+
         if is_logged:
             log_call(caller.name, host, f"{method} {request.path:.200}", [request.inputs or {}], reply.status)
         path = route.plain_path if route is not None else _NOWHERE
@@ -100,36 +111,38 @@ class Dispatch:
         return reply
 
     def _caller(self, request: Request, route: Route | None) -> Caller:
-        """Authenticate the caller. Closes a connection that is no longer allowed."""
+        """Identify the caller. Close the connection if the current TLS settings no longer allow it."""
         transport = request.connection.transport
         if transport is None:  # without its certificate, the caller cannot be authenticated
             raise Unavailable("the client disconnected before the response")
+
         access = self._access
         if access.tls.now.would_refuse(transport):
             request.connection.force_close()
             raise Unauthorized(
                 "this connection is no longer allowed after a reload", remedy="connect again, with https://"
             )
+
         token = request.headers.get("Authorization", "")
         if token[:7].lower() == "bearer ":
             token = token[7:].lstrip(" ")
         caller = access.caller(token, name_of_peer(transport), self._node.is_member)
+
         is_public = route is not None and route.role == ANYBODY
         access.count_unprotected("HTTP", transport, caller, is_public=is_public)
         return caller
 
     def _admit(self, request: Request, route: Route | None, caller: Caller) -> None:
-        """Refuse a caller that may not do this."""
+        """Raise Unauthorized or Forbidden if the caller may not use this route."""
         role = route.role if route is not None else "operate"
         if self._access.authenticates_http() and not allows(caller, role):
             raise refusal(caller, role, f"{request.method} {request.path}")
 
     def _check_in_flight(self) -> None:
-        """Cut off the streams and slow requests of callers that have lost access. A reload that locks out its
-        own caller still gets its response."""
+        """Abort the streams and slow requests of callers that have lost access."""
         for request, route in list(self._in_flight.items()):
             if route.path == "/admin/reload":
-                continue
+                continue  # A reload that locks out its own caller still gets its response.
             transport = request.connection.transport
             try:
                 self._admit(request, route, self._caller(request, route))
@@ -139,11 +152,12 @@ class Dispatch:
 
 
 def _no_route(request: Request, allowed: list[str]) -> Reply:
-    """404, or 405 if the path has other methods."""
+    """Return a 404, or a 405 if the path exists with the methods in `allowed`."""
     problem = "Method Not Allowed" if allowed else "Not Found"
     remedy = f"use {' or '.join(allowed)}" if allowed else "GET /openapi.json lists the routes"
     if request.method in ("PUT", "DELETE") and f"{request.path}/".startswith("/kv/"):
         remedy = f"name a table and a key, as in {request.method} /kv/TABLE/KEY"
+
     error = BadInput(f"{request.method} {request.path}: {problem}", remedy=remedy)
     response = error_response(error, 405 if allowed else 404)
     if allowed:

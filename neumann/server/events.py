@@ -1,4 +1,4 @@
-"""Changes of a table as server-sent events, for curl -N, browsers, and programs in any language.
+"""Streams the changes of a table as server-sent events, for curl -N, browsers, and programs in any language.
 
     id: 4711
     event: put
@@ -34,6 +34,7 @@ _HEADERS = {
     "X-Accel-Buffering": "no",  # nginx buffers responses by default
 }
 _ALIVE_S = 15.0
+"""The time without a change after which a heartbeat is sent."""
 _WRITE_S = 30.0
 """A client that reads nothing for so long is disconnected."""
 _PART_BYTES = 64 * 1024
@@ -54,21 +55,27 @@ class Selection(NamedTuple):
 async def stream_changes(
     node: Node, request: AiohttpRequest, selection: Selection, since: int | None
 ) -> web.StreamResponse:
-    """Stream events until the client disconnects. An error before the first one is an ordinary response."""
+    """Stream the changes after the revision `since` until the client disconnects.
+
+    A Last-Event-ID header overrides `since`. An error before the first event is raised, and so becomes an
+    ordinary error response.
+    """
     last = request.headers.get("Last-Event-ID", "")
     if last:
         if not (last.isascii() and last.isdecimal() and len(last) < 20):
             raise BadInput(f"Last-Event-ID {last!r:.40} is not an event id")
         since = int(last)
+
     with node.watching.streams.take():
         changes, through = await _read(node, selection, since, 0.0)
         response = web.StreamResponse(headers=_HEADERS)
         await request.begin(response)
         if request.method == "HEAD":
             return response
+
         with _until_client_leaves(request):
             try:
-                if changes:
+                if changes:  # Give the client an id to resume from, even before the first batch ends.
                     await _write(response, f"id: {since}\n\n")
                 while True:
                     for part in _parts(changes) if changes else [f"id: {through}\n\n"]:
@@ -91,6 +98,7 @@ def _until_client_leaves(request: AiohttpRequest) -> Iterator[None]:
 
 
 async def _read(node: Node, selection: Selection, since: int | None, wait_s: float) -> Page:
+    """Wait up to `wait_s` for changes. Return the selected ones, and the index from which to continue."""
     table, prefix, start, stop = selection
     changes, through = await node.watching.read(table, prefix, since, wait_s)
     if start or stop:
@@ -104,7 +112,7 @@ async def _write(response: web.StreamResponse, text: str) -> None:
 
 
 def _parts(changes: Sequence[PackedChange]) -> Iterator[str]:
-    """The events of these changes."""
+    """Yield the events of these changes, joined into texts of about `_PART_BYTES`."""
     text = ""
     for position, change in enumerate(changes, 1):
         is_last = position == len(changes) or changes[position].revision > change.revision

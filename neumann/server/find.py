@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 class _Value(Input):
-    """A value as a row would hold it (format/values.py)."""
+    """An input that is converted from JSON to the value that a row would hold (format/values.py)."""
 
     def check(self, value: object) -> Any:
         packed = values.from_json(value)
@@ -55,7 +55,7 @@ class _ByField(_Value):
 
 
 class _Where(_ByField):
-    """The conditions. Too many are refused before any is converted."""
+    """The value that each field must equal. Too many fields are refused before any is converted."""
 
     def check(self, value: object) -> Any:
         if isinstance(value, dict):
@@ -64,7 +64,7 @@ class _Where(_ByField):
 
 
 class _Kinds(_ByField):
-    """The kind of each field that is not compared as it is stored."""
+    """How to compare the fields that are not compared as they are stored, as in {"at": "datetime"}."""
 
     def schema(self) -> Schema:
         return {"type": "object", "additionalProperties": {"type": "string", "enum": list(KINDS)}}
@@ -77,7 +77,7 @@ class _Kinds(_ByField):
 
 
 class _Bound(_Value):
-    """`start` or `stop`."""
+    """One end (`start` or `stop`) of the range of the `order_by` field."""
 
     def check(self, value: object) -> Any:
         bound = super().check(value)
@@ -95,7 +95,7 @@ _COMMON = (
 
 
 class FindRoutes:
-    """The handlers."""
+    """Finds and counts rows by the values of their fields."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -116,27 +116,32 @@ class FindRoutes:
         returns=bodies.FIND_PAGE,
     )
     async def post_find(self, request: Request, inputs: Inputs) -> Response:
-        """One page of the rows whose fields equal `where`. `kinds` compares a field as a `decimal`,
-        `datetime`, `uuid`, `number` or `boolean`."""
+        """Return one page of the rows whose fields equal `where`.
+
+        `kinds` compares a field as a `decimal`, `datetime`, `uuid`, `number` or `boolean`.
+        """
         order = {name: inputs[name] for name in ("start", "stop", "reverse")}
         search = _search_of(inputs, order_by=inputs["order_by"] or None, **order)
         search = search.resume_http(inputs["cursor"] or "")
+
         page = partial(
             self._node.finding.page, search.query, inputs["limit"], options=Options(search.suspicions)
         )
         rows, position = await _when_ready(search.query, page, inputs)
+
         cursor = search.http_cursor_at(position) if position else None
         return json_response({"rows": listed_rows(rows), "cursor": cursor})
 
     @route("POST", "/count/{table:[^/]+}", "read", body=_COMMON, returns=bodies.COUNT)
     async def post_count(self, request: Request, inputs: Inputs) -> Response:
-        """The number of rows whose fields equal `where`, or of all rows in the table."""
+        """Count the rows whose fields equal `where`, or all rows in the table."""
         search = _search_of(inputs)
         count = partial(self._node.finding.count, search.query, options=Options(search.suspicions))
         return json_response({"count": await _when_ready(search.query, count, inputs)})
 
 
 def _search_of(inputs: Inputs, **order: Any) -> Search:
+    """Build the search that a request describes. `order` has further keywords for `make_search`."""
     kinds = inputs["kinds"] or {}
 
     def field_of(name: str) -> Field:
@@ -146,6 +151,7 @@ def _search_of(inputs: Inputs, **order: Any) -> Search:
 
 
 async def _when_ready(query: Query, read: Callable[[Freshness], Awaitable[T]], inputs: Inputs) -> T:
+    """Call `read`, which waits for the query's index. If that is not ready in time, report its progress."""
     try:
         return await read(Freshness(inputs["stale"], None, inputs["timeout_s"]))
     except NotReady as progress:

@@ -7,6 +7,10 @@ any time before its response.
 
 Writes and the messages of peers have small responses, and continue meanwhile. Only when too much has piled up
 does the node stop reading from the socket. None of this needs the client's cooperation.
+
+A get has no task of its own. rpc.py submits gets in batches, and the node reports their results to a *sink*
+(`ReadSink` in node/replica/responses.py), or reports them as postponed. Other reads are tasks that call
+`FlowControl.run`.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ _GETS_PER_TURN = 1000
 
 
 class FlowControl:
-    """Decides when the reads of one connection run."""
+    """Decides when the reads of one connection run. Used only on the event loop."""
 
     def __init__(self, node: Node, connection: ReadSink, transport: asyncio.Transport) -> None:
         transport.set_write_buffer_limits(high=_FULL_BYTES)
@@ -54,9 +58,11 @@ class FlowControl:
         self._connection = connection
         self._transport = transport
         self._has_drained = asyncio.Event()
-        self._turn = asyncio.Lock()
+        self._turn = asyncio.Lock()  # Delayed reads hold it, so that they run one at a time.
         self._is_input_paused = False
-        # Both dicts are keyed by `stale`, because a stale get must not wait behind one that needs a quorum.
+
+        # The postponed gets as (request id, row key), and the task that resubmits them. Both dicts are keyed
+        # by `stale`, because a stale get must not wait behind one that needs a quorum.
         self._postponed: defaultdict[bool, deque[tuple[int, str]]] = defaultdict(deque)
         self._resubmitting: dict[bool, asyncio.Task[None]] = {}
         self._postponed_bytes = 0
@@ -68,7 +74,7 @@ class FlowControl:
             task.cancel()
 
     def drained(self) -> None:
-        """Continue, because the send buffer is no longer full."""
+        """Wake the waiting reads, because the send buffer is no longer full."""
         self._has_drained.set()
         self.regulate_input()
 
@@ -77,9 +83,11 @@ class FlowControl:
         transport = self._transport
         if transport.is_closing():
             return
+
         must_pause = transport.get_write_buffer_size() + self._postponed_bytes > _BACKLOG_BYTES_MAX
         if must_pause == self._is_input_paused:
             return
+
         self._is_input_paused = must_pause
         if must_pause:
             transport.pause_reading()
@@ -104,33 +112,39 @@ class FlowControl:
             return await self._offer(params)
         if method not in _LARGE_READS:
             return await perform(method, params)
+
         was_full = self._connection.is_full
         if not was_full:
             result = await perform(method, params)
             if not self._connection.is_full:
                 return result
-            del result
+            del result  # The buffer filled up during the read. Free the result, and read again later.
         return await self._read_in_turn(partial(perform, method, params))
 
     async def _read_in_turn(self, read: Callable[[], Awaitable[Any]]) -> Any:
+        """Run `read` after the reads that were delayed before it, once the send buffer has space."""
         async with self._turn:
             await self._wait_for_memory()
             return await read()
 
     async def _watch(self, params: Sequence[Any]) -> Any:
-        """A long poll must not wait for changes while it has the turn."""
+        """Wait for changes. If they cannot be sent now, drop them and read them again later."""
         page = await self._node.call("watch", params)
         if not (page.changes and self._connection.is_full):
             return page
+
+        # The second read has a timeout of 0: a long poll must not wait for changes while it holds the lock.
         del page
         table, prefix, since, _, timeline = params
         return await self._read_in_turn(lambda: self._node.watching.read(table, prefix, since, 0, timeline))
 
     async def _offer(self, params: Sequence[Any]) -> Any:
-        """As `_watch`. The row goes to another worker while this one does not read."""
+        """Wait for the offer of a queue's row. If it cannot be sent now, ask again later, as `_watch` does."""
         offer = await self._node.call("offer", params)
         if not (offer and self._connection.is_full):
             return offer
+
+        # Withdraw, so that the row goes to another worker while this one does not read.
         del offer
         queue, ticket, _, now_ns = params
         await self._node.call("withdraw", (queue, ticket, ""))
@@ -139,9 +153,10 @@ class FlowControl:
     # --- gets ------------------------------------------------------------------------------------
 
     def postpone(self, ids: Sequence[int], rows: Sequence[str], *, stale: bool) -> None:
-        """Submit these gets again when their rows may be sent."""
+        """Queue gets, to submit them again when their results may be sent. `rows` are their row keys."""
         if self._transport.is_closing():
             return
+
         self._postponed[stale].extend(zip(ids, rows, strict=True))
         self._postponed_bytes += sum(map(len, rows)) + _GET_BYTES * len(rows)
         self.regulate_input()
@@ -149,7 +164,7 @@ class FlowControl:
             self._resubmitting[stale] = asyncio.get_running_loop().create_task(self._resubmit(stale))
 
     async def _resubmit(self, stale: bool) -> None:
-        """Serve the postponed gets in their order, with one run in flight."""
+        """Serve the postponed gets in their order, with one batch in flight."""
         postponed = self._postponed[stale]
         while postponed:
             await self._wait_for_memory()
@@ -157,6 +172,8 @@ class FlowControl:
             turn = _Turn(self._connection)
             self._node.submit_gets(turn, ids, rows, stale=stale)
             await turn.has_ended.wait()
+
+            # The node may have postponed the end of the batch again. Those gets stay in the queue.
             for _ in range(turn.completed):
                 _, row = postponed.popleft()
                 self._postponed_bytes -= len(row) + _GET_BYTES
@@ -165,7 +182,7 @@ class FlowControl:
 
 
 class StaleGets:
-    """The sink of a connection's stale gets. They remain stale if they are postponed."""
+    """The sink of stale gets. It forwards to the connection, but keeps the gets stale if they are postponed."""
 
     def __init__(self, connection: ReadSink, flow: FlowControl) -> None:
         self._connection = connection
@@ -189,7 +206,10 @@ class StaleGets:
 
 
 class _Turn:
-    """The sink of one run of postponed gets. It is never full, so that other reads can't starve them."""
+    """The sink of one batch of postponed gets. It forwards to the connection, and counts the responses.
+
+    It never reports that it is full, so that other reads cannot starve these gets.
+    """
 
     is_full = False
 
@@ -203,7 +223,7 @@ class _Turn:
         self._connection.got(ids, rows)
 
     def postponed(self, ids: Sequence[int], rows: Sequence[str]) -> None:
-        """They are still in the connection's queue."""
+        """Do nothing, because these gets are still in the queue of `FlowControl`."""
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         self.completed += len(ids)

@@ -1,8 +1,11 @@
-"""Responses of the HTTP server, errors among them, and their counters.
+"""Builds the responses of the HTTP server, including errors, and counts them.
 
-The rules: a failure is never a 2xx. Every error is `{"error", "code", "remedy"}`, some with `detail`, and has
-the status of its class. 503 (with Retry-After) means that nothing was done, 504 that the outcome is unknown.
-The node finishes a request even if the client goes away, except a query or a summary of changes.
+All routes follow these rules:
+
+- A failure is never a 2xx.
+- Every error is `{"error", "code", "remedy"}`, some with `detail`, and has the status of its class.
+- 503 (with Retry-After) means that nothing was done, and 504 that the outcome is unknown.
+- The node finishes a request even if the client disconnects, except a query or a summary of changes.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ class HttpCounters:
 
 
 class Response:
-    """A complete response."""
+    """A response whose whole body is in memory. Streamed responses use aiohttp's class instead."""
 
     __slots__ = ("body", "headers", "status")
 
@@ -54,17 +57,18 @@ class Response:
 
 
 def json_response(body: object, *, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
-    """A JSON response. It ends in a newline, for people with curl."""
+    """Build a JSON response. It ends in a newline, for users of curl."""
     data = (_to_json(body) + "\n").encode(errors="backslashreplace")
     return Response(data, status=status, headers=headers)
 
 
 def error_response(error: NeumannError, status: int | None = None) -> Response:
-    """The response for an error."""
+    """Build the response for an error. `status` overrides the status of the error's class."""
     status = status or error.http_status
     body: dict[str, object] = {"error": error.message, "code": error.code, "remedy": error.remedy}
     if error.detail:
         body["detail"] = error.detail
+
     headers = {"Retry-After": str(_RETRY_AFTER_S)} if status in (429, 503) else {}
     if status == Unauthorized.http_status:
         headers["WWW-Authenticate"] = "Bearer"

@@ -20,15 +20,16 @@ _EXPECTATION_FAILED = 417
 
 
 class AiohttpHandler:
-    """The handler of aiohttp's server."""
+    """Passes the requests of aiohttp's server to `Dispatch`."""
 
     def __init__(self, dispatch: Dispatch) -> None:
         self._dispatch = dispatch
 
     async def handle(self, raw: web.BaseRequest) -> web.StreamResponse:
-        """Handle one request."""
+        """Answer an Expect header, if there is one, and then dispatch the request."""
         common = self._dispatch.common_headers
         request = AiohttpRequest(raw, common)
+
         expected = raw.headers.get("Expect", "")
         if expected and raw.version == HttpVersion11:
             if expected.lower() != _CONTINUE:
@@ -36,6 +37,7 @@ class AiohttpHandler:
                 return _response(error_response(error, _EXPECTATION_FAILED), common)
             await raw.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             raw.writer.output_size = 0  # the response has not started
+
         response = await self._dispatch.handle(request)
         request.leave_rest()
         return response if isinstance(response, web.StreamResponse) else _response(response, common)

@@ -1,9 +1,11 @@
-"""The fast path: plain requests bypass aiohttp, whose overhead dominates small requests.
+"""Serves simple HTTP requests without aiohttp, whose overhead dominates small requests.
 
-A plain request arrived in one piece, and its headers say nothing about the connection or how the body is
-sent. Programs send such requests again and again. Any other one goes to aiohttp with its connection, which
-stays there (http_aiohttp.py). Both paths call the same function for each request (dispatch.py) and send the
-same bytes; a test compares them.
+A request is *plain* if it arrived in one piece, and its headers ask for no special handling of the connection
+or the body. Programs send such requests again and again.
+
+Every connection starts on this fast path. At the first request that is not plain, or that needs a streamed
+response, it moves to aiohttp permanently (http_aiohttp.py). Both paths pass each request to dispatch.py and
+send the same bytes; a test compares them.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class _Head(NamedTuple):
 
 @lru_cache(_HEADS_KEPT)  # a program sends the same headers again and again
 def _read_head(lines: bytes) -> _Head | None:
-    """The header lines of a request; None if they are not plain."""
+    """Parse the header lines of a request. Return None if the request is not plain."""
     headers: CIMultiDict[str] = CIMultiDict()
     for line in lines.split(b"\r\n"):
         field = _FIELD.fullmatch(line)
@@ -56,6 +58,7 @@ def _read_head(lines: bytes) -> _Head | None:
         if name in headers or name.lower() in _NOT_PLAIN or not is_kept:
             return None
         headers[name] = value
+
     length = headers.get("Content-Length", "0")
     if "Host" not in headers or len(headers) > _FIELDS_MAX or not (length.isdecimal() and len(length) < 10):
         return None
@@ -63,7 +66,7 @@ def _read_head(lines: bytes) -> _Head | None:
 
 
 class FastPathServer:
-    """Makes the connections of a server. `fallback` is aiohttp's server."""
+    """Creates the connections of the fast path, and holds what they share. `fallback` is aiohttp's server."""
 
     def __init__(self, dispatch: Dispatch, limits: Connections, fallback: web.Server) -> None:
         self.dispatch = dispatch
@@ -73,25 +76,26 @@ class FastPathServer:
         self._common_lines = _lines(dispatch.common_headers)
 
     def serialize(self, response: Response) -> bytes:
-        """The bytes that aiohttp would send."""
+        """Encode a response exactly as aiohttp would."""
         common = self.dispatch.common_headers
         if common.keys().isdisjoint(response.headers):
             lines = self._common_lines + _lines(response.headers)
         else:
             lines = _lines(common | response.headers)
+
         length = "" if response.status == _NOT_MODIFIED else f"Content-Length: {len(response.body)}\r\n"
         end = _last_lines(self.dispatch.now_s())
         return f"HTTP/1.1 {_STATUSES[response.status]}\r\n{lines}{length}{end}".encode() + response.body
 
     def accept(self) -> asyncio.BaseProtocol:
-        """The protocol of a new connection."""
+        """Return the protocol for a new connection, within the limit on connections."""
         return self.limits.admit(self._make)
 
     def _make(self) -> asyncio.BaseProtocol:
         return FastPathConnection(self)
 
     async def close(self, timeout_s: float) -> None:
-        """End all connections. Requests in progress get this time to end."""
+        """Close all connections, after giving requests in progress `timeout_s` to finish."""
         if tasks := [one.task for one in self.open_connections if one.task is not None]:
             _, late = await asyncio.wait(tasks, timeout=timeout_s)
             for task in late:
@@ -101,20 +105,25 @@ class FastPathServer:
 
 
 class FastPathConnection(asyncio.Protocol):
-    """One connection, until a request comes that is not plain."""
+    """Serves the plain requests of one connection, one at a time, on the event loop.
+
+    Attributes:
+        transport: None once the connection is closed or belongs to aiohttp.
+        task: Handles the current request. None between requests.
+    """
 
     def __init__(self, server: FastPathServer) -> None:
         self.transport: asyncio.Transport | None = None
         self.task: asyncio.Task[None] | None = None
         self._server = server
-        self._later = b""
+        self._later = b""  # received while the current request is handled
         self._idle: asyncio.TimerHandle | None = None
-        self._unread: asyncio.Future[None] | None = None
+        self._unread: asyncio.Future[None] | None = None  # pending while the send buffer is full
 
     # --- the hot path ----------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        if self.task is not None:  # its response comes first
+        if self.task is not None:  # The response to the current request must be sent first.
             self._later += data
             if self.transport is not None:
                 self.transport.pause_reading()
@@ -124,10 +133,11 @@ class FastPathConnection(asyncio.Protocol):
             self._hand_over(data)
 
     def _plain(self, data: bytes) -> Request | None:
-        """The request that these bytes are; None if it is not plain."""
+        """Parse `data` if it is exactly one plain request. Otherwise return None."""
         line = _REQUEST_LINE.match(data)
         if line is None:
             return None
+
         begin, end = line.end(), data.find(b"\r\n\r\n", 0, _HEAD_BYTES_MAX)
         head = _read_head(data[begin:end]) if end > begin else None
         if head is None or len(data) != end + 4 + head.body_bytes:
@@ -136,6 +146,10 @@ class FastPathConnection(asyncio.Protocol):
         return Request(method.decode(), target.decode(), head.headers, self, data[end + 4 :])
 
     async def _respond(self, request: Request, data: bytes) -> None:
+        """Respond to a request, and continue with any bytes that arrived in the meantime.
+
+        `data` is the raw request, which aiohttp parses again if the response must be streamed.
+        """
         dispatch = self._server.dispatch
         try:
             response = cast(Response, await dispatch.handle(request))
@@ -143,18 +157,20 @@ class FastPathConnection(asyncio.Protocol):
             self.task = None
             self._hand_over(data + self._later)
             return
+
         if self.transport is not None:
             self.transport.write(self._server.serialize(response))
         del response  # The transport has a copy, and a slow client may take minutes to read it.
         if self._unread is not None:
             await self._unread
+
         self.task = None
         if self._later and self.transport is not None:
             later, self._later = self._later, b""
             self.transport.resume_reading()
             self.data_received(later)
 
-    # --- the rest --------------------------------------------------------------------------------
+    # --- the connection's life cycle -------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -171,7 +187,7 @@ class FastPathConnection(asyncio.Protocol):
             self._idle = asyncio.get_running_loop().call_later(wait_s, self._end_if_idle)
 
     def pause_writing(self) -> None:
-        """The client does not read its response: it gets no other one until then."""
+        """Delay the next request until the client has read enough of its response."""
         self._unread = asyncio.get_running_loop().create_future()
 
     def resume_writing(self) -> None:
@@ -180,7 +196,7 @@ class FastPathConnection(asyncio.Protocol):
             self._unread = None
 
     def force_close(self) -> None:
-        """End the connection, after what was written."""
+        """Close the connection, after sending what is already buffered."""
         if self.transport is not None:
             self.transport.close()
         self._leave()
@@ -190,17 +206,19 @@ class FastPathConnection(asyncio.Protocol):
         self._leave()
 
     def _leave(self) -> None:
+        """Stop managing the connection, without closing it."""
         self.transport = None
         self._server.open_connections.discard(self)
         if self._idle is not None:
             self._idle.cancel()
 
     def _hand_over(self, data: bytes) -> None:
-        """Give the connection to aiohttp, with what has come."""
+        """Transfer the connection to aiohttp, together with the unhandled bytes in `data`."""
         transport = self.transport
         if transport is None:
             return
         self._leave()
+
         protocol = self._server.fallback()
         self._server.limits.opened(protocol)
         transport.set_protocol(protocol)
@@ -215,4 +233,5 @@ def _lines(headers: dict[str, str]) -> str:
 
 @lru_cache(1)
 def _last_lines(now_s: int) -> str:
+    """Return the Date and Server headers, and the empty line that ends the head of a response."""
     return _lines({"Date": formatdate(now_s, usegmt=True), "Server": SERVER_SOFTWARE}) + "\r\n"

@@ -28,8 +28,12 @@ _TLS_BEGINS = b"\x16"
 
 
 class Listener:
-    """`make` creates each connection's protocol, and enforces `connections_max`. The handshake slots use up
-    to an eighth more descriptors. `rejected` gets the host and the error of each failed TLS handshake."""
+    """Accepts connections on one port, and gives each a protocol after its handshake. Runs on the event loop.
+
+    The protocol factory is responsible for enforcing `connections_max`. Here, that number only sizes the
+    handshake slots, which use an eighth more descriptors, within `_SLOTS_MIN` and `_SLOTS_MAX`. `rejected` is
+    called with the host and the error of each failed TLS handshake.
+    """
 
     def __init__(
         self,
@@ -44,9 +48,10 @@ class Listener:
         self._sockets: list[socket.socket] = []
         self._slots = min(max(connections_max // 8, _SLOTS_MIN), _SLOTS_MAX)
         self._entering: dict[asyncio.Task[None], float] = {}
+        """The occupied slots: each task with the loop time of its start, oldest first."""
 
     async def open(self, address: str) -> None:
-        """Bind to all addresses of the name, and listen. OSError if that is not possible."""
+        """Listen on every IP address that `address` resolves to. Raises OSError if that is not possible."""
         host, port = split_address(address)
         loop = asyncio.get_running_loop()
         resolved = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -56,8 +61,9 @@ class Listener:
         except OSError:
             self.close()
             raise
+
         for each in self._sockets:
-            each.setblocking(False)
+            each.setblocking(False)  # noqa: FBT003
             loop.add_reader(each, self._accept, each)
 
     def close(self) -> None:
@@ -70,6 +76,7 @@ class Listener:
             task.cancel()
 
     def _accept(self, listening: socket.socket) -> None:
+        """Accept waiting connections into the free slots. If none is free, evict the oldest or pause."""
         loop = asyncio.get_running_loop()
         if len(self._entering) >= self._slots:
             oldest, begun_s = next(iter(self._entering.items()))
@@ -78,6 +85,7 @@ class Listener:
                 return
             del self._entering[oldest]
             oldest.cancel()
+
         while len(self._entering) < self._slots:
             try:
                 accepted, peer = listening.accept()
@@ -88,12 +96,16 @@ class Listener:
                     raise
                 self._pause(listening)
                 return
+
             task = loop.create_task(self._enter(accepted, str(peer[0]) if peer else ""))
             self._entering[task] = loop.time()
             task.add_done_callback(partial(self._free_slot, accepted))
 
     def _free_slot(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
-        """`_enter` cannot close the socket itself: a task that is cancelled early never runs."""
+        """Release the slot of a finished task, and close its socket unless a transport has taken it over.
+
+        `_enter` cannot close the socket itself, because a task that is cancelled early never runs.
+        """
         self._entering.pop(task, None)
         accepted.close()
 
@@ -110,7 +122,7 @@ class Listener:
     async def _enter(self, accepted: socket.socket, host: str) -> None:
         """Give the connection its protocol, after the TLS handshake if it has one."""
         try:
-            accepted.setblocking(False)
+            accepted.setblocking(False)  # noqa: FBT003
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             async with asyncio.timeout(_ENTERING_S):
                 certificates = self._tls.now
@@ -120,6 +132,7 @@ class Listener:
                     if first:  # a port probe sends nothing
                         self._rejected(host, ConnectionError("the client does not use TLS"))
                     return
+
                 # From here on, only the transport may close the descriptor, which the event loop watches.
                 owned = socket.socket(accepted.family, accepted.type, accepted.proto, accepted.detach())
                 await asyncio.get_running_loop().connect_accepted_socket(
@@ -128,7 +141,7 @@ class Listener:
         except ssl.SSLError as error:
             self._rejected(host, error)
         except (OSError, TimeoutError):
-            pass  # it went away, or sent nothing
+            pass  # The client disconnected, or sent nothing.
 
 
 def check_bindable(key: str, address: str) -> None:
@@ -151,7 +164,7 @@ def check_bindable(key: str, address: str) -> None:
 
 
 async def _first_byte(accepted: socket.socket) -> bytes:
-    """Peek at the first byte from the client."""
+    """Wait for the client's first byte, and return it without consuming it. Empty if the client has closed."""
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[None] = loop.create_future()
     loop.add_reader(accepted, _end, ready)

@@ -1,7 +1,7 @@
 """GET /openapi.json: the routes as an OpenAPI 3.1 document, generated from their declarations (routes.py).
 
-It is the same for every node and configuration of a release. It leaves open what no declaration says: the
-keys of an admin route's response, and which errors a route can return besides those that all routes share.
+The document is the same for every node and configuration of a release. It omits what routes do not declare:
+the keys of an admin route's response, and which errors a route can return besides the common ones.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ _EVENTS = (
     "; with watch=true, a text/event-stream instead: the data of a `put` or `delete` event is a Change, and "
     "that of an `error` event is an Error"
 )
-"""As a second content type, the stream would make the generated type of every page `Page | string`."""
+"""The event stream is described only in words. As a second content type, it would make the generated type of
+every page `Page | string`."""
 
 
 # These two have keys that are not Python names.
@@ -91,15 +92,16 @@ class _Operation(TypedDict):
 
 
 def document(routes: Iterable[Route]) -> bytes:
-    """The document, as JSON."""
+    """Return the OpenAPI document for these routes, encoded as JSON."""
     paths: dict[str, dict[str, _Operation]] = {}
     for route in routes:
         paths.setdefault(route.plain_path, {})[route.method.lower()] = _operation(route)
+
     spec = {
         "openapi": "3.1.0",
         "info": {"title": "neumann", "version": __version__, "description": _ABOUT},
         "servers": [{"url": "/"}],
-        "security": [{"token": []}, {}],
+        "security": [{"token": []}, {}],  # The empty alternative makes the token optional.
         "paths": paths,
         "components": {
             "securitySchemes": {"token": _TOKEN},
@@ -133,6 +135,7 @@ def _operation(route: Route) -> _Operation:
 
 
 def _parameters(route: Route) -> Iterator[_Parameter]:
+    """Yield the parameters of a route: those in its path, in its query and in its headers."""
     for name, pattern in route.placeholders:
         slashes = pattern and re.fullmatch(pattern[1:], "a/b")
         parameter: _Parameter = {
@@ -144,19 +147,22 @@ def _parameters(route: Route) -> Iterator[_Parameter]:
         if slashes:
             parameter["description"] = "May hold slashes, encoded or not."
         yield parameter
+
     for each in route.query:
         schema = each.schema()
         if not isinstance(route.body, Input) and any(key.name == each.name for key in route.body):
             schema.pop("default", None)  # A generated client would send it, which overrides the body.
         yield {"name": each.name, "in": "query", "required": each.needed, "schema": schema}
+
     for header in route.headers:
         yield {"name": header.name, "in": "header", "description": header.text, "schema": {"type": "string"}}
 
 
 def _body(route: Route) -> tuple[Schema, bool]:
-    """The schema of a route's body, and whether a request needs a body."""
+    """Return the schema of a route's body, and whether a request needs a body."""
     if isinstance(route.body, Input):
         return route.body.schema(), True
+
     needed = [each.name for each in route.body if each.needed]
     schema: Schema = {
         "type": "object",
@@ -172,8 +178,10 @@ def _key(of_body: Input) -> Schema:
 
 
 def _responses_of(route: Route) -> Iterator[tuple[str, _Response | _Reference]]:
+    """Yield (status, response) for a route's successes, and references to the common errors."""
     for status in route.statuses:
         yield str(status), _success(route, status)
+
     shared: list[type[NeumannError]] = [BadInput]
     if route.role != ANYBODY:
         shared += [Unauthorized, Forbidden]
@@ -198,11 +206,12 @@ def _header(header: Header) -> _Header:
 
 
 def _shared_responses() -> Iterator[tuple[str, _Response]]:
-    """A response for each status that an error can have."""
+    """Yield (status, response) for each status that an error can have, described by its error codes."""
     content: dict[str, _MediaType] = {"application/json": {"schema": bodies.ERROR.schema}}
     codes: dict[int, list[str]] = {}
     for code, error in sorted(all_error_classes().items()):
         codes.setdefault(error.http_status, []).append(code)
+
     for status in sorted(codes):
         yield str(status), {"description": ", ".join(codes[status]), "content": content}
     text = "any of components/responses"

@@ -13,6 +13,7 @@ from neumann.server.routes import Route, route
 
 
 def _route(operation: Operation) -> Route:
+    """Build the route of an operation, with the name and docstring of the function that implements it."""
     method, path = operation.route.split()
     declared = operation.handler or operation.on_leader
     assert declared is not None
@@ -22,15 +23,18 @@ def _route(operation: Operation) -> Route:
         result = await owner.node.admin.run(operation.name, **inputs)
         return json_response(result, status=202 if operation.background and not inputs.get("wait") else 200)
 
+    # Inputs that are not in the path go in the body. The timeout may also be in the query.
     body = [each for each in operation.inputs if f"{{{each.name}}}" not in path]
     query = [*operation.query, *(each for each in body if each.name == "timeout_s")]
+
+    # A background operation responds with 202, unless the client can and does ask to wait.
     statuses = [200] if not operation.background or any(each.name == "wait" for each in query) else []
     statuses += [202] if operation.background else []
     return route(method, path, operation.role, query=query, body=body, statuses=statuses)(handle)
 
 
 class OperationRoutes:
-    """The owner of these routes."""
+    """Holds the node for the derived routes, which `routes_of` finds in `derived_routes`."""
 
     derived_routes = tuple(_route(operation) for operation in OPERATIONS.values() if operation.route)
 

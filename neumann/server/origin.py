@@ -1,11 +1,12 @@
-"""Refuses what a page of another origin makes a browser send.
+"""Protects a node against cross-site request forgery.
 
-A browser sends a node whatever any page requests, also to loopback, and writes need no response. But it says
-where a request comes from, in headers that pages can't change. Programs and curl don't send them. The content
-type says nothing: `curl -d` sends the one of a form.
+Any web page can make a browser send a request to a node, even on loopback, and a write takes effect even if
+the page cannot read the response. But the browser names the request's origin in Sec-Fetch-Site or Origin,
+which pages cannot change. Programs and curl send neither header. The content type is no help, because `curl
+-d` sends that of a form.
 
-One thing is left: a page whose own name resolves to this machine (DNS rebinding) can read over plain
-HTTP, because a browser sends none of these headers then. A token, or TLS, prevents that.
+One gap remains: a page whose own name resolves to this machine (DNS rebinding) can read over plain HTTP,
+because a browser then sends neither header. A token or TLS prevents that.
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ _IP_ADDRESS = re.compile(r"[\d.]+|\[[\da-f:.]+\]")
 
 
 def check_origin(method: str, headers: Mapping[str, str], config: Config | None) -> None:
-    """Forbidden for a request of another origin. A link from there may still open a page.
+    """Raise Forbidden for a browser's request from another origin. Following a link is still allowed.
 
-    `config` has the host names of the cluster. A page on another domain can make its name resolve to this
-    machine (DNS rebinding), and is of the same origin then. None if a token is required, which no such page
-    has.
+    With DNS rebinding, a page on another domain counts as the same origin, so the Host header is also checked
+    against the host names in `config`. Pass None to skip that if a token is required, which no such page has.
     """
     site, origin, host = headers.get("Sec-Fetch-Site"), headers.get("Origin"), headers.get("Host", "").lower()
     if site is None and origin is None:
         return
+
     is_own = site in _OWN_SITES if site is not None else origin in (f"http://{host}", f"https://{host}")
     is_link = method in ("GET", "HEAD") and headers.get("Sec-Fetch-Mode") == "navigate"
     if not is_own and not is_link:
@@ -39,6 +40,7 @@ def check_origin(method: str, headers: Mapping[str, str], config: Config | None)
             f"cross-origin request from {origin or site} denied; nothing was done",
             remedy=f"use the page that this node serves at /, or a program; {_PASS_HOST}",
         )
+
     name = _PORT.sub("", host)
     if config is not None and not (_is_safe(name) or name in _host_names(config)):
         raise Forbidden(
@@ -49,12 +51,12 @@ def check_origin(method: str, headers: Mapping[str, str], config: Config | None)
 
 
 def _is_safe(name: str) -> bool:
-    """Whether no third party controls what this name resolves to."""
+    """Return whether no third party controls what this name resolves to."""
     return name == "localhost" or name.endswith(".localhost") or _IP_ADDRESS.fullmatch(name) is not None
 
 
 def _host_names(config: Config) -> frozenset[str]:
-    """The names of this node and its peers in the configuration."""
+    """Return the host names of this node and its peers in the configuration."""
     own = config.node
     addresses = (own.admin_listen, own.listen, own.advertise, *own.peers.values())
     return frozenset(split_address(address)[0].lower() for address in addresses if address)

@@ -16,11 +16,11 @@ from neumann.server.request import Request
 from neumann.server.routes import HTML, route
 
 _SCRIPTS = ("common.js", "timeline.js", "data.js", "changes.js", "writers.js", "queues.js", "overview.js")
-"""They form one module, in this order."""
+"""These files are concatenated in this order into one JavaScript module, so they share one scope."""
 
 
 class PageRoutes:
-    """The handler of the page."""
+    """Serves the console, which it assembles once, with a policy that allows only its own script and style."""
 
     def __init__(self) -> None:
         style, script = _read("style.css"), "".join(map(_read, _SCRIPTS))
@@ -33,7 +33,10 @@ class PageRoutes:
 
     @route("GET", "/", "anybody", returns=HTML)
     async def get_page(self, request: Request, inputs: Inputs) -> Response:
-        """The web console: status, recovery timeline, backups, and read-only views of data and changes."""
+        """Serve the web console.
+
+        It has the status, recovery timeline, backups, and read-only views of data and changes.
+        """
         headers = {"Content-Security-Policy": self._policy}
         return Response(self._document, "text/html; charset=utf-8", headers=headers)
 
@@ -43,5 +46,5 @@ def _read(name: str) -> str:
 
 
 def _hash_of(part: str) -> str:
-    """The Content-Security-Policy source that allows exactly this style or script."""
+    """Return the Content-Security-Policy source that allows exactly this style or script."""
     return f"'sha256-{b64encode(sha256(part.encode()).digest()).decode()}'"

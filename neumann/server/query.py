@@ -1,12 +1,11 @@
-"""POST /query: one SQL statement over all tables at one index (query/), on any node.
+"""POST /query: runs one SQL statement over all tables at one log index (storage/query/), on any node.
 
     {"sql": "SELECT name FROM cities WHERE population > ?", "params": [1000000]}
     -> {"columns": ["name"], "rows": [["Berlin"]], "index": 17}
 
 `params` is a list for `?` or an object for `:name`. `stale`, `rows_max` and `timeout_s` are optional keys.
 The response has "warnings", a list of texts, if a field has mixed types, or is hidden by the column key,
-revision or time (query/warnings.py).
-format/values.py describes cells that JSON does not have.
+revision or time (storage/query/warnings.py). format/values.py describes cells that JSON does not have.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from neumann.server.request import Request, while_connected
 from neumann.server.routes import route
 from neumann.storage.query.statement import QueryResult, warnings_of
 
-_TIMEOUT = timeout(None)  # limits.query_timeout_s
+_TIMEOUT = timeout(None)  # The default is limits.query_timeout_s.
 
 
 class _Params(Input):
@@ -44,14 +43,14 @@ class _Params(Input):
 
 
 class QueryRoutes:
-    """The handler, and a thread that turns results into JSON: a large one would block the event loop."""
+    """Serves SQL queries. An I/O thread encodes results, because a large one would block the event loop."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._io_thread = node.env.io_thread("query-json")
 
     async def close(self) -> None:
-        """End the thread."""
+        """Stop the I/O thread."""
         self._io_thread.close()
 
     @route(
@@ -78,6 +77,7 @@ class QueryRoutes:
             timeout_s=inputs["timeout_s"] or self._node.config.limits.query_timeout_s,
         )
         result = await while_connected(request, work)
+
         text: str = await self._io_thread.run(lambda: _json(result))
         headers = {"X-Neumann-Index": str(result.index)}
         return Response(text.encode(), "application/json; charset=utf-8", headers=headers)

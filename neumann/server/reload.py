@@ -1,7 +1,7 @@
-"""The running node takes a changed configuration: POST /admin/reload and SIGHUP.
+"""Reloads the configuration of a running node, for POST /admin/reload and SIGHUP.
 
-It reads and checks the whole configuration first, so a refused one changes nothing. Keys that need a restart
-keep their running values, and the response names them.
+A reload reads and checks the whole configuration first, so an invalid one changes nothing. Keys that need a
+restart keep their running values, and the response names them.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ log = logging.getLogger(__name__)
 
 
 class Settings(Protocol):
-    """Where this process has its configuration from."""
+    """The source of the configuration, provided by the program that runs the node."""
 
     def read(self) -> Config:
-        """The configuration that a start would have now. Called on a thread."""
+        """Read the configuration that the node would get if it started now. Called on an I/O thread."""
         ...
 
     def begin_log(self, config: Config) -> None:
@@ -38,7 +38,11 @@ class Settings(Protocol):
 
 
 class Reload:
-    """`settings` is None for a node whose configuration can't be read again. `access` is what it changes."""
+    """Reloads a node's configuration, tokens and certificates. Call it on the event loop.
+
+    Reloads run one at a time, and read their files on an I/O thread. `settings` is None for a node whose
+    configuration cannot be read again. `access` receives the new tokens and certificates.
+    """
 
     def __init__(
         self, node: Node, config: Config, settings: Settings | None = None, access: Access | None = None
@@ -52,13 +56,14 @@ class Reload:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def run(self) -> ReloadReply:
-        """Apply what has changed; continue even if the caller disconnects.
+        """Reload, and report what has changed. The reload continues even if the caller disconnects.
 
-        ConfigError if a start would refuse the configuration; then nothing changes.
+        Raises ConfigError, and changes nothing, if a start would refuse the configuration.
         """
         return await asyncio.shield(self._begin(self._run()))
 
     def _begin(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run `work` as a task that `close` waits for."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -68,11 +73,13 @@ class Reload:
         settings = self._settings
         if settings is None:
             raise RefusedByState("this node has no configuration that could be read again")
+
         async with self._lock:
             diff, loaded = await self._io_thread.run(partial(self._changes, settings))
             self._node.take_config(diff.config)
             self.access.use(loaded)
             settings.begin_log(diff.config)
+
         for change in diff.taken:
             if change.running == change.given:
                 log.info("%s has changed: %s", change.key, change.given)
@@ -86,16 +93,18 @@ class Reload:
         }
 
     def _changes(self, settings: Settings) -> tuple[Changes, Loaded]:
-        """What differs from the running configuration, and what the files of [security] hold.
+        """Read and check the new configuration. Return what differs, and the contents of its security files.
 
-        If only the content of a file has changed, the change names the file twice: a log must not show a
-        token.
+        If only the content of a file has changed, its path is both the old and the new value of the change,
+        because a log must not show a token.
         """
         diff = changes(self._node.config, settings.read())
         loaded, running = load(self._node.env.disk, diff.config), self._node.config.security
+
         replica = self._node.replica
         if diff.config.node.others or (replica is not None and replica.raft.memberships.others):
             check_fit_for_peers(loaded.certificates, diff.config)
+
         for key in _changed_files(self.access.loaded, loaded):
             path = getattr(diff.config.security, key)
             if path and path == getattr(running, key):
@@ -103,10 +112,11 @@ class Reload:
         return diff, loaded
 
     def on_sighup(self) -> None:
-        """SIGHUP: the same as `run`, but an error goes to the log."""
+        """Handle SIGHUP by starting a reload."""
         self.begin()
 
     def begin(self) -> asyncio.Task[None]:
+        """Start a reload in the background. Unlike `run`, it logs an error instead of raising it."""
         return self._begin(self._run_and_log())
 
     async def _run_and_log(self) -> None:
@@ -123,7 +133,7 @@ class Reload:
 
 
 def _changed_files(old: Loaded, new: Loaded) -> Iterator[str]:
-    """The keys of [security] whose files have other content now."""
+    """Yield the keys of [security] whose files have new content. The two token files count as one."""
     if new.tokens != old.tokens:
         yield from ("token_file", "tokens_file")
     if "off" in (old.certificates.mode, new.certificates.mode):

@@ -1,7 +1,8 @@
-"""Requests as handlers get them.
+"""The HTTP requests that route handlers receive.
 
-A `Request` has arrived completely, and gets one response. aiohttp reads all others: an `AiohttpRequest` may
-still send its body, and get its response in parts.
+The fast path (http_fast_path.py) creates a `Request`, which has arrived completely and gets its response in
+one piece. aiohttp reads all other requests. The body of such an `AiohttpRequest` may still be arriving, and
+its response can be streamed.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ T = TypeVar("T")
 
 
 class Connection(Protocol):
-    """What a request came on. `transport` is None when it has ended."""
+    """The connection of a request, on either path. `transport` is None once it is closed."""
 
     transport: asyncio.Transport | None
 
     def force_close(self) -> None:
-        """End it now."""
+        """Close the connection now."""
 
 
 class Request:
@@ -48,7 +49,7 @@ class Request:
     ) -> None:
         self.method = method
         self.path, _, self.query = target.partition("?")
-        """Both as they were sent, with %XX."""
+        """Both are still percent-encoded."""
         self.headers = headers
         self.connection = connection
         self.inputs: Mapping[str, object] | None = None
@@ -58,20 +59,24 @@ class Request:
         self._body = body
 
     def header(self, name: str) -> str | None:
-        """The value of a header, or None if it is absent. One that is there several times is a list."""
+        """Return the value of a header, or None if it is absent. Repeated headers are joined with commas."""
         return ", ".join(self.headers.getall(name)) if name in self.headers else None
 
     async def read(self) -> bytes:
-        """The whole body."""
+        """Return the whole body."""
         return self._body
 
     def streaming(self) -> AiohttpRequest:
-        """Call it before a response that is sent in parts, and before doing anything."""
+        """Return this request in the form that can stream its response.
+
+        On the fast path, this raises NeedsStreaming, and the handler runs again under aiohttp. So a handler
+        must call it before it does anything else.
+        """
         raise NeedsStreaming
 
 
 class NeedsStreaming(Exception):
-    """The response comes in parts, so aiohttp has to send it."""
+    """Tells the fast path to hand the request to aiohttp, because its response is streamed."""
 
 
 class AiohttpRequest(Request):
@@ -86,7 +91,11 @@ class AiohttpRequest(Request):
         self._common = common
 
     async def read(self) -> bytes:
-        """The whole body. BadInput if it takes too long: its connection can't end for a new one."""
+        """Wait for the whole body, and return it.
+
+        Raises BadInput if it is incomplete or takes too long. The time is limited because a busy connection
+        cannot be closed to admit a new one (connections.py).
+        """
         try:
             async with asyncio.timeout(BODY_S):
                 return await self._read()
@@ -111,14 +120,17 @@ class AiohttpRequest(Request):
         return self
 
     async def begin(self, response: web.StreamResponse) -> None:
-        """Send the head of a response that comes in parts."""
+        """Send the status and headers of a streamed response."""
         for name, value in self._common.items():
             response.headers.setdefault(name, value)
         await response.prepare(self._raw)
 
     def leave_rest(self) -> None:
-        """A client that still sends its body may see the response only afterwards, so the rest is read, but
-        not if it is huge: that would slow all others."""
+        """Stop receiving an unfinished body if it is huge or of unknown size.
+
+        A client that is still sending may see the response only afterwards, so the rest of a body is normally
+        read. But reading a huge one would slow down all other clients.
+        """
         length, transport = self._raw.content_length, self._raw.transport
         is_huge = length is None or length > _REST_BYTES_MAX
         if is_huge and not self._raw.content.is_eof() and transport is not None:
@@ -126,7 +138,7 @@ class AiohttpRequest(Request):
 
 
 async def while_connected(request: Request, work: Coroutine[Any, Any, T]) -> T:
-    """The result of `work`, which is cancelled if the client goes away."""
+    """Return the result of `work`. If the client disconnects first, cancel it and raise Unavailable."""
     task = asyncio.ensure_future(work)
     try:
         while not (await asyncio.wait((task,), timeout=_CONNECTED_CHECK_S))[0]:

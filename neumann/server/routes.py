@@ -1,4 +1,6 @@
-"""A route is declared once, at its handler: method, path, inputs and response.
+"""Declares HTTP routes, finds the route of a request, and validates its inputs.
+
+A route is declared once, at its handler, with its method, path, required role, inputs and response:
 
     @route("GET", "/kv/{table}", "read", query=[PREFIX, STALE])
     async def get_rows(self, request: Request, inputs: Inputs) -> Response:
@@ -6,10 +8,11 @@
 
 The server checks requests against these declarations; openapi.py and scripts/reference print them. The rules:
 
-- Before the handler runs, the server refuses a parameter or key that is not declared, is there twice or has
-  another type.
-- `inputs` has every declared name, and the parts of the path in {}. The default stands for a missing value.
-- If a name is in the query and in the body, the query's value counts.
+- Before the handler runs, the server refuses a parameter or key that is undeclared, repeated or of the wrong
+  type.
+- `inputs` has every declared name, and the path's *placeholders*, such as {table}. A missing value is
+  replaced by its default.
+- If a name is in the query and in the body, the query's value wins.
 - A successful response with an undeclared status or content type is a programming error.
 """
 
@@ -38,15 +41,13 @@ _ITEMS_MAX = 100_000  # SQLite takes 32,766 parameters
 _VALUE_REMEDY = (
     f"split the value; if it is below {VALUE_BYTES_MAX} bytes, you can raise limits.value_bytes_max"
 )
-"""A body that is a single input is the value of a row."""
+"""The remedy for an oversized body that is a single input. Such a body is the value of a row."""
 _PLACEHOLDER = re.compile(r"\{(\w+)(:[^}]+)?\}")
 _CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
+
 Reply = Response | web.StreamResponse
-"""aiohttp's responses are for responses in parts: see Request.streaming."""
+"""What a handler returns. aiohttp's class is for streamed responses: see `Request.streaming`."""
 _Handler = Callable[[Any, Any, Inputs], Awaitable[Reply]]
-
-
-# --- what a route accepts ------------------------------------------------------------------------
 
 
 class Header(NamedTuple):
@@ -54,9 +55,6 @@ class Header(NamedTuple):
 
     name: str
     text: str
-
-
-# --- what a route is -----------------------------------------------------------------------------
 
 
 class Content(NamedTuple):
@@ -76,11 +74,17 @@ BYTES = Content("application/octet-stream", {})
 
 @dataclass(frozen=True)
 class Route:
-    """A handler with its declaration. `role`: what a caller must be allowed to do (server/access.py).
+    """A handler with its declaration. The decorator `route` replaces a method with this.
 
-    `body` has the keys of an object, or is one Input for a whole JSON value. `returns` and `statuses` are
-    those of a successful request. `streams`: the content type of its streaming response. `items_max`: how
-    many JSON items a body may have (values.parse).
+    Attributes:
+        path: May have placeholders: {name} for one segment, or {name:regex}.
+        role: The role that a caller needs (access.py).
+        body: The keys of a JSON object, or one Input for a whole JSON value.
+        headers: The request headers that the handler reads.
+        returns: The content of a successful response.
+        statuses: The statuses of a successful response.
+        streams: The content of a streamed response that the route may send instead.
+        items_max: Returns how many JSON items a body may have (see `values.parse`).
     """
 
     method: str
@@ -112,16 +116,20 @@ class Route:
 
     @property
     def placeholders(self) -> list[tuple[str, str]]:
-        """(name, pattern) of each; without a pattern it is one part of the path."""
+        """The (name, pattern) of each placeholder. The pattern is ":regex", or "" for one path segment."""
         return _PLACEHOLDER.findall(self.path)
 
     async def handle(
         self, owner: object, request: Request, path_values: Mapping[str, str], limits: LimitsConfig
     ) -> Reply:
-        """Run the handler of `owner`. `path_values`: the parts of the path in {}."""
+        """Validate the request, and call the handler as a method of `owner`.
+
+        `path_values` are the values of the placeholders, from `Routes.find`.
+        """
         inputs = await self._read_inputs(request, limits)
         inputs.update(path_values)
         request.inputs = inputs
+
         reply = await self.handler(owner, request, inputs)
         content_type = reply.headers["Content-Type"].partition(";")[0]
         assert reply.status >= 400 or (reply.status, content_type) in self._declared, (
@@ -131,14 +139,16 @@ class Route:
 
     @cached_property
     def _declared(self) -> set[tuple[int, str]]:
+        """The (status, content type) pairs that a successful response may have."""
         declared = {(status, self.returns.content_type) for status in self.statuses}
         return declared | ({(200, self.streams.content_type)} if self.streams is not None else set())
 
     async def _read_inputs(self, request: Request, limits: LimitsConfig) -> Inputs:
-        """The value of every declared name, from the query and the body of the request."""
+        """Return the value of every declared input, from the query, the body or its default."""
         self._refuse_conditions(request)
         if "%" in request.path or "%" in request.query:
             _check_text(request.path + request.query)
+
         from_query = _parameters(request.query, self.query) if request.query else {}
         inputs = self._defaults.copy()
         if isinstance(self.body, Input):
@@ -157,14 +167,14 @@ class Route:
 
     @cached_property
     def _unread_conditions(self) -> list[str]:
-        """Those that this route does not read, and that would change what it does."""
+        """The conditional headers that this route does not read, and that are not safe to ignore."""
         read = {header.name for header in self.headers}
         if self.method == "GET":
-            read.add("If-None-Match")  # the response is only longer
+            read.add("If-None-Match")  # Ignoring it only makes the response longer.
         return [name for name in _CONDITIONS if name not in read]
 
     def _refuse_conditions(self, request: Request) -> None:
-        """Refuse a condition that this route does not read. Without it, the change might undo another's."""
+        """Refuse an unsupported condition. If it were ignored, a write might undo another client's."""
         for name in self._unread_conditions:
             if name in request.headers:
                 raise BadInput(
@@ -176,7 +186,7 @@ class Route:
 
 
 def _check_text(address: str) -> None:
-    """BadInput for an address that is not UTF-8. Its %FF would be taken for three characters."""
+    """Raise BadInput for a URL that is not UTF-8. Its %FF would be taken for three characters."""
     try:
         unquote(address, errors="strict")
     except UnicodeDecodeError:
@@ -198,14 +208,14 @@ def route(
     streams: Content | None = None,
     items_max: Callable[[LimitsConfig], int | None] = lambda limits: _ITEMS_MAX,
 ) -> Callable[[_Handler], Route]:
-    """Make a handler a route. A GET route also serves HEAD."""
+    """Return a decorator that turns a handler into a `Route`. A GET route also serves HEAD."""
     return lambda handler: Route(
         method, path, role, handler, query, body, headers, returns, statuses, streams, items_max
     )
 
 
 def _parameters(query: str, known: Sequence[Input]) -> Inputs:
-    """The query's parameters; BadInput for one that is not `known` or is there twice."""
+    """Parse a query string. Raises BadInput for a parameter that is not `known`, or is repeated."""
     inputs: Inputs = {}
     fields = {each.name: each for each in known}
     for name, text in parse_qsl(query, keep_blank_values=True):
@@ -218,7 +228,7 @@ def _parameters(query: str, known: Sequence[Input]) -> Inputs:
 
 
 def _object(data: bytes, known: Sequence[Input], items_max: int | None) -> Inputs:
-    """The body as a JSON object that has only `known` keys; an empty body is an empty object."""
+    """Parse a body as a JSON object that has only `known` keys. An empty body is an empty object."""
     body = values.parse(data, items_max) if data.strip() else {}
     if not isinstance(body, dict):
         raise BadInput("the body must be a JSON object")
@@ -226,7 +236,7 @@ def _object(data: bytes, known: Sequence[Input], items_max: int | None) -> Input
 
 
 def routes_of(*groups: type) -> Iterator[Route]:
-    """The routes of these handler classes, in their order."""
+    """Yield the routes of these classes in order: for each, its methods and then its `derived_routes`."""
     for group in groups:
         yield from (each for each in vars(group).values() if isinstance(each, Route))
         yield from getattr(group, "derived_routes", ())
@@ -238,7 +248,7 @@ _NOWHERE: tuple[Methods, Mapping[str, str]] = ({}, {})
 
 
 class Routes:
-    """All routes of a server, with the handlers of these owners."""
+    """The routing table of a server. `owners` are the objects whose classes declare the routes."""
 
     def __init__(self, *owners: object) -> None:
         paths: dict[str, dict[str, tuple[Route, object]]] = {}
@@ -247,16 +257,21 @@ class Routes:
             for route in routes_of(type(owner)):
                 self.all.append(route)
                 paths.setdefault(route.path, {})[route.method] = (route, owner)
+
         self._fixed: dict[str, tuple[Methods, Mapping[str, str]]] = {
             path: (methods, {}) for path, methods in paths.items() if "{" not in path
         }
-        # No path matches two of them. Rows come first, because they are requested most.
+        # No path matches two patterns. The routes for rows come first, because they are requested most.
         self._patterns = [(_pattern(path), methods) for path, methods in paths.items() if "{" in path]
 
     def find(self, path: str) -> tuple[Methods, Mapping[str, str]]:
-        """What is at this path, and the values of its placeholders. Only these may have %XX."""
+        """Return the routes at a path and the decoded values of its placeholders; both empty if none match.
+
+        Only the placeholders may be percent-encoded.
+        """
         if fixed := self._fixed.get(path):
             return fixed
+
         for pattern, methods in self._patterns:
             if match := pattern.fullmatch(path):
                 path_values = match.groupdict()
@@ -267,7 +282,7 @@ class Routes:
 
 
 def _pattern(path: str) -> re.Pattern[str]:
-    """Matches a path as it was sent. A placeholder without a pattern of its own has no slash."""
+    """Compile a route's path into a regex that matches request paths before they are decoded."""
     return re.compile(_PLACEHOLDER.sub(_group, path))
 
 

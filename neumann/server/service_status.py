@@ -20,15 +20,19 @@ _SAMPLE_S = 1.0
 
 @contextlib.contextmanager
 def reporting_status(node: Node, notifier: Notifier | None) -> Iterator[None]:
-    """Report readiness, and keep the status current while the block runs. A refused start exits before
-    this, so its unit fails."""
+    """Report readiness, and keep the status current while the block runs.
+
+    If the node refuses to start, the process exits before this, so its unit fails.
+    """
     if notifier is None:
         yield
         return
+
     try:
         notifier.send_ready()
     except OSError as error:
         log.warning("cannot report the start to systemd at %r: %s", notifier.address, error)
+
     sampling = asyncio.get_running_loop().create_task(_report_changes(node, notifier))
     try:
         yield
@@ -51,6 +55,9 @@ async def _report_changes(node: Node, notifier: Notifier) -> None:
 
 
 def _status(node: Node) -> str:
-    """A remedy may be longer than a status can be, and half of a procedure is dangerous."""
+    """Return the status line.
+
+    It omits the remedy, which may be longer than a status can be: half of a procedure is dangerous.
+    """
     serves, reason, _ = node.host.serving(is_anonymous=True)
     return "serving" if serves else f"not serving: {reason}; run neumann-admin status"

@@ -1,8 +1,8 @@
 """Streams the files of published snapshots, so that they can be copied over HTTP.
 
-Only the manifest and the tables that it names can be fetched. The response states a file's length before its
-bytes. If the file can't be read to its end, the connection breaks, so that no client takes a part for the
-whole.
+Only the manifest and the table files that it names can be fetched. The response states a file's length before
+its bytes. If the file cannot be read to its end, the connection is closed, so that no client mistakes a
+truncated file for a complete one.
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ from neumann.server.routes import BYTES, Header, Reply, route
 _CHUNK_BYTES = 1024 * 1024
 _NOT_SATISFIABLE = 416
 _ONE_RANGE = re.compile(r"bytes=(?:(\d{1,19})-(\d{0,19})|-(\d{1,19}))", re.ASCII | re.IGNORECASE)
+"""Matches bytes=FIRST-LAST, bytes=FIRST- and bytes=-SUFFIX_LENGTH."""
 _RANGE = Header("Range", "one range of bytes: bytes=0-1023")
 _log = logging.getLogger(__name__)
 
 
 class SnapshotRoutes:
-    """The handlers."""
+    """Serves the files of snapshots, which it reads on an I/O thread."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -50,31 +51,35 @@ class SnapshotRoutes:
         statuses=[200, 206],
     )
     async def get_file(self, request: Request, inputs: Inputs) -> Reply:
-        """The bytes of its manifest or of one of its tables; accepts a Range."""
+        """Download a snapshot's manifest or one of its table files; accepts a Range."""
         streamed = request.streaming()
         self._node.host.note_snapshot_use(inputs["id"])
         disk, directory = self._node.env.disk, self._node.paths.snapshots
         opened, size = await self._io_thread.run(
             partial(published.open_file, disk, directory, inputs["id"], inputs["name"])
         )
+
         try:
             return await self._send(streamed, opened, size)
         finally:
             await self._io_thread.run(opened.close)
 
     async def _send(self, request: AiohttpRequest, file: ReadableFile, size: int) -> Reply:
+        """Send the whole file (200) or the requested range (206), or refuse a range beyond its end (416)."""
         byte_range = _requested_range(request, size)
         headers = {"Accept-Ranges": "bytes"}
         if byte_range is not None and not byte_range:
             refused = error_response(BadInput(f"Range: the file has {size} bytes"), status=_NOT_SATISFIABLE)
             refused.headers["Content-Range"] = f"bytes */{size}"
             return refused
+
         if byte_range is not None:
             headers["Content-Range"] = f"bytes {byte_range.start}-{byte_range.stop - 1}/{size}"
         response = web.StreamResponse(status=200 if byte_range is None else 206, headers=headers)
         response.content_type = "application/octet-stream"
         wanted = range(size) if byte_range is None else byte_range
         response.content_length = len(wanted)
+
         await request.begin(response)
         if request.method != "HEAD":
             await self._send_body(request, response, file, wanted)
@@ -83,7 +88,7 @@ class SnapshotRoutes:
     async def _send_body(
         self, request: Request, response: web.StreamResponse, file: ReadableFile, wanted: range
     ) -> None:
-        """Break the connection on an error: a client would take an error response for bytes of the file."""
+        """Send the bytes at the `wanted` offsets, in chunks."""
         sent = 0
         try:
             for offset in range(wanted.start, wanted.stop, _CHUNK_BYTES):
@@ -99,16 +104,21 @@ class SnapshotRoutes:
             _log.info("GET %s: the client disconnected", request.path)
         except Exception as error:
             _log.error("GET %s: aborted after %d of %d bytes: %s", request.path, sent, len(wanted), error)
+
+        # The transfer failed. Disconnect, because a client would take an error response for file content.
         if (transport := request.connection.transport) is not None:
             transport.close()
 
 
 def _requested_range(request: Request, size: int) -> range | None:
-    """The offsets that the request asks for: None for the whole file, an empty range if the file ends before
-    them. A header that is not one range of bytes is ignored (RFC 9110, section 14.2)."""
+    """Return the requested offsets: None for the whole file, or an empty range if the file ends before them.
+
+    A header that is not one range of bytes is ignored (RFC 9110, section 14.2).
+    """
     match = _ONE_RANGE.fullmatch(request.headers.get("Range", "")) if request.method == "GET" else None
     if match is None:
         return None
+
     first, last, suffix = match.groups()
     if suffix:
         return range(max(0, size - int(suffix)), size)

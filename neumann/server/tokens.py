@@ -1,4 +1,4 @@
-"""Bearer tokens and the tokens file.
+"""Creates bearer tokens, and reads and writes the tokens file.
 
 Each line of the file has a name, a role, the token's SHA-256 in hex, and optionally the time at which it
 expires. Lines that start with # are comments.
@@ -39,12 +39,12 @@ class NewToken(NamedTuple):
 
 
 def digest(token: str) -> str:
-    """The hash by which a node recognizes a token."""
+    """Return the hash by which a node recognizes a token."""
     return hashlib.sha256(token.encode(errors="replace")).hexdigest()
 
 
 def parse_token(text: str, path: str) -> str:
-    """The content of a file with one token. A ConfigError never quotes it."""
+    """Return the token in `text`, the content of the file `path`. An error never quotes that content."""
     token = text.strip()
     if not token or not token.isascii() or not token.isprintable() or " " in token:
         raise ConfigError(f"{path} does not hold one word", remedy="write only the token into it")
@@ -52,7 +52,7 @@ def parse_token(text: str, path: str) -> str:
 
 
 def parse_tokens(text: str, path: str) -> dict[str, Token]:
-    """The tokens of a file by digest. A ConfigError never quotes a line, which may hold a token."""
+    """Parse a tokens file into its tokens by digest. An error never quotes a line, which may hold a token."""
     tokens: dict[str, Token] = {}
     for number, line in enumerate(text.splitlines(), 1):
         match line.split():
@@ -73,7 +73,10 @@ def parse_tokens(text: str, path: str) -> dict[str, Token]:
 
 
 def latest_expiries(tokens: Iterable[Token]) -> dict[str, float]:
-    """The Unix time at which the last token of each name expires, unless one of them never does."""
+    """Return the Unix time at which the last token of each name expires.
+
+    A name is omitted if one of its tokens never expires.
+    """
     latest: dict[str, float] = {}
     for token in tokens:
         expires_s = token.expires.timestamp() if token.expires else math.inf
@@ -85,10 +88,12 @@ def create_token(name: str, role: str, expires: str = "", tokens_file: str = "")
     """Generate a token, and append its line to `tokens_file`. `expires` is a date, a time or a duration."""
     if not NODE_ID.fullmatch(name):
         raise BadInput(f"invalid token name {name!r}", remedy='use letters, digits, ".", "_" and "-"')
+
     token = os.urandom(32).hex()
     line = f"{name} {role} {digest(token)}"
     if expires:
         line += f" {_expiry(expires):%Y-%m-%dT%H:%M:%SZ}"
+
     if tokens_file:
         try:
             _append(tokens_file, line)
@@ -98,7 +103,7 @@ def create_token(name: str, role: str, expires: str = "", tokens_file: str = "")
 
 
 def _time(text: str) -> datetime | None:
-    """An ISO 8601 date or time, in UTC unless it has an offset."""
+    """Parse an ISO 8601 date or time, which is in UTC unless it has an offset. Return None if it is invalid."""
     try:
         time = datetime.fromisoformat(text)
         return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
@@ -107,6 +112,7 @@ def _time(text: str) -> datetime | None:
 
 
 def _expiry(text: str) -> datetime:
+    """Parse a date, a time or a duration from now. Raises BadInput unless it gives a time in the future."""
     now = datetime.now(UTC)
     try:
         end = now + timedelta(seconds=parse_duration(text)) if _DURATION.fullmatch(text) else _time(text)
@@ -121,11 +127,13 @@ def _expiry(text: str) -> datetime:
 
 
 def _append(path: str, line: str) -> None:
+    """Append a line durably. If the file is new, only its owner can read it."""
     with open(path, "a+b", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.seek(0)
         before = file.read()
-        if b"\0" in before:
+        if b"\0" in before:  # as in UTF-16
             raise BadInput(f"{path} is not UTF-8; no token was created", remedy="save it as UTF-8")
+
         if before and not before.endswith(b"\n"):
             file.write(b"\n")
         file.write(f"{line}\n".encode())

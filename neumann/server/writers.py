@@ -1,4 +1,9 @@
-"""Whose write a request is: the client's own session, or else a name (node/named_writes.py)."""
+"""Reads from a request's headers to whom its write is attributed.
+
+A client may send its own session, with a serial number for each write, so that a resent write is applied
+once. Otherwise, the write is recorded under a writer's name (node/named_writes.py), which the client chooses
+or which is derived from the request.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,7 @@ def session_of(request: Request) -> tuple[int, int] | None:
     given = request.header(SESSION.name)
     if given is None or given == "0/0":
         return None
+
     if numbers := _SESSION_AND_SERIAL.fullmatch(given):
         session, serial = map(int, numbers.groups())
         if session and serial:
@@ -43,6 +49,7 @@ def writer_of(request: Request) -> str:
     """Return the name of the writer. Only a name that the client chose can be invalid."""
     if (given := request.header(WRITER.name)) is None:
         return _default_name(request.headers.get("User-Agent", ""), request.sender)
+
     if is_default_http_name(given):
         raise BadInput(
             f"invalid {WRITER.name} {given!r:.120}: the form http/...@... is for clients that send no name",
@@ -55,7 +62,10 @@ def writer_of(request: Request) -> str:
 
 
 def _decoded(header: str) -> str:
-    """Headers are parsed as UTF-8, which curl sends. But fetch and Python's requests send Latin-1."""
+    """Decode a header again, as Latin-1 if it is not valid UTF-8.
+
+    Headers are parsed as UTF-8, which curl sends. But fetch and Python's requests send Latin-1.
+    """
     raw = header.encode(errors="surrogateescape")
     try:
         return raw.decode()
@@ -65,5 +75,6 @@ def _decoded(header: str) -> str:
 
 @lru_cache(_NAMES_CACHED)
 def _default_name(user_agent: str, sender: str) -> str:
+    """Return the name for a client that has sent none, such as http/curl@10.0.0.1."""
     product = _PRODUCT.match(user_agent.removeprefix("@"))  # npm packages send @scope/name.
     return name_like(f"http/{product[0] if product else 'unknown'}@{sender}")
