@@ -56,7 +56,7 @@ class AdminRoutes:
         self._node = node
         self._reload = reload
         self._counters = counters
-        self._document = openapi.document(routes_of(*HANDLERS))
+        self._openapi_document = openapi.document(routes_of(*HANDLERS))
 
     async def close(self) -> None:
         """End the thread that reads the configuration."""
@@ -114,7 +114,7 @@ class AdminRoutes:
     @route("GET", "/openapi.json", "metrics")
     async def get_openapi(self, request: Request, inputs: Inputs) -> Response:
         """Describe all routes as an OpenAPI document."""
-        return Response(self._document)
+        return Response(self._openapi_document)
 
     @route("POST", "/admin/reload", "operate", query=[_TIMEOUT], body=[_TIMEOUT])
     async def post_reload(self, request: Request, inputs: Inputs) -> Response:
@@ -148,13 +148,13 @@ class AdminServer:
         """The protocol of a new connection."""
         self.routes = routes
         self.connections = connections
-        self._listening = listening
-        self._ends = ends
+        self._listener = listening
+        self._close_steps = ends
 
     async def close(self) -> None:
         """Stop listening. Requests in progress get two seconds to end."""
-        self._listening.close()
-        await end_all(*self._ends)
+        self._listener.close()
+        await end_all(*self._close_steps)
 
 
 async def serve(

@@ -15,7 +15,7 @@ REASONS = ("missing", "invalid", "expired", "forbidden", "tls")
 is too low, or a failed TLS handshake."""
 
 _WINDOW_S = 60.0
-_LINES_MAX = 30
+_LINES_PER_WINDOW = 30
 _ARGUMENTS_MAX = 8
 
 
@@ -36,14 +36,14 @@ class Denials:
         self.counts[port, reason] += 1
 
         key = (port, reason, host, name, request if name else "")
-        if key in self._logged or len(self._logged) >= _LINES_MAX:
+        if key in self._logged or len(self._logged) >= _LINES_PER_WINDOW:
             self._suppressed += 1
             return
 
         if not self._logged:  # The first denial starts a window.
             asyncio.get_running_loop().call_later(_WINDOW_S, self._end_window)
         self._logged.add(key)
-        log.warning("%s: %.200s: denied (%s)", _who(name, host), request, reason)
+        log.warning("%s: %.200s: denied (%s)", _caller_text(name, host), request, reason)
 
     def _end_window(self) -> None:
         if self._suppressed:
@@ -58,18 +58,18 @@ def log_call(name: str, host: str, call: str, arguments: Iterable[object], resul
     for argument in islice(arguments, _ARGUMENTS_MAX):
         if isinstance(argument, Mapping):
             named = islice(argument.items(), _ARGUMENTS_MAX)
-            words += [f"{key!s:.40}={_short(value)}" for key, value in named if key != "timeout_s"]
+            words += [f"{key!s:.40}={_abbreviate(value)}" for key, value in named if key != "timeout_s"]
         else:
-            words.append(_short(argument))
-    log.info("%s: %s: %s", _who(name, host), " ".join(words), result)
+            words.append(_abbreviate(argument))
+    log.info("%s: %s: %s", _caller_text(name, host), " ".join(words), result)
 
 
-def _short(value: object) -> str:
+def _abbreviate(value: object) -> str:
     """Format an argument for the log. Text is truncated, and bytes and containers show only their type."""
     if isinstance(value, str):
         return repr(value[:200])
     return repr(value) if value is None or isinstance(value, int | float) else f"<{type(value).__name__}>"
 
 
-def _who(name: str, host: str) -> str:
+def _caller_text(name: str, host: str) -> str:
     return f"{name} at {host}" if name else host

@@ -33,7 +33,7 @@ def _integer(description: str) -> Schema:
     return {"type": "integer", "format": "int64", "description": description}
 
 
-def _json(name: str, *headers: Header) -> Content:
+def _json_content(name: str, *headers: Header) -> Content:
     """Declare a JSON response that has the schema `SCHEMAS[name]` and these headers."""
     return Content("application/json", _reference(name), headers)
 
@@ -41,7 +41,7 @@ def _json(name: str, *headers: Header) -> Content:
 _STRING: Schema = {"type": "string"}
 _VALUE: Schema = {"description": 'any JSON value; bytes are {"$bytes": "BASE64"}'}
 _REVISION = _integer("the log index of the write")
-_VERSION = {
+_ROW_METADATA = {
     "key": _STRING,
     "revision": _REVISION,
     "time": _text("the time of the write") | {"format": "date-time"},
@@ -57,8 +57,8 @@ _DETAIL: Schema = {
 }
 
 SCHEMAS: dict[str, Schema] = {
-    "Row": _object({**_VERSION, "value": _VALUE}),
-    "Change": _object(_VERSION, value=_VALUE)
+    "Row": _object({**_ROW_METADATA, "value": _VALUE}),
+    "Change": _object(_ROW_METADATA, value=_VALUE)
     | {"description": "The data of a watch's `put` or `delete` event. A delete has no value."},
     "Page": _object(
         {
@@ -96,11 +96,11 @@ _ETAG = Header("ETag", 'the revision, for If-Match: "17"')
 VALUE = Content(
     "application/json", _VALUE, (_INDEX, _ETAG, Header("X-Neumann-Time", "the time of the write"))
 )
-TABLES = _json("Tables", _INDEX)
-SCAN_PAGE = _json("Page", _INDEX)
-FIND_PAGE = _json("Page")
-COUNT = _json("Count")
-WRITE_RESULT = _json("WriteResult", _INDEX, _ETAG)
-SESSION = _json("Session")
-QUERY_RESULT = _json("QueryResult", _INDEX)
-ERROR = _json("Error")
+TABLES = _json_content("Tables", _INDEX)
+SCAN_PAGE = _json_content("Page", _INDEX)
+FIND_PAGE = _json_content("Page")
+COUNT = _json_content("Count")
+WRITE_RESULT = _json_content("WriteResult", _INDEX, _ETAG)
+SESSION = _json_content("Session")
+QUERY_RESULT = _json_content("QueryResult", _INDEX)
+ERROR = _json_content("Error")

@@ -37,7 +37,7 @@ class ChangeRoutes:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._turn = asyncio.Lock()
+        self._summary_lock = asyncio.Lock()
         self._progress_file = ""
         self._tasks: set[asyncio.Task[Any]] = set()  # the running summary and the waiting ones
         self._io_thread = node.env.io_thread("changes")
@@ -98,7 +98,7 @@ class ChangeRoutes:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-        async with self._turn:
+        async with self._summary_lock:
             # The scratch directory belongs to the node, because a helper that is killed removes nothing.
             files = ExitStack()
             try:

@@ -27,16 +27,16 @@ class Connections:
     """Tracks when each connection of a server was last used. Runs on the event loop."""
 
     def __init__(self, most: int) -> None:
-        self._most = most
+        self._connections_max = most
         self._last_used: dict[Connection, float] = {}
 
     def admit(self, make: Callable[[], asyncio.BaseProtocol]) -> asyncio.BaseProtocol:
         """The protocol of a new connection: what `make` returns, or a refusal."""
         living = self.living()
         self._last_used = {one: self._last_used[one] for one in living}
-        if len(living) >= self._most:
+        if len(living) >= self._connections_max:
             living.sort(key=self._last_used.__getitem__)
-            for one in living[: len(living) + 1 - self._most]:
+            for one in living[: len(living) + 1 - self._connections_max]:
                 if self._last_used[one] == _BUSY:
                     return _Refusal()
                 one.force_close()

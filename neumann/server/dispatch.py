@@ -26,7 +26,7 @@ GUARDING_HEADERS = {
     "Cache-Control": "no-store",
 }
 """Sent with every response, so that a browser does not execute, frame or cache it."""
-_NOWHERE = "unknown"
+_UNKNOWN_ROUTE = "unknown"
 """The name, in metrics and logs, for requests that match no route."""
 _OTHER_ORIGIN = Caller("", frozenset())
 """The caller to which a denied cross-origin request is attributed."""
@@ -48,7 +48,7 @@ class Dispatch:
         self._clock = node.env.clock
         self._in_flight: dict[Request, Route] = {}
         """The requests whose handlers are running. They are checked again when credentials change."""
-        access.changed.append(self._check_in_flight)
+        access.changed.append(self._reauthorize_in_flight)
         self.common_headers = {"X-Neumann-Node": node.config.node.id, **GUARDING_HEADERS}
         """The headers of every response."""
 
@@ -67,8 +67,8 @@ class Dispatch:
         route, owner = methods.get(method, (None, None))
         self._connections.begin(request.connection)
 
-        is_logged = method != "GET" and route is not None and route.path.startswith("/admin/")
-        caller, host = ANONYMOUS, host_of(request.connection.transport) if is_logged else ""
+        is_audited = method != "GET" and route is not None and route.path.startswith("/admin/")
+        caller, host = ANONYMOUS, host_of(request.connection.transport) if is_audited else ""
 
         reply: Reply
         try:
@@ -79,18 +79,18 @@ class Dispatch:
             except Forbidden:
                 caller = _OTHER_ORIGIN
                 raise
-            caller = self._caller(request, route)
-            self._admit(request, route, caller)
+            caller = self._authenticate(request, route)
+            self._authorize(request, route, caller)
 
             if route is None:
-                reply = _no_route(request, sorted(methods))
+                reply = _no_route_response(request, sorted(methods))
             else:
                 if route.role == "write":
                     request.sender = caller.name or host_of(request.connection.transport)
                 self._in_flight[request] = route
                 reply = await route.handle(owner, request, path_values, self._node.config.limits)
         except Unauthorized as error:
-            is_logged, target = False, route.plain_path if route is not None else _NOWHERE
+            is_audited, target = False, route.plain_path if route is not None else _UNKNOWN_ROUTE
             self._access.deny("http", caller, host_of(request.connection.transport), f"{method} {target}")
             reply = error_response(error)
         except NeumannError as error:
@@ -104,13 +104,13 @@ class Dispatch:
             self._connections.end(request.connection)
             self._in_flight.pop(request, None)
 
-        if is_logged:
+        if is_audited:
             log_call(caller.name, host, f"{method} {request.path:.200}", [request.inputs or {}], reply.status)
-        path = route.plain_path if route is not None else _NOWHERE
+        path = route.plain_path if route is not None else _UNKNOWN_ROUTE
         self._counters.count(path, reply.status, self._clock.monotonic_ns() - started_ns)
         return reply
 
-    def _caller(self, request: Request, route: Route | None) -> Caller:
+    def _authenticate(self, request: Request, route: Route | None) -> Caller:
         """Identify the caller. Close the connection if the current TLS settings no longer allow it."""
         transport = request.connection.transport
         if transport is None:  # without its certificate, the caller cannot be authenticated
@@ -132,26 +132,26 @@ class Dispatch:
         access.count_unprotected("HTTP", transport, caller, is_public=is_public)
         return caller
 
-    def _admit(self, request: Request, route: Route | None, caller: Caller) -> None:
+    def _authorize(self, request: Request, route: Route | None, caller: Caller) -> None:
         """Raise Unauthorized or Forbidden if the caller may not use this route."""
         role = route.role if route is not None else "operate"
         if self._access.authenticates_http() and not allows(caller, role):
             raise refusal(caller, role, f"{request.method} {request.path}")
 
-    def _check_in_flight(self) -> None:
+    def _reauthorize_in_flight(self) -> None:
         """Abort the streams and slow requests of callers that have lost access."""
         for request, route in list(self._in_flight.items()):
             if route.path == "/admin/reload":
                 continue  # A reload that locks out its own caller still gets its response.
             transport = request.connection.transport
             try:
-                self._admit(request, route, self._caller(request, route))
+                self._authorize(request, route, self._authenticate(request, route))
             except (Unauthorized, Unavailable):
                 if transport is not None:
                     transport.abort()
 
 
-def _no_route(request: Request, allowed: list[str]) -> Reply:
+def _no_route_response(request: Request, allowed: list[str]) -> Reply:
     """Return a 404, or a 405 if the path exists with the methods in `allowed`."""
     problem = "Method Not Allowed" if allowed else "Not Found"
     remedy = f"use {' or '.join(allowed)}" if allowed else "GET /openapi.json lists the routes"

@@ -67,7 +67,7 @@ async def stream_changes(
         since = int(last)
 
     with node.watching.streams.take():
-        changes, through = await _read(node, selection, since, 0.0)
+        changes, through = await _read_changes(node, selection, since, 0.0)
         response = web.StreamResponse(headers=_HEADERS)
         await request.begin(response)
         if request.method == "HEAD":
@@ -78,9 +78,9 @@ async def stream_changes(
                 if changes:  # Give the client an id to resume from, even before the first batch ends.
                     await _write(response, f"id: {since}\n\n")
                 while True:
-                    for part in _parts(changes) if changes else [f"id: {through}\n\n"]:
+                    for part in _encode_in_parts(changes) if changes else [f"id: {through}\n\n"]:
                         await _write(response, part)
-                    changes, through = await _read(node, selection, through, _ALIVE_S)
+                    changes, through = await _read_changes(node, selection, through, _ALIVE_S)
             except NeumannError as error:
                 body = {"error": error.message, "code": error.code, "remedy": error.remedy}
                 await _write(response, f"event: error\ndata: {json.dumps(body, ensure_ascii=False)}\n\n")
@@ -97,7 +97,7 @@ def _until_client_leaves(request: AiohttpRequest) -> Iterator[None]:
             transport.abort()  # to close it would wait until the client has read everything
 
 
-async def _read(node: Node, selection: Selection, since: int | None, wait_s: float) -> Page:
+async def _read_changes(node: Node, selection: Selection, since: int | None, wait_s: float) -> Page:
     """Wait up to `wait_s` for changes. Return the selected ones, and the index from which to continue."""
     table, prefix, start, stop = selection
     changes, through = await node.watching.read(table, prefix, since, wait_s)
@@ -111,13 +111,13 @@ async def _write(response: web.StreamResponse, text: str) -> None:
         await response.write(text.encode(errors="backslashreplace"))
 
 
-def _parts(changes: Sequence[PackedChange]) -> Iterator[str]:
+def _encode_in_parts(changes: Sequence[PackedChange]) -> Iterator[str]:
     """Yield the events of these changes, joined into texts of about `_PART_BYTES`."""
     text = ""
     for position, change in enumerate(changes, 1):
         is_last = position == len(changes) or changes[position].revision > change.revision
         is_small = len(change.key) + len(change.value or b"") <= _SHARED_BYTES_MAX
-        text += (_shared_event if is_small else _event)(change, is_last)
+        text += (_format_event_cached if is_small else _format_event)(change, is_last)
         if len(text) >= _PART_BYTES:
             yield text
             text = ""
@@ -125,7 +125,7 @@ def _parts(changes: Sequence[PackedChange]) -> Iterator[str]:
         yield text
 
 
-def _event(change: PackedChange, has_id: bool) -> str:
+def _format_event(change: PackedChange, has_id: bool) -> str:
     body = {"key": change.key, "revision": change.revision, "time": time_text(change.time_ns)}
     if change.value is not None:
         body["value"] = values.to_json(change.value)
@@ -134,4 +134,4 @@ def _event(change: PackedChange, has_id: bool) -> str:
     return f"{number}event: {kind}\ndata: {json.dumps(body, ensure_ascii=False)}\n\n"
 
 
-_shared_event = lru_cache(_SHARED_MAX)(_event)
+_format_event_cached = lru_cache(_SHARED_MAX)(_format_event)

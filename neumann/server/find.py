@@ -86,7 +86,7 @@ class _Bound(_Value):
         return bound
 
 
-_COMMON = (
+_COMMON_INPUTS = (
     _Where("where"),
     _Kinds("kinds"),
     Flag("stale"),
@@ -105,7 +105,7 @@ class FindRoutes:
         "/find/{table:[^/]+}",
         "read",
         body=[
-            *_COMMON,
+            *_COMMON_INPUTS,
             Text("order_by"),
             _Bound("start"),
             _Bound("stop"),
@@ -121,26 +121,26 @@ class FindRoutes:
         `kinds` compares a field as a `decimal`, `datetime`, `uuid`, `number` or `boolean`.
         """
         order = {name: inputs[name] for name in ("start", "stop", "reverse")}
-        search = _search_of(inputs, order_by=inputs["order_by"] or None, **order)
+        search = _build_search(inputs, order_by=inputs["order_by"] or None, **order)
         search = search.resume_http(inputs["cursor"] or "")
 
         page = partial(
             self._node.finding.page, search.query, inputs["limit"], options=Options(search.suspicions)
         )
-        rows, position = await _when_ready(search.query, page, inputs)
+        rows, position = await _read_when_indexed(search.query, page, inputs)
 
         cursor = search.http_cursor_at(position) if position else None
         return json_response({"rows": listed_rows(rows), "cursor": cursor})
 
-    @route("POST", "/count/{table:[^/]+}", "read", body=_COMMON, returns=bodies.COUNT)
+    @route("POST", "/count/{table:[^/]+}", "read", body=_COMMON_INPUTS, returns=bodies.COUNT)
     async def post_count(self, request: Request, inputs: Inputs) -> Response:
         """Count the rows whose fields equal `where`, or all rows in the table."""
-        search = _search_of(inputs)
+        search = _build_search(inputs)
         count = partial(self._node.finding.count, search.query, options=Options(search.suspicions))
-        return json_response({"count": await _when_ready(search.query, count, inputs)})
+        return json_response({"count": await _read_when_indexed(search.query, count, inputs)})
 
 
-def _search_of(inputs: Inputs, **order: Any) -> Search:
+def _build_search(inputs: Inputs, **order: Any) -> Search:
     """Build the search that a request describes. `order` has further keywords for `make_search`."""
     kinds = inputs["kinds"] or {}
 
@@ -150,7 +150,7 @@ def _search_of(inputs: Inputs, **order: Any) -> Search:
     return make_search(inputs["table"], inputs["where"] or {}, field_of=field_of, **order)
 
 
-async def _when_ready(query: Query, read: Callable[[Freshness], Awaitable[T]], inputs: Inputs) -> T:
+async def _read_when_indexed(query: Query, read: Callable[[Freshness], Awaitable[T]], inputs: Inputs) -> T:
     """Call `read`, which waits for the query's index. If that is not ready in time, report its progress."""
     try:
         return await read(Freshness(inputs["stale"], None, inputs["timeout_s"]))

@@ -41,7 +41,7 @@ _LARGE_READS = (
 )
 """The methods besides `get`, `watch` and `offer` that change nothing and may have a large result."""
 
-_FULL_BYTES = 4 * 1024 * 1024
+_SEND_BUFFER_FULL_BYTES = 4 * 1024 * 1024
 _BACKLOG_BYTES_MAX = 16 * 1024 * 1024
 """With more unsent responses and postponed gets than this, no further request is read."""
 _GET_BYTES = 256
@@ -53,12 +53,12 @@ class FlowControl:
     """Decides when the reads of one connection run. Used only on the event loop."""
 
     def __init__(self, node: Node, connection: ReadSink, transport: asyncio.Transport) -> None:
-        transport.set_write_buffer_limits(high=_FULL_BYTES)
+        transport.set_write_buffer_limits(high=_SEND_BUFFER_FULL_BYTES)
         self._node = node
         self._connection = connection
         self._transport = transport
         self._has_drained = asyncio.Event()
-        self._turn = asyncio.Lock()  # Delayed reads hold it, so that they run one at a time.
+        self._read_lock = asyncio.Lock()  # Delayed reads hold it, so that they run one at a time.
         self._is_input_paused = False
 
         # The postponed gets as (request id, row key), and the task that resubmits them. Both dicts are keyed
@@ -94,7 +94,7 @@ class FlowControl:
         else:
             transport.resume_reading()
 
-    async def _wait_for_memory(self) -> None:
+    async def _wait_for_buffer_space(self) -> None:
         await asyncio.sleep(0)  # a client that reads fast must not starve the node
         if self._connection.is_full:
             self._has_drained.clear()
@@ -123,8 +123,8 @@ class FlowControl:
 
     async def _read_in_turn(self, read: Callable[[], Awaitable[Any]]) -> Any:
         """Run `read` after the reads that were delayed before it, once the send buffer has space."""
-        async with self._turn:
-            await self._wait_for_memory()
+        async with self._read_lock:
+            await self._wait_for_buffer_space()
             return await read()
 
     async def _watch(self, params: Sequence[Any]) -> Any:
@@ -167,9 +167,9 @@ class FlowControl:
         """Serve the postponed gets in their order, with one batch in flight."""
         postponed = self._postponed[stale]
         while postponed:
-            await self._wait_for_memory()
+            await self._wait_for_buffer_space()
             ids, rows = zip(*islice(postponed, _GETS_PER_TURN), strict=True)
-            turn = _Turn(self._connection)
+            turn = _ResubmittedGets(self._connection)
             self._node.submit_gets(turn, ids, rows, stale=stale)
             await turn.has_ended.wait()
 
@@ -205,7 +205,7 @@ class StaleGets:
         self._connection.flush()
 
 
-class _Turn:
+class _ResubmittedGets:
     """The sink of one batch of postponed gets. It forwards to the connection, and counts the responses.
 
     It never reports that it is full, so that other reads cannot starve these gets.

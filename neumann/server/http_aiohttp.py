@@ -34,14 +34,14 @@ class AiohttpHandler:
         if expected and raw.version == HttpVersion11:
             if expected.lower() != _CONTINUE:
                 error = BadInput(f"Expect: {expected:.40}", remedy="leave it out, or send 100-continue")
-                return _response(error_response(error, _EXPECTATION_FAILED), common)
+                return _to_aiohttp(error_response(error, _EXPECTATION_FAILED), common)
             await raw.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             raw.writer.output_size = 0  # the response has not started
 
         response = await self._dispatch.handle(request)
-        request.leave_rest()
-        return response if isinstance(response, web.StreamResponse) else _response(response, common)
+        request.limit_unread_body()
+        return response if isinstance(response, web.StreamResponse) else _to_aiohttp(response, common)
 
 
-def _response(response: Response, common: Mapping[str, str]) -> web.Response:
+def _to_aiohttp(response: Response, common: Mapping[str, str]) -> web.Response:
     return web.Response(body=response.body, status=response.status, headers={**common, **response.headers})

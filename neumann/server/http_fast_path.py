@@ -29,14 +29,14 @@ from neumann.server.request import NeedsStreaming, Request
 
 _REQUEST_LINE = re.compile(rb"(GET|PUT|POST|DELETE) (/[\w/.~!$&'()*+,;=:@%?-]*) HTTP/1\.1\r\n", re.ASCII)
 _FIELD = re.compile(rb"([\w!#$%&'*+.^`|~-]+):([\t -~]*)", re.ASCII)
-_NOT_PLAIN = frozenset(
+_HEADERS_FOR_AIOHTTP = frozenset(
     {"transfer-encoding", "content-encoding", "expect", "upgrade", "te", "trailer"}
     | {"proxy-connection", "keep-alive", "http2-settings", "sec-websocket-key1"}
 )
 _STATUSES = {status.value: f"{status.value} {status.phrase}" for status in HTTPStatus}
 _HEAD_BYTES_MAX = 8000
 _FIELDS_MAX = 100
-_HEADS_KEPT = 256
+_HEADS_CACHED = 256
 _NOT_MODIFIED = 304
 
 
@@ -45,7 +45,7 @@ class _Head(NamedTuple):
     body_bytes: int
 
 
-@lru_cache(_HEADS_KEPT)  # a program sends the same headers again and again
+@lru_cache(_HEADS_CACHED)  # a program sends the same headers again and again
 def _read_head(lines: bytes) -> _Head | None:
     """Parse the header lines of a request. Return None if the request is not plain."""
     headers: CIMultiDict[str] = CIMultiDict()
@@ -54,8 +54,8 @@ def _read_head(lines: bytes) -> _Head | None:
         if field is None:
             return None
         name, value = field[1].decode(), field[2].decode().strip()
-        is_kept = name.lower() != "connection" or value.lower() == "keep-alive"
-        if name in headers or name.lower() in _NOT_PLAIN or not is_kept:
+        keeps_alive = name.lower() != "connection" or value.lower() == "keep-alive"
+        if name in headers or name.lower() in _HEADERS_FOR_AIOHTTP or not keeps_alive:
             return None
         headers[name] = value
 
@@ -73,25 +73,25 @@ class FastPathServer:
         self.limits = limits
         self.fallback = fallback
         self.open_connections: set[FastPathConnection] = set()
-        self._common_lines = _lines(dispatch.common_headers)
+        self._common_lines = _header_lines(dispatch.common_headers)
 
     def serialize(self, response: Response) -> bytes:
         """Encode a response exactly as aiohttp would."""
         common = self.dispatch.common_headers
         if common.keys().isdisjoint(response.headers):
-            lines = self._common_lines + _lines(response.headers)
+            lines = self._common_lines + _header_lines(response.headers)
         else:
-            lines = _lines(common | response.headers)
+            lines = _header_lines(common | response.headers)
 
         length = "" if response.status == _NOT_MODIFIED else f"Content-Length: {len(response.body)}\r\n"
-        end = _last_lines(self.dispatch.now_s())
+        end = _end_of_head(self.dispatch.now_s())
         return f"HTTP/1.1 {_STATUSES[response.status]}\r\n{lines}{length}{end}".encode() + response.body
 
     def accept(self) -> asyncio.BaseProtocol:
         """Return the protocol for a new connection, within the limit on connections."""
-        return self.limits.admit(self._make)
+        return self.limits.admit(self._make_connection)
 
-    def _make(self) -> asyncio.BaseProtocol:
+    def _make_connection(self) -> asyncio.BaseProtocol:
         return FastPathConnection(self)
 
     async def close(self, timeout_s: float) -> None:
@@ -116,23 +116,23 @@ class FastPathConnection(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.task: asyncio.Task[None] | None = None
         self._server = server
-        self._later = b""  # received while the current request is handled
-        self._idle: asyncio.TimerHandle | None = None
-        self._unread: asyncio.Future[None] | None = None  # pending while the send buffer is full
+        self._pipelined = b""  # received while the current request is handled
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._drained: asyncio.Future[None] | None = None  # pending while the send buffer is full
 
     # --- the hot path ----------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         if self.task is not None:  # The response to the current request must be sent first.
-            self._later += data
+            self._pipelined += data
             if self.transport is not None:
                 self.transport.pause_reading()
-        elif (request := self._plain(data)) is not None:
+        elif (request := self._parse_plain_request(data)) is not None:
             self.task = asyncio.get_running_loop().create_task(self._respond(request, data))
         else:
-            self._hand_over(data)
+            self._hand_to_aiohttp(data)
 
-    def _plain(self, data: bytes) -> Request | None:
+    def _parse_plain_request(self, data: bytes) -> Request | None:
         """Parse `data` if it is exactly one plain request. Otherwise return None."""
         line = _REQUEST_LINE.match(data)
         if line is None:
@@ -155,18 +155,18 @@ class FastPathConnection(asyncio.Protocol):
             response = cast(Response, await dispatch.handle(request))
         except NeedsStreaming:
             self.task = None
-            self._hand_over(data + self._later)
+            self._hand_to_aiohttp(data + self._pipelined)
             return
 
         if self.transport is not None:
             self.transport.write(self._server.serialize(response))
         del response  # The transport has a copy, and a slow client may take minutes to read it.
-        if self._unread is not None:
-            await self._unread
+        if self._drained is not None:
+            await self._drained
 
         self.task = None
-        if self._later and self.transport is not None:
-            later, self._later = self._later, b""
+        if self._pipelined and self.transport is not None:
+            later, self._pipelined = self._pipelined, b""
             self.transport.resume_reading()
             self.data_received(later)
 
@@ -176,48 +176,48 @@ class FastPathConnection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         self._server.open_connections.add(self)
         self._server.limits.opened(self)
-        self._idle = asyncio.get_running_loop().call_later(connections.IDLE_S, self._end_if_idle)
+        self._idle_timer = asyncio.get_running_loop().call_later(connections.IDLE_S, self._close_if_idle)
 
-    def _end_if_idle(self) -> None:
+    def _close_if_idle(self) -> None:
         left_s = connections.IDLE_S - self._server.limits.idle_s(self)
         if left_s <= 0 and self.task is None:
             self.force_close()
         else:
             wait_s = left_s if left_s > 0 else connections.IDLE_S
-            self._idle = asyncio.get_running_loop().call_later(wait_s, self._end_if_idle)
+            self._idle_timer = asyncio.get_running_loop().call_later(wait_s, self._close_if_idle)
 
     def pause_writing(self) -> None:
         """Delay the next request until the client has read enough of its response."""
-        self._unread = asyncio.get_running_loop().create_future()
+        self._drained = asyncio.get_running_loop().create_future()
 
     def resume_writing(self) -> None:
-        if self._unread is not None:
-            self._unread.set_result(None)
-            self._unread = None
+        if self._drained is not None:
+            self._drained.set_result(None)
+            self._drained = None
 
     def force_close(self) -> None:
         """Close the connection, after sending what is already buffered."""
         if self.transport is not None:
             self.transport.close()
-        self._leave()
+        self._detach()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.resume_writing()
-        self._leave()
+        self._detach()
 
-    def _leave(self) -> None:
+    def _detach(self) -> None:
         """Stop managing the connection, without closing it."""
         self.transport = None
         self._server.open_connections.discard(self)
-        if self._idle is not None:
-            self._idle.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
 
-    def _hand_over(self, data: bytes) -> None:
+    def _hand_to_aiohttp(self, data: bytes) -> None:
         """Transfer the connection to aiohttp, together with the unhandled bytes in `data`."""
         transport = self.transport
         if transport is None:
             return
-        self._leave()
+        self._detach()
 
         protocol = self._server.fallback()
         self._server.limits.opened(protocol)
@@ -227,11 +227,11 @@ class FastPathConnection(asyncio.Protocol):
         transport.resume_reading()
 
 
-def _lines(headers: dict[str, str]) -> str:
+def _header_lines(headers: dict[str, str]) -> str:
     return "\r\n".join(map(": ".join, headers.items())) + "\r\n"
 
 
 @lru_cache(1)
-def _last_lines(now_s: int) -> str:
+def _end_of_head(now_s: int) -> str:
     """Return the Date and Server headers, and the empty line that ends the head of a response."""
-    return _lines({"Date": formatdate(now_s, usegmt=True), "Server": SERVER_SOFTWARE}) + "\r\n"
+    return _header_lines({"Date": formatdate(now_s, usegmt=True), "Server": SERVER_SOFTWARE}) + "\r\n"

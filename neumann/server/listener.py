@@ -20,11 +20,11 @@ from neumann.env.tls import Tls
 from neumann.errors import ConfigError, InUse
 
 _SLOTS_MIN, _SLOTS_MAX = 16, 256
-_ENTERING_S, _ENTERING_S_MIN = 10.0, 0.25
+_HANDSHAKE_TIMEOUT_S, _HANDSHAKE_GRACE_S = 10.0, 0.25
 _BACKLOG = 1024
 _PAUSE_S = 0.01
-_SHORT_OF_FILES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-_TLS_BEGINS = b"\x16"
+_OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+_TLS_FIRST_BYTE = b"\x16"
 
 
 class Listener:
@@ -42,12 +42,12 @@ class Listener:
         connections_max: int,
         rejected: Callable[[str, OSError], None] = lambda host, error: None,
     ) -> None:
-        self._rejected = rejected
+        self._on_rejected = rejected
         self.make = make
         self._tls = tls
         self._sockets: list[socket.socket] = []
         self._slots = min(max(connections_max // 8, _SLOTS_MIN), _SLOTS_MAX)
-        self._entering: dict[asyncio.Task[None], float] = {}
+        self._handshakes: dict[asyncio.Task[None], float] = {}
         """The occupied slots: each task with the loop time of its start, oldest first."""
 
     async def open(self, address: str) -> None:
@@ -72,41 +72,41 @@ class Listener:
         for each in sockets:
             asyncio.get_running_loop().remove_reader(each)
             each.close()
-        for task in list(self._entering):
+        for task in list(self._handshakes):
             task.cancel()
 
     def _accept(self, listening: socket.socket) -> None:
         """Accept waiting connections into the free slots. If none is free, evict the oldest or pause."""
         loop = asyncio.get_running_loop()
-        if len(self._entering) >= self._slots:
-            oldest, begun_s = next(iter(self._entering.items()))
-            if loop.time() - begun_s < _ENTERING_S_MIN:
+        if len(self._handshakes) >= self._slots:
+            oldest, begun_s = next(iter(self._handshakes.items()))
+            if loop.time() - begun_s < _HANDSHAKE_GRACE_S:
                 self._pause(listening)
                 return
-            del self._entering[oldest]
+            del self._handshakes[oldest]
             oldest.cancel()
 
-        while len(self._entering) < self._slots:
+        while len(self._handshakes) < self._slots:
             try:
                 accepted, peer = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                if error.errno not in _SHORT_OF_FILES:
+                if error.errno not in _OUT_OF_RESOURCES:
                     raise
                 self._pause(listening)
                 return
 
-            task = loop.create_task(self._enter(accepted, str(peer[0]) if peer else ""))
-            self._entering[task] = loop.time()
+            task = loop.create_task(self._establish(accepted, str(peer[0]) if peer else ""))
+            self._handshakes[task] = loop.time()
             task.add_done_callback(partial(self._free_slot, accepted))
 
     def _free_slot(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
         """Release the slot of a finished task, and close its socket unless a transport has taken it over.
 
-        `_enter` cannot close the socket itself, because a task that is cancelled early never runs.
+        `_establish` cannot close the socket itself, because a task that is cancelled early never runs.
         """
-        self._entering.pop(task, None)
+        self._handshakes.pop(task, None)
         accepted.close()
 
     def _pause(self, listening: socket.socket) -> None:
@@ -119,18 +119,18 @@ class Listener:
         if listening in self._sockets:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
-    async def _enter(self, accepted: socket.socket, host: str) -> None:
+    async def _establish(self, accepted: socket.socket, host: str) -> None:
         """Give the connection its protocol, after the TLS handshake if it has one."""
         try:
             accepted.setblocking(False)  # noqa: FBT003
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            async with asyncio.timeout(_ENTERING_S):
+            async with asyncio.timeout(_HANDSHAKE_TIMEOUT_S):
                 certificates = self._tls.now
-                first = await _first_byte(accepted) if certificates.mode != "off" else b""
-                is_encrypted = first == _TLS_BEGINS
+                first = await _peek_first_byte(accepted) if certificates.mode != "off" else b""
+                is_encrypted = first == _TLS_FIRST_BYTE
                 if certificates.mode == "require" and not is_encrypted:
                     if first:  # a port probe sends nothing
-                        self._rejected(host, ConnectionError("the client does not use TLS"))
+                        self._on_rejected(host, ConnectionError("the client does not use TLS"))
                     return
 
                 # From here on, only the transport may close the descriptor, which the event loop watches.
@@ -139,7 +139,7 @@ class Listener:
                     self.make, owned, ssl=certificates.server if is_encrypted else None
                 )
         except ssl.SSLError as error:
-            self._rejected(host, error)
+            self._on_rejected(host, error)
         except (OSError, TimeoutError):
             pass  # The client disconnected, or sent nothing.
 
@@ -163,11 +163,11 @@ def check_bindable(key: str, address: str) -> None:
         raise ConfigError(f"{key}: can't listen on {address}: {error.strerror}") from error
 
 
-async def _first_byte(accepted: socket.socket) -> bytes:
+async def _peek_first_byte(accepted: socket.socket) -> bytes:
     """Wait for the client's first byte, and return it without consuming it. Empty if the client has closed."""
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[None] = loop.create_future()
-    loop.add_reader(accepted, _end, ready)
+    loop.add_reader(accepted, _set_ready, ready)
     try:
         await ready
     finally:
@@ -175,6 +175,6 @@ async def _first_byte(accepted: socket.socket) -> bytes:
     return accepted.recv(1, socket.MSG_PEEK)
 
 
-def _end(ready: asyncio.Future[None]) -> None:
+def _set_ready(ready: asyncio.Future[None]) -> None:
     if not ready.done():
         ready.set_result(None)

@@ -23,14 +23,14 @@ _ABOUT = (
     "Any node takes any request. Every GET route also serves HEAD. A parameter or key that is not named "
     "here is refused. A key that is in a query and in a body is read from the query."
 )
-_SUCCESS = {
+_SUCCESS_DESCRIPTIONS = {
     200: "done",
     202: "started; it continues in the background",
     206: "the requested range",
     304: "the row is the one that the client has",
 }
-_NODE = Header("X-Neumann-Node", "the id of the node that responded")
-_EVENTS = (
+_NODE_HEADER = Header("X-Neumann-Node", "the id of the node that responded")
+_EVENTS_NOTE = (
     "; with watch=true, a text/event-stream instead: the data of a `put` or `delete` event is a Change, and "
     "that of an `error` event is an Error"
 )
@@ -104,15 +104,15 @@ def document(routes: Iterable[Route]) -> bytes:
         "security": [{"token": []}, {}],  # The empty alternative makes the token optional.
         "paths": paths,
         "components": {
-            "securitySchemes": {"token": _TOKEN},
+            "securitySchemes": {"token": _TOKEN_SCHEME},
             "schemas": bodies.SCHEMAS,
-            "responses": dict(_shared_responses()),
+            "responses": dict(_error_responses()),
         },
     }
     return (json.dumps(spec, indent=1) + "\n").encode()
 
 
-_TOKEN = {
+_TOKEN_SCHEME = {
     "type": "http",
     "scheme": "bearer",
     "description": "A token of [security] tokens_file or token_file. Without either file, none is required.",
@@ -127,7 +127,7 @@ def _operation(route: Route) -> _Operation:
         "responses": dict(_responses_of(route)),
     }
     if route.body:
-        schema, needed = _body(route)
+        schema, needed = _body_schema(route)
         operation["requestBody"] = {"required": needed, "content": {"application/json": {"schema": schema}}}
     if route.role == ANYBODY:
         operation["security"] = []
@@ -158,7 +158,7 @@ def _parameters(route: Route) -> Iterator[_Parameter]:
         yield {"name": header.name, "in": "header", "description": header.text, "schema": {"type": "string"}}
 
 
-def _body(route: Route) -> tuple[Schema, bool]:
+def _body_schema(route: Route) -> tuple[Schema, bool]:
     """Return the schema of a route's body, and whether a request needs a body."""
     if isinstance(route.body, Input):
         return route.body.schema(), True
@@ -166,21 +166,21 @@ def _body(route: Route) -> tuple[Schema, bool]:
     needed = [each.name for each in route.body if each.needed]
     schema: Schema = {
         "type": "object",
-        "properties": {each.name: _key(each) for each in route.body},
+        "properties": {each.name: _property_schema(each) for each in route.body},
         "additionalProperties": False,
     }
     return schema | ({"required": needed} if needed else {}), bool(needed)
 
 
-def _key(of_body: Input) -> Schema:
-    schema = of_body.schema()
-    return {"anyOf": [schema, {"type": "null"}]} if of_body.takes_null else schema
+def _property_schema(body_input: Input) -> Schema:
+    schema = body_input.schema()
+    return {"anyOf": [schema, {"type": "null"}]} if body_input.takes_null else schema
 
 
 def _responses_of(route: Route) -> Iterator[tuple[str, _Response | _Reference]]:
     """Yield (status, response) for a route's successes, and references to the common errors."""
     for status in route.statuses:
-        yield str(status), _success(route, status)
+        yield str(status), _success_response(route, status)
 
     shared: list[type[NeumannError]] = [BadInput]
     if route.role != ANYBODY:
@@ -192,10 +192,12 @@ def _responses_of(route: Route) -> Iterator[tuple[str, _Response | _Reference]]:
     yield "default", {"$ref": "#/components/responses/default"}
 
 
-def _success(route: Route, status: int) -> _Response:
+def _success_response(route: Route, status: int) -> _Response:
     content_type, schema, headers = route.returns
-    response: _Response = {"description": _SUCCESS[status] + (_EVENTS if route.streams else "")}
-    response["headers"] = {header.name: _header(header) for header in (*headers, _NODE)}
+    response: _Response = {
+        "description": _SUCCESS_DESCRIPTIONS[status] + (_EVENTS_NOTE if route.streams else "")
+    }
+    response["headers"] = {header.name: _header(header) for header in (*headers, _NODE_HEADER)}
     if status != HTTPStatus.NOT_MODIFIED:
         response["content"] = {content_type: {"schema": schema}}
     return response
@@ -205,7 +207,7 @@ def _header(header: Header) -> _Header:
     return {"description": header.text, "schema": {"type": "string"}}
 
 
-def _shared_responses() -> Iterator[tuple[str, _Response]]:
+def _error_responses() -> Iterator[tuple[str, _Response]]:
     """Yield (status, response) for each status that an error can have, described by its error codes."""
     content: dict[str, _MediaType] = {"application/json": {"schema": bodies.ERROR.schema}}
     codes: dict[int, list[str]] = {}

@@ -18,7 +18,7 @@ from neumann.config import Config, split_address
 from neumann.errors import Forbidden
 
 _OWN_SITES = ("same-origin", "none")  # "none": a person has typed the address
-_PASS_HOST = "a proxy must forward the browser's Host header (nginx: proxy_set_header Host $http_host)"
+_PROXY_REMEDY = "a proxy must forward the browser's Host header (nginx: proxy_set_header Host $http_host)"
 _PORT = re.compile(r":\d*$")
 _IP_ADDRESS = re.compile(r"[\d.]+|\[[\da-f:.]+\]")
 
@@ -33,24 +33,26 @@ def check_origin(method: str, headers: Mapping[str, str], config: Config | None)
     if site is None and origin is None:
         return
 
-    is_own = site in _OWN_SITES if site is not None else origin in (f"http://{host}", f"https://{host}")
+    is_same_origin = (
+        site in _OWN_SITES if site is not None else origin in (f"http://{host}", f"https://{host}")
+    )
     is_link = method in ("GET", "HEAD") and headers.get("Sec-Fetch-Mode") == "navigate"
-    if not is_own and not is_link:
+    if not is_same_origin and not is_link:
         raise Forbidden(
             f"cross-origin request from {origin or site} denied; nothing was done",
-            remedy=f"use the page that this node serves at /, or a program; {_PASS_HOST}",
+            remedy=f"use the page that this node serves at /, or a program; {_PROXY_REMEDY}",
         )
 
     name = _PORT.sub("", host)
-    if config is not None and not (_is_safe(name) or name in _host_names(config)):
+    if config is not None and not (_cannot_be_rebound(name) or name in _host_names(config)):
         raise Forbidden(
             f"browser request denied: {name!r:.80} is not a host name of this cluster",
             remedy="open the page by IP address or [node] advertise, or set [security] token_file; "
-            + _PASS_HOST,
+            + _PROXY_REMEDY,
         )
 
 
-def _is_safe(name: str) -> bool:
+def _cannot_be_rebound(name: str) -> bool:
     """Return whether no third party controls what this name resolves to."""
     return name == "localhost" or name.endswith(".localhost") or _IP_ADDRESS.fullmatch(name) is not None
 

@@ -78,12 +78,12 @@ class QueryRoutes:
         )
         result = await while_connected(request, work)
 
-        text: str = await self._io_thread.run(lambda: _json(result))
+        text: str = await self._io_thread.run(lambda: _result_json(result))
         headers = {"X-Neumann-Index": str(result.index)}
         return Response(text.encode(), "application/json; charset=utf-8", headers=headers)
 
 
-def _json(result: QueryResult) -> str:
+def _result_json(result: QueryResult) -> str:
     rows = ", ".join(json.dumps(values.plain(list(row)), ensure_ascii=False) for row in result.rows)
     columns = json.dumps(result.columns, ensure_ascii=False)
     warnings = f', "warnings": {json.dumps(warnings_of(result))}' if warnings_of(result) else ""

@@ -60,22 +60,22 @@ class Reload:
 
         Raises ConfigError, and changes nothing, if a start would refuse the configuration.
         """
-        return await asyncio.shield(self._begin(self._run()))
+        return await asyncio.shield(self._start_task(self._reload()))
 
-    def _begin(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run `work` as a task that `close` waits for."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _run(self) -> ReloadReply:
+    async def _reload(self) -> ReloadReply:
         settings = self._settings
         if settings is None:
             raise RefusedByState("this node has no configuration that could be read again")
 
         async with self._lock:
-            diff, loaded = await self._io_thread.run(partial(self._changes, settings))
+            diff, loaded = await self._io_thread.run(partial(self._read_changes, settings))
             self._node.take_config(diff.config)
             self.access.use(loaded)
             settings.begin_log(diff.config)
@@ -92,7 +92,7 @@ class Reload:
             "needs_restart": [_change_json(change) for change in diff.waiting],
         }
 
-    def _changes(self, settings: Settings) -> tuple[Changes, Loaded]:
+    def _read_changes(self, settings: Settings) -> tuple[Changes, Loaded]:
         """Read and check the new configuration. Return what differs, and the contents of its security files.
 
         If only the content of a file has changed, its path is both the old and the new value of the change,
@@ -117,11 +117,11 @@ class Reload:
 
     def begin(self) -> asyncio.Task[None]:
         """Start a reload in the background. Unlike `run`, it logs an error instead of raising it."""
-        return self._begin(self._run_and_log())
+        return self._start_task(self._reload_or_log_error())
 
-    async def _run_and_log(self) -> None:
+    async def _reload_or_log_error(self) -> None:
         try:
-            await self._run()
+            await self._reload()
         except NeumannError as error:
             log.error("the configuration stays as it was: %s", error)
 
@@ -145,7 +145,7 @@ def _changed_files(old: Loaded, new: Loaded) -> Iterator[str]:
 
 
 def _change_json(change: SettingChange) -> SettingChangeJson:
-    def plain(value: object) -> object:
+    def to_json(value: object) -> object:
         return value if isinstance(value, bool | int | float | str) else dict(value)  # type: ignore[call-overload]
 
-    return {"key": change.key, "running": plain(change.running), "given": plain(change.given)}
+    return {"key": change.key, "running": to_json(change.running), "given": to_json(change.given)}

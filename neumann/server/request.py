@@ -19,7 +19,7 @@ from neumann.format.limits import HTTP_BODY_BYTES_MAX, VALUE_LIMIT_TEXT
 
 BODY_S = 120.0
 """How long a request may take to send its body."""
-_REST_BYTES_MAX = 128 * 1024 * 1024
+_DRAINED_BODY_BYTES_MAX = 128 * 1024 * 1024
 _CONNECTED_CHECK_S = 0.2
 
 T = TypeVar("T")
@@ -82,13 +82,13 @@ class NeedsStreaming(Exception):
 class AiohttpRequest(Request):
     """A request whose body may still be in flight, and whose response may be sent in parts."""
 
-    __slots__ = ("_common", "_raw")
+    __slots__ = ("_common_headers", "_raw")
 
     def __init__(self, raw: web.BaseRequest, common: Mapping[str, str]) -> None:
         target = raw.rel_url.raw_path_qs
         super().__init__(raw.method, target, raw.headers, raw.protocol)
         self._raw = raw
-        self._common = common
+        self._common_headers = common
 
     async def read(self) -> bytes:
         """Wait for the whole body, and return it.
@@ -98,14 +98,14 @@ class AiohttpRequest(Request):
         """
         try:
             async with asyncio.timeout(BODY_S):
-                return await self._read()
+                return await self._read_up_to_limit()
         except TimeoutError:
             raise BadInput(f"the body did not arrive within {BODY_S:g} s; nothing was done") from None
         except (ConnectionError, RuntimeError, web.RequestPayloadError) as error:
             # The first two mean that the client has gone: during the read, or before it.
             raise BadInput(f"the body is incomplete: {error}") from None
 
-    async def _read(self) -> bytes:
+    async def _read_up_to_limit(self) -> bytes:
         body = bytearray()
         while part := await self._raw.content.readany():
             body += part
@@ -121,18 +121,18 @@ class AiohttpRequest(Request):
 
     async def begin(self, response: web.StreamResponse) -> None:
         """Send the status and headers of a streamed response."""
-        for name, value in self._common.items():
+        for name, value in self._common_headers.items():
             response.headers.setdefault(name, value)
         await response.prepare(self._raw)
 
-    def leave_rest(self) -> None:
+    def limit_unread_body(self) -> None:
         """Stop receiving an unfinished body if it is huge or of unknown size.
 
         A client that is still sending may see the response only afterwards, so the rest of a body is normally
         read. But reading a huge one would slow down all other clients.
         """
         length, transport = self._raw.content_length, self._raw.transport
-        is_huge = length is None or length > _REST_BYTES_MAX
+        is_huge = length is None or length > _DRAINED_BODY_BYTES_MAX
         if is_huge and not self._raw.content.is_eof() and transport is not None:
             transport.pause_reading()
 

@@ -43,7 +43,7 @@ _VALUE_REMEDY = (
 )
 """The remedy for an oversized body that is a single input. Such a body is the value of a row."""
 _PLACEHOLDER = re.compile(r"\{(\w+)(:[^}]+)?\}")
-_CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
+_CONDITION_HEADERS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 
 Reply = Response | web.StreamResponse
 """What a handler returns. aiohttp's class is for streamed responses: see `Request.streaming`."""
@@ -132,13 +132,13 @@ class Route:
 
         reply = await self.handler(owner, request, inputs)
         content_type = reply.headers["Content-Type"].partition(";")[0]
-        assert reply.status >= 400 or (reply.status, content_type) in self._declared, (
+        assert reply.status >= 400 or (reply.status, content_type) in self._declared_responses, (
             f"{self.method} {self.path} does not declare {reply.status} {content_type}"
         )
         return reply
 
     @cached_property
-    def _declared(self) -> set[tuple[int, str]]:
+    def _declared_responses(self) -> set[tuple[int, str]]:
         """The (status, content type) pairs that a successful response may have."""
         declared = {(status, self.returns.content_type) for status in self.statuses}
         return declared | ({(200, self.streams.content_type)} if self.streams is not None else set())
@@ -147,16 +147,16 @@ class Route:
         """Return the value of every declared input, from the query, the body or its default."""
         self._refuse_conditions(request)
         if "%" in request.path or "%" in request.query:
-            _check_text(request.path + request.query)
+            _check_utf8(request.path + request.query)
 
-        from_query = _parameters(request.query, self.query) if request.query else {}
+        from_query = _parse_query(request.query, self.query) if request.query else {}
         inputs = self._defaults.copy()
         if isinstance(self.body, Input):
             inputs[self.body.name] = self.body.check(
                 values.parse(await request.read(), self.items_max(limits), _VALUE_REMEDY)
             )
         elif self.body:
-            inputs |= _object(await request.read(), self.body, self.items_max(limits))
+            inputs |= _parse_body(await request.read(), self.body, self.items_max(limits))
         inputs |= from_query
         return inputs
 
@@ -166,16 +166,16 @@ class Route:
         return {each.name: each.default for each in (*keys, *self.query)}
 
     @cached_property
-    def _unread_conditions(self) -> list[str]:
+    def _unsupported_conditions(self) -> list[str]:
         """The conditional headers that this route does not read, and that are not safe to ignore."""
         read = {header.name for header in self.headers}
         if self.method == "GET":
             read.add("If-None-Match")  # Ignoring it only makes the response longer.
-        return [name for name in _CONDITIONS if name not in read]
+        return [name for name in _CONDITION_HEADERS if name not in read]
 
     def _refuse_conditions(self, request: Request) -> None:
         """Refuse an unsupported condition. If it were ignored, a write might undo another client's."""
-        for name in self._unread_conditions:
+        for name in self._unsupported_conditions:
             if name in request.headers:
                 raise BadInput(
                     f"{self.method} {self.plain_path} has no {name}; nothing was done",
@@ -185,7 +185,7 @@ class Route:
                 )
 
 
-def _check_text(address: str) -> None:
+def _check_utf8(address: str) -> None:
     """Raise BadInput for a URL that is not UTF-8. Its %FF would be taken for three characters."""
     try:
         unquote(address, errors="strict")
@@ -214,7 +214,7 @@ def route(
     )
 
 
-def _parameters(query: str, known: Sequence[Input]) -> Inputs:
+def _parse_query(query: str, known: Sequence[Input]) -> Inputs:
     """Parse a query string. Raises BadInput for a parameter that is not `known`, or is repeated."""
     inputs: Inputs = {}
     fields = {each.name: each for each in known}
@@ -227,7 +227,7 @@ def _parameters(query: str, known: Sequence[Input]) -> Inputs:
     return inputs
 
 
-def _object(data: bytes, known: Sequence[Input], items_max: int | None) -> Inputs:
+def _parse_body(data: bytes, known: Sequence[Input], items_max: int | None) -> Inputs:
     """Parse a body as a JSON object that has only `known` keys. An empty body is an empty object."""
     body = values.parse(data, items_max) if data.strip() else {}
     if not isinstance(body, dict):
@@ -244,7 +244,7 @@ def routes_of(*groups: type) -> Iterator[Route]:
 
 Methods = Mapping[str, tuple[Route, object]]
 """The routes of one path by method, each with the owner of its handler."""
-_NOWHERE: tuple[Methods, Mapping[str, str]] = ({}, {})
+_NO_MATCH: tuple[Methods, Mapping[str, str]] = ({}, {})
 
 
 class Routes:
@@ -262,7 +262,7 @@ class Routes:
             path: (methods, {}) for path, methods in paths.items() if "{" not in path
         }
         # No path matches two patterns. The routes for rows come first, because they are requested most.
-        self._patterns = [(_pattern(path), methods) for path, methods in paths.items() if "{" in path]
+        self._patterns = [(_compile_path(path), methods) for path, methods in paths.items() if "{" in path]
 
     def find(self, path: str) -> tuple[Methods, Mapping[str, str]]:
         """Return the routes at a path and the decoded values of its placeholders; both empty if none match.
@@ -278,14 +278,14 @@ class Routes:
                 if "%" in path:
                     path_values = {name: unquote(part) for name, part in path_values.items()}
                 return methods, path_values
-        return _NOWHERE
+        return _NO_MATCH
 
 
-def _pattern(path: str) -> re.Pattern[str]:
+def _compile_path(path: str) -> re.Pattern[str]:
     """Compile a route's path into a regex that matches request paths before they are decoded."""
-    return re.compile(_PLACEHOLDER.sub(_group, path))
+    return re.compile(_PLACEHOLDER.sub(_named_group, path))
 
 
-def _group(placeholder: re.Match[str]) -> str:
+def _named_group(placeholder: re.Match[str]) -> str:
     name, pattern = placeholder.groups(":[^/]+")
     return f"(?P<{name}>{pattern[1:]})"

@@ -62,8 +62,10 @@ def parse_tokens(text: str, path: str) -> dict[str, Token]:
                 pass
             case [name, role, hashed] if role in ROLES and _DIGEST.fullmatch(hashed):
                 tokens[hashed.lower()] = Token(name, role)
-            case [name, role, hashed, end] if role in ROLES and _DIGEST.fullmatch(hashed) and _time(end):
-                tokens[hashed.lower()] = Token(name, role, _time(end))
+            case [name, role, hashed, end] if (
+                role in ROLES and _DIGEST.fullmatch(hashed) and _parse_time(end)
+            ):
+                tokens[hashed.lower()] = Token(name, role, _parse_time(end))
             case _:
                 raise ConfigError(
                     f"security.tokens_file {path}, line {number} is not NAME ROLE SHA-256 [EXPIRES]",
@@ -92,17 +94,17 @@ def create_token(name: str, role: str, expires: str = "", tokens_file: str = "")
     token = os.urandom(32).hex()
     line = f"{name} {role} {digest(token)}"
     if expires:
-        line += f" {_expiry(expires):%Y-%m-%dT%H:%M:%SZ}"
+        line += f" {_parse_expiry(expires):%Y-%m-%dT%H:%M:%SZ}"
 
     if tokens_file:
         try:
-            _append(tokens_file, line)
+            _append_line(tokens_file, line)
         except OSError as error:
             raise StorageFailed(f"cannot write {tokens_file}: {error.strerror}") from error
     return NewToken(token, line)
 
 
-def _time(text: str) -> datetime | None:
+def _parse_time(text: str) -> datetime | None:
     """Parse an ISO 8601 date or time, which is in UTC unless it has an offset. Return None if it is invalid."""
     try:
         time = datetime.fromisoformat(text)
@@ -111,11 +113,13 @@ def _time(text: str) -> datetime | None:
         return None
 
 
-def _expiry(text: str) -> datetime:
+def _parse_expiry(text: str) -> datetime:
     """Parse a date, a time or a duration from now. Raises BadInput unless it gives a time in the future."""
     now = datetime.now(UTC)
     try:
-        end = now + timedelta(seconds=parse_duration(text)) if _DURATION.fullmatch(text) else _time(text)
+        end = (
+            now + timedelta(seconds=parse_duration(text)) if _DURATION.fullmatch(text) else _parse_time(text)
+        )
     except OverflowError:
         end = None
     if end is None or end <= now:
@@ -126,15 +130,15 @@ def _expiry(text: str) -> datetime:
     return end
 
 
-def _append(path: str, line: str) -> None:
+def _append_line(path: str, line: str) -> None:
     """Append a line durably. If the file is new, only its owner can read it."""
     with open(path, "a+b", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.seek(0)
-        before = file.read()
-        if b"\0" in before:  # as in UTF-16
+        existing = file.read()
+        if b"\0" in existing:  # as in UTF-16
             raise BadInput(f"{path} is not UTF-8; no token was created", remedy="save it as UTF-8")
 
-        if before and not before.endswith(b"\n"):
+        if existing and not existing.endswith(b"\n"):
             file.write(b"\n")
         file.write(f"{line}\n".encode())
         file.flush()

@@ -56,12 +56,12 @@ def writer_of(request: Request) -> str:
             remedy="choose another name, or omit the header",
         )
     try:
-        return checked_name(_decoded(given))
+        return checked_name(_decode_utf8_or_latin1(given))
     except BadInput as error:
         raise BadInput(f"invalid {WRITER.name} {given!r:.120}", remedy=error.remedy) from None
 
 
-def _decoded(header: str) -> str:
+def _decode_utf8_or_latin1(header: str) -> str:
     """Decode a header again, as Latin-1 if it is not valid UTF-8.
 
     Headers are parsed as UTF-8, which curl sends. But fetch and Python's requests send Latin-1.

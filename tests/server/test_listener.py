@@ -28,7 +28,7 @@ async def test_each_silent_connection_beyond_the_bound_ends_another(free_ports):
             ended.register(stack.enter_context(socket.create_connection(("127.0.0.1", port))), select.POLLIN)
             if number % 50 == 0:
                 await asyncio.sleep(0.01)
-        async with asyncio.timeout(listen._ENTERING_S / 2):
+        async with asyncio.timeout(listen._HANDSHAKE_TIMEOUT_S / 2):
             while len(ended.poll(0)) != 100:
                 await asyncio.sleep(0.01)
 
