@@ -70,12 +70,15 @@ class AdminRoutes:
         """
         serves, reason, remedy = self._node.host.serving(is_anonymous=True)
         failures = self._reload.access.tls.failures()
-        body: dict[str, object] = {"serving": serves, **({"tls_errors": failures} if failures else {})}
+        body: dict[str, object] = {"serving": serves}
+        if failures:
+            body["tls_errors"] = failures
         if serves:
             return json_response(body)
 
         if failures and failures[0] not in reason:
-            reason, remedy = f"{reason}; {failures[0]}", "run neumann-admin config-check on each node"
+            reason = f"{reason}; {failures[0]}"
+            remedy = "run neumann-admin config-check on each node"
         body |= {"error": reason, "code": "unavailable", "remedy": remedy}
         return json_response(body, status=503, headers={"Retry-After": "1"})
 
@@ -143,13 +146,15 @@ _LINE_BYTES_MAX = 4 * 3 * KEY_BYTES_MAX + 4096
 class AdminServer:
     """A running HTTP server, as `serve` returns it."""
 
-    def __init__(self, routes: Routes, connections: Connections, listening: Listener, *ends: End) -> None:
-        self.accept = listening.make
-        """The protocol of a new connection."""
+    def __init__(
+        self, routes: Routes, connections: Connections, listener: Listener, *close_steps: End
+    ) -> None:
+        self.accept = listener.make_protocol
+        """Returns the protocol for a new connection."""
         self.routes = routes
         self.connections = connections
-        self._listener = listening
-        self._close_steps = ends
+        self._listener = listener
+        self._close_steps = close_steps
 
     async def close(self) -> None:
         """Stop listening. Requests in progress get two seconds to end."""
@@ -170,9 +175,11 @@ async def serve(
     counters = HttpCounters()
     reload = reload or Reload(node, config)
 
-    query, snapshots = QueryRoutes(node), SnapshotRoutes(node)
+    query = QueryRoutes(node)
+    snapshots = SnapshotRoutes(node)
     admin = AdminRoutes(node, counters, reload)
-    backups, changes = BackupRoutes(node), ChangeRoutes(node)
+    backups = BackupRoutes(node)
+    changes = ChangeRoutes(node)
     owners = (
         KvRoutes(node),
         FindRoutes(node),
@@ -185,7 +192,9 @@ async def serve(
         PageRoutes(),
     )
     assert tuple(map(type, owners)) == HANDLERS, "what is served is what is documented"
-    routes, limits = Routes(*owners), Connections(config.limits.connections_max)
+    routes = Routes(*owners)
+
+    limits = Connections(config.limits.connections_max)
     dispatch = Dispatch(node, Access() if is_local else reload.access, routes, counters, limits)
     fallback = web.Server(
         AiohttpHandler(dispatch).handle,
@@ -203,7 +212,7 @@ async def serve(
         partial(reload.access.handshake_failed, "http"),
     )
 
-    ends = (
+    close_steps = (
         partial(fast_path.close, _CLOSE_S),
         runner.cleanup,
         query.close,
@@ -212,16 +221,21 @@ async def serve(
         changes.close,
         snapshots.close,
     )
-    server = AdminServer(routes, limits, listener, *ends)
+    server = AdminServer(routes, limits, listener, *close_steps)
+    if is_local:
+        return server
+
     try:
-        if not is_local:
-            await listener.open(config.node.admin_listen)
+        await listener.open(config.node.admin_listen)
     except OSError as error:
         await server.close()
-        if error.errno == errno.EADDRINUSE:
-            raise InUse(
-                f"{config.node.admin_listen} is in use by another process",
-                remedy="stop it, or choose another node.admin_listen",
-            ) from error
-        raise ConfigError(f"can't listen on {config.node.admin_listen}: {error.strerror}") from error
+        raise _listen_error(config.node.admin_listen, error) from error
     return server
+
+
+def _listen_error(address: str, error: OSError) -> NeumannError:
+    if error.errno == errno.EADDRINUSE:
+        return InUse(
+            f"{address} is in use by another process", remedy="stop it, or choose another node.admin_listen"
+        )
+    return ConfigError(f"can't listen on {address}: {error.strerror}")

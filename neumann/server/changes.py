@@ -113,8 +113,9 @@ class ChangeRoutes:
         return bytes(result["summary"])
 
     def _job_request(self, inputs: Inputs, scratch: str) -> SummarizeChangesRequest:
-        config, replica = self._node.config.backup, self._node.replica
-        running = "" if replica is None else str(replica.identity.timeline)
+        config = self._node.config.backup
+        replica = self._node.replica
+        running_timeline = "" if replica is None else str(replica.identity.timeline)
         return {
             "table": inputs["table"],
             "writer": inputs["writer"],
@@ -123,7 +124,7 @@ class ChangeRoutes:
             "until": inputs["until"],
             "location": config.repo,
             "key_file": config.encryption_key_file,
-            "running": running,
+            "running": running_timeline,
             "scratch": scratch,
             "progress": self._progress_file,
         }

@@ -20,35 +20,39 @@ _REFUSAL = (
     b'{"error": "all connections are in use", "code": "unavailable", "remedy": "try again soon",'
     b' "detail": {"busy": true}}\n'
 )
+_NEVER_USED = 0.0
 _BUSY = float("inf")
 
 
 class Connections:
     """Tracks when each connection of a server was last used. Runs on the event loop."""
 
-    def __init__(self, most: int) -> None:
-        self._connections_max = most
+    def __init__(self, connections_max: int) -> None:
+        self._connections_max = connections_max
         self._last_used: dict[Connection, float] = {}
+        """The loop time at which the last request ended, or _NEVER_USED, or _BUSY. Lowest is closed first."""
 
-    def admit(self, make: Callable[[], asyncio.BaseProtocol]) -> asyncio.BaseProtocol:
-        """The protocol of a new connection: what `make` returns, or a refusal."""
+    def admit(self, make_protocol: Callable[[], asyncio.BaseProtocol]) -> asyncio.BaseProtocol:
+        """Make room for a new connection and return its protocol, or one that refuses it if all are busy."""
         living = self.living()
-        self._last_used = {one: self._last_used[one] for one in living}
-        if len(living) >= self._connections_max:
+        self._last_used = {connection: self._last_used[connection] for connection in living}
+
+        excess = len(living) + 1 - self._connections_max
+        if excess > 0:
             living.sort(key=self._last_used.__getitem__)
-            for one in living[: len(living) + 1 - self._connections_max]:
-                if self._last_used[one] == _BUSY:
+            for connection in living[:excess]:
+                if self._last_used[connection] == _BUSY:
                     return _Refusal()
-                one.force_close()
-        return make()
+                connection.force_close()
+        return make_protocol()
 
     def living(self) -> list[Connection]:
         """Return the connections that are still open."""
-        return [one for one in self._last_used if one.transport is not None]
+        return [connection for connection in self._last_used if connection.transport is not None]
 
     def opened(self, connection: Connection) -> None:
         """Register a connection that has not sent a request yet."""
-        self._last_used[connection] = 0.0
+        self._last_used[connection] = _NEVER_USED
 
     def begin(self, connection: Connection) -> None:
         """Mark a connection as busy with a request, so that no new connection replaces it."""

@@ -68,7 +68,9 @@ class Dispatch:
         self._connections.begin(request.connection)
 
         is_audited = method != "GET" and route is not None and route.path.startswith("/admin/")
-        caller, host = ANONYMOUS, host_of(request.connection.transport) if is_audited else ""
+        host = host_of(request.connection.transport) if is_audited else ""
+        route_name = route.plain_path if route is not None else _UNKNOWN_ROUTE
+        caller = ANONYMOUS
 
         reply: Reply
         try:
@@ -90,8 +92,8 @@ class Dispatch:
                 self._in_flight[request] = route
                 reply = await route.handle(owner, request, path_values, self._node.config.limits)
         except Unauthorized as error:
-            is_audited, target = False, route.plain_path if route is not None else _UNKNOWN_ROUTE
-            self._access.deny("http", caller, host_of(request.connection.transport), f"{method} {target}")
+            is_audited = False  # `deny` logs it, at a limited rate.
+            self._access.deny("http", caller, host_of(request.connection.transport), f"{method} {route_name}")
             reply = error_response(error)
         except NeumannError as error:
             reply = error_response(error)
@@ -106,8 +108,7 @@ class Dispatch:
 
         if is_audited:
             log_call(caller.name, host, f"{method} {request.path:.200}", [request.inputs or {}], reply.status)
-        path = route.plain_path if route is not None else _UNKNOWN_ROUTE
-        self._counters.count(path, reply.status, self._clock.monotonic_ns() - started_ns)
+        self._counters.count(route_name, reply.status, self._clock.monotonic_ns() - started_ns)
         return reply
 
     def _authenticate(self, request: Request, route: Route | None) -> Caller:

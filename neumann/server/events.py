@@ -60,14 +60,11 @@ async def stream_changes(
     A Last-Event-ID header overrides `since`. An error before the first event is raised, and so becomes an
     ordinary error response.
     """
-    last = request.headers.get("Last-Event-ID", "")
-    if last:
-        if not (last.isascii() and last.isdecimal() and len(last) < 20):
-            raise BadInput(f"Last-Event-ID {last!r:.40} is not an event id")
-        since = int(last)
+    if last_id := request.headers.get("Last-Event-ID", ""):
+        since = _parse_event_id(last_id)
 
     with node.watching.streams.take():
-        changes, through = await _read_changes(node, selection, since, 0.0)
+        changes, through = await _read_changes(node, selection, since, wait_s=0.0)
         response = web.StreamResponse(headers=_HEADERS)
         await request.begin(response)
         if request.method == "HEAD":
@@ -78,13 +75,20 @@ async def stream_changes(
                 if changes:  # Give the client an id to resume from, even before the first batch ends.
                     await _write(response, f"id: {since}\n\n")
                 while True:
-                    for part in _encode_in_parts(changes) if changes else [f"id: {through}\n\n"]:
+                    parts = _encode_in_parts(changes) if changes else [f"id: {through}\n\n"]  # or a heartbeat
+                    for part in parts:
                         await _write(response, part)
                     changes, through = await _read_changes(node, selection, through, _ALIVE_S)
             except NeumannError as error:
                 body = {"error": error.message, "code": error.code, "remedy": error.remedy}
                 await _write(response, f"event: error\ndata: {json.dumps(body, ensure_ascii=False)}\n\n")
         return response
+
+
+def _parse_event_id(text: str) -> int:
+    if not (text.isascii() and text.isdecimal() and len(text) < 20):
+        raise BadInput(f"Last-Event-ID {text!r:.40} is not an event id")
+    return int(text)
 
 
 @contextmanager
@@ -114,10 +118,11 @@ async def _write(response: web.StreamResponse, text: str) -> None:
 def _encode_in_parts(changes: Sequence[PackedChange]) -> Iterator[str]:
     """Yield the events of these changes, joined into texts of about `_PART_BYTES`."""
     text = ""
-    for position, change in enumerate(changes, 1):
-        is_last = position == len(changes) or changes[position].revision > change.revision
+    for next_position, change in enumerate(changes, 1):
+        ends_batch = next_position == len(changes) or changes[next_position].revision > change.revision
         is_small = len(change.key) + len(change.value or b"") <= _SHARED_BYTES_MAX
-        text += (_format_event_cached if is_small else _format_event)(change, is_last)
+        format_event = _format_event_cached if is_small else _format_event
+        text += format_event(change, ends_batch)
         if len(text) >= _PART_BYTES:
             yield text
             text = ""
@@ -129,9 +134,9 @@ def _format_event(change: PackedChange, has_id: bool) -> str:
     body = {"key": change.key, "revision": change.revision, "time": time_text(change.time_ns)}
     if change.value is not None:
         body["value"] = values.to_json(change.value)
-    number = f"id: {change.revision}\n" if has_id else ""
+    id_line = f"id: {change.revision}\n" if has_id else ""
     kind = "delete" if change.value is None else "put"
-    return f"{number}event: {kind}\ndata: {json.dumps(body, ensure_ascii=False)}\n\n"
+    return f"{id_line}event: {kind}\ndata: {json.dumps(body, ensure_ascii=False)}\n\n"
 
 
 _format_event_cached = lru_cache(_SHARED_MAX)(_format_event)

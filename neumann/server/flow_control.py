@@ -139,7 +139,7 @@ class FlowControl:
         return await self._read_in_turn(lambda: self._node.watching.read(table, prefix, since, 0, timeline))
 
     async def _offer(self, params: Sequence[Any]) -> Any:
-        """Wait for the offer of a queue's row. If it cannot be sent now, ask again later, as `_watch` does."""
+        """Wait for the offer of a queue's row. If it cannot be sent now, retry later, as `_watch` does."""
         offer = await self._node.call("offer", params)
         if not (offer and self._connection.is_full):
             return offer
@@ -182,7 +182,7 @@ class FlowControl:
 
 
 class StaleGets:
-    """The sink of stale gets. It forwards to the connection, but keeps the gets stale if they are postponed."""
+    """The sink of stale gets. It forwards to the connection, but keeps postponed gets stale."""
 
     def __init__(self, connection: ReadSink, flow: FlowControl) -> None:
         self._connection = connection

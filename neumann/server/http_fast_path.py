@@ -96,12 +96,12 @@ class FastPathServer:
 
     async def close(self, timeout_s: float) -> None:
         """Close all connections, after giving requests in progress `timeout_s` to finish."""
-        if tasks := [one.task for one in self.open_connections if one.task is not None]:
+        if tasks := [connection.task for connection in self.open_connections if connection.task is not None]:
             _, late = await asyncio.wait(tasks, timeout=timeout_s)
             for task in late:
                 task.cancel()
-        for one in list(self.open_connections):
-            one.force_close()
+        for connection in list(self.open_connections):
+            connection.force_close()
 
 
 class FastPathConnection(asyncio.Protocol):
@@ -138,12 +138,15 @@ class FastPathConnection(asyncio.Protocol):
         if line is None:
             return None
 
-        begin, end = line.end(), data.find(b"\r\n\r\n", 0, _HEAD_BYTES_MAX)
-        head = _read_head(data[begin:end]) if end > begin else None
-        if head is None or len(data) != end + 4 + head.body_bytes:
+        head_start = line.end()
+        head_end = data.find(b"\r\n\r\n", 0, _HEAD_BYTES_MAX)
+        head = _read_head(data[head_start:head_end]) if head_end > head_start else None
+        body_start = head_end + 4  # after the empty line
+        if head is None or len(data) != body_start + head.body_bytes:
             return None
+
         method, target = line.groups()
-        return Request(method.decode(), target.decode(), head.headers, self, data[end + 4 :])
+        return Request(method.decode(), target.decode(), head.headers, self, data[body_start:])
 
     async def _respond(self, request: Request, data: bytes) -> None:
         """Respond to a request, and continue with any bytes that arrived in the meantime.

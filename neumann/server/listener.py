@@ -20,7 +20,9 @@ from neumann.env.tls import Tls
 from neumann.errors import ConfigError, InUse
 
 _SLOTS_MIN, _SLOTS_MAX = 16, 256
-_HANDSHAKE_TIMEOUT_S, _HANDSHAKE_GRACE_S = 10.0, 0.25
+_HANDSHAKE_TIMEOUT_S = 10.0
+_HANDSHAKE_GRACE_S = 0.25
+"""A connection keeps its handshake slot at least this long, even if others are waiting."""
 _BACKLOG = 1024
 _PAUSE_S = 0.01
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
@@ -37,13 +39,13 @@ class Listener:
 
     def __init__(
         self,
-        make: Callable[[], asyncio.BaseProtocol],
+        make_protocol: Callable[[], asyncio.BaseProtocol],
         tls: Tls,
         connections_max: int,
         rejected: Callable[[str, OSError], None] = lambda host, error: None,
     ) -> None:
         self._on_rejected = rejected
-        self.make = make
+        self.make_protocol = make_protocol
         self._tls = tls
         self._sockets: list[socket.socket] = []
         self._slots = min(max(connections_max // 8, _SLOTS_MIN), _SLOTS_MAX)
@@ -63,7 +65,7 @@ class Listener:
             raise
 
         for each in self._sockets:
-            each.setblocking(False)  # noqa: FBT003
+            each.setblocking(False)
             loop.add_reader(each, self._accept, each)
 
     def close(self) -> None:
@@ -122,7 +124,7 @@ class Listener:
     async def _establish(self, accepted: socket.socket, host: str) -> None:
         """Give the connection its protocol, after the TLS handshake if it has one."""
         try:
-            accepted.setblocking(False)  # noqa: FBT003
+            accepted.setblocking(False)
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             async with asyncio.timeout(_HANDSHAKE_TIMEOUT_S):
                 certificates = self._tls.now
@@ -136,7 +138,7 @@ class Listener:
                 # From here on, only the transport may close the descriptor, which the event loop watches.
                 owned = socket.socket(accepted.family, accepted.type, accepted.proto, accepted.detach())
                 await asyncio.get_running_loop().connect_accepted_socket(
-                    self.make, owned, ssl=certificates.server if is_encrypted else None
+                    self.make_protocol, owned, ssl=certificates.server if is_encrypted else None
                 )
         except ssl.SSLError as error:
             self._on_rejected(host, error)
@@ -164,7 +166,7 @@ def check_bindable(key: str, address: str) -> None:
 
 
 async def _peek_first_byte(accepted: socket.socket) -> bytes:
-    """Wait for the client's first byte, and return it without consuming it. Empty if the client has closed."""
+    """Wait for the client's first byte, and return it without consuming it. Empty after a disconnect."""
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[None] = loop.create_future()
     loop.add_reader(accepted, _set_ready, ready)

@@ -36,6 +36,11 @@ _EVENTS_NOTE = (
 )
 """The event stream is described only in words. As a second content type, it would make the generated type of
 every page `Page | string`."""
+_TOKEN_SCHEME = {
+    "type": "http",
+    "scheme": "bearer",
+    "description": "A token of [security] tokens_file or token_file. Without either file, none is required.",
+}
 
 
 # These two have keys that are not Python names.
@@ -112,13 +117,6 @@ def document(routes: Iterable[Route]) -> bytes:
     return (json.dumps(spec, indent=1) + "\n").encode()
 
 
-_TOKEN_SCHEME = {
-    "type": "http",
-    "scheme": "bearer",
-    "description": "A token of [security] tokens_file or token_file. Without either file, none is required.",
-}
-
-
 def _operation(route: Route) -> _Operation:
     operation: _Operation = {
         "operationId": route.name,
@@ -137,14 +135,14 @@ def _operation(route: Route) -> _Operation:
 def _parameters(route: Route) -> Iterator[_Parameter]:
     """Yield the parameters of a route: those in its path, in its query and in its headers."""
     for name, pattern in route.placeholders:
-        slashes = pattern and re.fullmatch(pattern[1:], "a/b")
+        allows_slashes = pattern and re.fullmatch(pattern.removeprefix(":"), "a/b")
         parameter: _Parameter = {
             "name": name,
             "in": "path",
             "required": True,
             "schema": {"type": "string", "minLength": 1},
         }
-        if slashes:
+        if allows_slashes:
             parameter["description"] = "May hold slashes, encoded or not."
         yield parameter
 
@@ -169,7 +167,9 @@ def _body_schema(route: Route) -> tuple[Schema, bool]:
         "properties": {each.name: _property_schema(each) for each in route.body},
         "additionalProperties": False,
     }
-    return schema | ({"required": needed} if needed else {}), bool(needed)
+    if needed:
+        schema["required"] = needed
+    return schema, bool(needed)
 
 
 def _property_schema(body_input: Input) -> Schema:

@@ -29,7 +29,9 @@ def check_origin(method: str, headers: Mapping[str, str], config: Config | None)
     With DNS rebinding, a page on another domain counts as the same origin, so the Host header is also checked
     against the host names in `config`. Pass None to skip that if a token is required, which no such page has.
     """
-    site, origin, host = headers.get("Sec-Fetch-Site"), headers.get("Origin"), headers.get("Host", "").lower()
+    site = headers.get("Sec-Fetch-Site")
+    origin = headers.get("Origin")
+    host = headers.get("Host", "").lower()
     if site is None and origin is None:
         return
 

@@ -20,7 +20,7 @@ _SCRIPTS = ("common.js", "timeline.js", "data.js", "changes.js", "writers.js", "
 
 
 class PageRoutes:
-    """Serves the console, which it assembles once, with a policy that allows only its own script and style."""
+    """Serves the console, assembled once, with a policy that allows only its own script and style."""
 
     def __init__(self) -> None:
         style, script = _read("style.css"), "".join(map(_read, _SCRIPTS))

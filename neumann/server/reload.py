@@ -80,13 +80,7 @@ class Reload:
             self.access.use(loaded)
             settings.begin_log(diff.config)
 
-        for change in diff.taken:
-            if change.running == change.given:
-                log.info("%s has changed: %s", change.key, change.given)
-            else:
-                log.info("%s is %r now, and was %r", change.key, change.given, change.running)
-        for change in diff.waiting:
-            log.warning("%s stays %r: %r needs a restart", change.key, change.running, change.given)
+        _log_changes(diff)
         return {
             "changed": [_change_json(change) for change in diff.taken],
             "needs_restart": [_change_json(change) for change in diff.waiting],
@@ -99,10 +93,12 @@ class Reload:
         because a log must not show a token.
         """
         diff = changes(self._node.config, settings.read())
-        loaded, running = load(self._node.env.disk, diff.config), self._node.config.security
+        loaded = load(self._node.env.disk, diff.config)
+        running = self._node.config.security
 
         replica = self._node.replica
-        if diff.config.node.others or (replica is not None and replica.raft.memberships.others):
+        has_peers = diff.config.node.others or (replica is not None and replica.raft.memberships.others)
+        if has_peers:
             check_fit_for_peers(loaded.certificates, diff.config)
 
         for key in _changed_files(self.access.loaded, loaded):
@@ -130,6 +126,16 @@ class Reload:
         if self._tasks:
             await asyncio.wait(self._tasks)
         self._io_thread.close()
+
+
+def _log_changes(diff: Changes) -> None:
+    for change in diff.taken:
+        if change.running == change.given:  # the same file, with new content
+            log.info("%s has changed: %s", change.key, change.given)
+        else:
+            log.info("%s is %r now, and was %r", change.key, change.given, change.running)
+    for change in diff.waiting:
+        log.warning("%s stays %r: %r needs a restart", change.key, change.running, change.given)
 
 
 def _changed_files(old: Loaded, new: Loaded) -> Iterator[str]:

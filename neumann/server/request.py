@@ -141,9 +141,11 @@ async def while_connected(request: Request, work: Coroutine[Any, Any, T]) -> T:
     """Return the result of `work`. If the client disconnects first, cancel it and raise Unavailable."""
     task = asyncio.ensure_future(work)
     try:
-        while not (await asyncio.wait((task,), timeout=_CONNECTED_CHECK_S))[0]:
+        while True:
+            done, _ = await asyncio.wait((task,), timeout=_CONNECTED_CHECK_S)
+            if done:
+                return task.result()
             if request.connection.transport is None:
                 raise Unavailable("the client disconnected before the response")
-        return task.result()
     finally:
         task.cancel()

@@ -152,9 +152,8 @@ class Route:
         from_query = _parse_query(request.query, self.query) if request.query else {}
         inputs = self._defaults.copy()
         if isinstance(self.body, Input):
-            inputs[self.body.name] = self.body.check(
-                values.parse(await request.read(), self.items_max(limits), _VALUE_REMEDY)
-            )
+            value = values.parse(await request.read(), self.items_max(limits), _VALUE_REMEDY)
+            inputs[self.body.name] = self.body.check(value)
         elif self.body:
             inputs |= _parse_body(await request.read(), self.body, self.items_max(limits))
         inputs |= from_query
@@ -287,5 +286,5 @@ def _compile_path(path: str) -> re.Pattern[str]:
 
 
 def _named_group(placeholder: re.Match[str]) -> str:
-    name, pattern = placeholder.groups(":[^/]+")
-    return f"(?P<{name}>{pattern[1:]})"
+    name, pattern = placeholder.groups(default=":[^/]+")
+    return f"(?P<{name}>{pattern.removeprefix(':')})"

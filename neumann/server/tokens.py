@@ -105,7 +105,7 @@ def create_token(name: str, role: str, expires: str = "", tokens_file: str = "")
 
 
 def _parse_time(text: str) -> datetime | None:
-    """Parse an ISO 8601 date or time, which is in UTC unless it has an offset. Return None if it is invalid."""
+    """Parse an ISO 8601 date or time, in UTC unless it has an offset. Return None if it is invalid."""
     try:
         time = datetime.fromisoformat(text)
         return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
