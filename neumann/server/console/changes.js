@@ -1,4 +1,9 @@
-// The changes to a table or a field, or by a writer, and the revert command that undoes them. This view never writes.
+// The Changes tab: shows the changes to a table or a field, or by a writer, and the revert command that undoes them.
+// This view never writes. It uses the helpers of common.js.
+//
+// The node sends a *summary* (GET /admin/changes). Its *buckets* count the changes in each interval of time, and are
+// the bars of the chart. Its *groups* are sets of similar changes. Both cover the log after the index `since`, up to
+// `until`. The user selects a group or drags over buckets, and then sees sample rows and the command.
 
 const KINDS = ["updated", "inserted", "expired", "restored", "deleted"]; // stacked from the bottom
 const NOT_REVERTED = {
@@ -11,7 +16,8 @@ const GROUP_FIELDS_SHOWN = 4, LAG_NOTED_S = 5, PROGRESS_MS = 1000;
 
 let zooms = []; // summaries: the one that was requested, then each range that was zoomed into
 let selection = null; // { first, last } are bucket numbers; a group also has `group`
-let dragStart = null, summaryRequest = null;
+let dragStart = null; // the bucket in which the current drag began
+let summaryRequest = null; // the AbortController of the latest request
 
 const shownSummary = () => zooms.at(-1);
 const withoutFractions = (text) => text.replace(/(T\d\d:\d\d:\d\d)\.\d+Z/g, "$1Z");
@@ -30,7 +36,7 @@ function period(first, last) {
   return `${firstDay} ${start}${start === end ? "" : ` to ${end}`} UTC`;
 }
 
-// A time without its day, if the whole chart is of one day.
+// Formats a time, and omits its day if the whole chart lies within one day.
 function clockTime(time) {
   const { buckets } = shownSummary(), [day, clock] = dayAndTime(time);
   const isOneDay = dayAndTime(buckets[0].start_time)[0] === dayAndTime(buckets.at(-1).end_time)[0];
@@ -45,7 +51,7 @@ function cancelSummary() {
 }
 
 async function showProgress(target) {
-  // The request for the summary reports a failure.
+  // An error is ignored here, because the request for the summary reports it.
   const { step, done, total, elapsed_s: elapsed } = await request("/admin/changes/progress").catch(() => ({}));
   if (!done) return;
   const left = duration((1000 * elapsed * (total - done)) / done);
@@ -77,11 +83,12 @@ async function requestSummary(query, note) {
   }
 }
 
-// Without a table and a writer, it opens the list of writers.
+// Requests and shows a summary for the form's time range. Without a table and a writer, it lists the writers.
 async function openChanges(table, writer, field = "") {
   const isCustom = !at("changes-range").value;
   const since = (isCustom ? at("changes-since") : at("changes-range")).value.trim();
   const until = isCustom ? at("changes-until").value.trim() : "";
+
   at("changes-table").value = table;
   at("changes-writer").value = writer;
   at("changes-field").value = field;
@@ -89,9 +96,11 @@ async function openChanges(table, writer, field = "") {
   put(at("changes-title"), table || writer ? "Changes" : "Writers");
   showWriters(null);
   showZooms([]);
+
   const requested = requestSummary({ table, writer, field, since, until }, at("changes-note")), own = summaryRequest;
   const summary = await requested;
   if (own !== summaryRequest || !summary) return;
+
   const { lag_entries: lag, recoverable_age_s: age } = status.archive ?? {};
   if (!until && lag && age >= LAG_NOTED_S) {
     summary.notes.push(`the writes of the last ${duration(age * 1000)} are not archived yet, and are missing here; `
@@ -101,7 +110,7 @@ async function openChanges(table, writer, field = "") {
   else showZooms([summary]);
 }
 
-// A table that has lost all its rows is not listed, so the name is free text.
+// Opens the tab. The table name is free text, because a table that has lost all its rows is not listed.
 async function showChanges() {
   drawChart();
   if (!shownSummary()) openChanges("", "");
@@ -111,6 +120,7 @@ async function showChanges() {
 
 // --- the summary ---------------------------------------------------------------------------------
 
+// Replaces the stack of zoom levels, and shows its last summary.
 function showZooms(summaries) {
   zooms = summaries;
   select(null);
@@ -120,6 +130,7 @@ function showZooms(summaries) {
   put(at("changes-total"), summary ? totalText(summary) : "");
   showNotes(summary?.notes ?? []);
   if (!summary?.changes) return;
+
   const { buckets, groups, field } = summary;
   at("kinds").replaceChildren(...KINDS.filter((kind) => changesIn(buckets, [kind])).map((kind) => (
     element("span", {}, swatch(kind), `${count(changesIn(buckets, [kind]))} ${kind}`))));
@@ -130,6 +141,7 @@ function showZooms(summaries) {
   else drawChart();
 }
 
+// Yields the content of each note below the list of groups.
 function* groupNotes({ writer, omitted, omitted_groups: groups }) {
   if (groups) yield [`${plural(groups, "smaller group")} not shown. Zoom into a range to see more.`];
   for (const { table, kind, changes, fields, has_more_fields: hasMore } of omitted) {
@@ -160,7 +172,7 @@ function totalText(summary) {
   return zooms.length === 1 ? `${found} ${readUpTo(until)}` : found;
 }
 
-// Such as "updated total → 0, status".
+// Returns a group's title, such as "updated total → 0, status".
 function groupTitle({ kind, fields, usual, is_period: isPeriod }) {
   const { field } = shownSummary();
   if (isPeriod) return "changes in one period";
@@ -185,6 +197,7 @@ function groupRow(group) {
 
 // --- the selection -------------------------------------------------------------------------------
 
+// Highlights a selection, or none, and clears the card with its details for the caller to fill.
 function select(selected) {
   cancelSummary();
   selection = selected;
@@ -206,15 +219,18 @@ function selectGroup(group) {
   put(at("selection-title"), groupTitle(group));
   put(at("selection-facts"), `${plural(changes, "change")} in ${plural(entries, "log entry", "log entries")}, `
     + `${period(group.first_time, group.last_time)}.`);
+
   const isRevertible = group.revert_options.length > 0;
   const older = group.may_be_older ? "These changes begin at the start of the range, so there may be older ones." : "";
   const isWhole = field && !Object.hasOwn(group.usual, field);
   const good = isWhole ? `This includes ${group.includes_others ? "the program's groups above, and " : ""}any good changes.` : "";
   put(at("selection-warning"), isRevertible ? `${good} ${older} ${splitWarning(others)}`.trim() : NOT_REVERTED[kind] ?? NO_COMMAND);
+
   if (group.fields.length > 1) {
     at("selection-fields").append("This command puts back all these fields. If only one is wrong, select it: ",
       ...fieldButtons(group.table, group.fields));
   }
+
   showRevert(group.revert_options);
   showSamples(group.samples, changes);
 }
@@ -229,11 +245,13 @@ function selectWriter() {
   showSamples(samples, changes);
 }
 
+// Warns that a revert would undo only a part of transactions that also wrote these tables.
 function splitWarning(tables) {
   return tables.length ? `The same transactions also wrote ${tables.map(visible).join(", ")}. `
     + "This command leaves those writes in place." : "";
 }
 
+// Selects the buckets `first` to `last`, and requests their summary, for its samples and for zooming in.
 async function selectRange(first, last) {
   const { table, writer, field, buckets: all } = shownSummary(), buckets = all.slice(first, last + 1);
   const filled = buckets.filter((bucket) => changesIn([bucket]));
@@ -242,13 +260,16 @@ async function selectRange(first, last) {
   const kinds = KINDS.filter((kind) => changesIn(buckets, [kind]));
   const counts = kinds.map((kind) => `${count(changesIn(buckets, [kind]))} ${kind}`).join(", ");
   put(at("selection-facts"), filled.length ? `${counts}.` : "No changes in this range.");
+
   const warning = `This command reverts every change${scopeText({ table, writer, field })} in this range, including good ones. `
     + "To revert less, zoom in and select a group.";
   put(at("selection-warning"), filled.length ? warning : "");
   if (!filled.length) return showRevert([]);
+
   const since = Math.min(...filled.map((each) => each.since)), until = Math.max(...filled.map((each) => each.until));
   const scope = [["--table", table], ["--writer", writer], ["--field", field]].filter(([, value]) => value).flat();
   showRevert(["--from", `${since}`, "--to", `${until}`, ...scope]);
+
   const summary = await requestSummary({ table, writer, field, since, until }, at("samples-note"));
   if (!summary) return;
   const others = table ? [...new Set(summary.groups.flatMap((group) => group.other_tables))] : [];
@@ -258,6 +279,7 @@ async function selectRange(first, last) {
   at("zoom-in").onclick = () => showZooms([...zooms, summary]);
 }
 
+// Shows the revert command with these options, or hides it if there are none.
 function showRevert(options) {
   const words = ["neumann-admin", "revert", ...options, ...(status.data_dir ? ["--data-dir", status.data_dir] : [])];
   const hasNul = words.some((word) => word.includes("\0")); // a shell would cut the name short
@@ -267,6 +289,7 @@ function showRevert(options) {
   at("revert-command").replaceChildren(...(at("revert").hidden ? [] : parts.slice(1)));
 }
 
+// Renders one difference of a sample row, as "field: before → after".
 function differenceLine(table, kind, { field, before, after }) {
   const label = field !== null ? `${cellText(field)}:` : !selection.group && kind;
   const parts = [
@@ -317,6 +340,7 @@ function drawBar(bucket, number, perChange) {
     selection.first <= number && number <= selection.last && kind === (selection.group?.kind ?? kind));
   const title = [period(bucket.start_time, bucket.end_time), ...kinds.map((kind) => `${count(bucket.counts[kind])} ${kind}`)];
   const bar = svg("g", { class: "bar" }, svg("title", {}, title.join("\n")));
+
   let y = PLOT.floor;
   for (const kind of kinds) {
     const height = Math.max(PLOT.barMin, bucket.counts[kind] * perChange);
@@ -332,18 +356,21 @@ function drawChart() {
   const { left, right, top, floor } = PLOT, most = axisTop(Math.max(...buckets.map((bucket) => changesIn([bucket]))));
   const from = ms(buckets[0].start_time), to = Math.max(from + 1, ms(buckets.at(-1).end_time));
   const x = (time) => Math.round(left + ((time - from) / (to - from)) * (width - left - right));
+
   const drawn = [...ticks({ from, to, width, x }, floor)];
   for (const share of [0, 0.5, 1]) {
     const y = floor - share * (floor - top);
     drawn.push(svg("path", { class: "tick", d: `M${left} ${y}H${width - right}` }),
       svg("text", { x: left - 8, y: y + 4, "text-anchor": "end" }, (share * most).toLocaleString("en", { notation: "compact" })));
   }
+
   if (selection?.first >= 0) {
     const step = bucketWidth(), { first, last } = selection;
     drawn.push(svg("rect", { class: "band", x: left + first * step, y: 1, width: (last - first + 1) * step, height: floor }));
   }
   drawn.push(...buckets.map((bucket, number) => drawBar(bucket, number, (floor - top) / most)));
   at("chart").replaceChildren(...drawn);
+
   const each = (to - from) / buckets.length;
   put(at("bar-span"), each < 1 ? "" : `One bar is ${each < 1000 ? `${Math.round(each)} ms` : `about ${duration(each)}`}.`);
 }

@@ -1,5 +1,9 @@
-// Requests, formatting and DOM helpers. Text from the node only ever goes into textContent, never into markup.
+// The console's shared state, and its helpers for requests, formatting and the DOM.
+//
+// page.py joins all scripts into one module, so they share their top-level names without imports. Text from the node
+// only ever goes into textContent, never into markup.
 
+// Each unit of a duration, with its length in milliseconds.
 const UNITS = [[86400e3, "d"], [3600e3, "h"], [60e3, "min"], [1000, "s"]];
 const INVISIBLE = /[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]/g;
 
@@ -10,14 +14,18 @@ let status = {}, listing = null; // the latest responses of /admin/status and /a
 const at = (id) => document.getElementById(id);
 const count = (number) => (number == null ? "-" : Math.round(number).toLocaleString("en"));
 const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number === 1 ? noun : nouns}`;
-const ms = (time) => (time ? Date.parse(time.replace(/(\.\d{3})\d+/, "$1")) : NaN); // a Date has no nanoseconds
+
+// Convert between the node's ISO 8601 timestamps and Unix milliseconds. A Date has no nanoseconds.
+const ms = (time) => (time ? Date.parse(time.replace(/(\.\d{3})\d+/, "$1")) : NaN);
 const utc = (time) => new Date(time).toISOString().replace(/\.\d+/, "");
 const ago = (time) => `${duration(now - ms(time))} ago`;
+
 const escaped = (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
-// Control characters would hide or reorder what follows them.
+// Escapes control characters, which would hide or reorder the text that follows them.
 const visible = (text) => text.replace(INVISIBLE, (found) => (found === "\n" ? "\\n" : escaped(found)));
 
-// One word of a shell command. Control characters become escapes, because a terminal would act on them when pasted.
+// Quotes one word of a shell command. Control characters become escapes, because a terminal would act on them when they
+// are pasted.
 function quoted(word) {
   if (/^(?!=)[\w@%+=:,./-]+$/.test(word)) return word; // zsh expands a leading =
   if (word.search(INVISIBLE) < 0) return `'${word.replaceAll("'", `'\\''`)}'`;
@@ -25,12 +33,13 @@ function quoted(word) {
   return `$'${word.replace(/['\\!]/g, octal).replace(INVISIBLE, octal)}'`;
 }
 
-// An embedded store has no configuration file, so a command finds it by its directory.
+// Adds --data-dir to a command for an embedded store, which has no configuration file to be found by.
 function forThisStore(command) {
   if (!status.data_dir || / --(data-dir|admin)\b/.test(command)) return command;
   return `${command} --data-dir ${quoted(status.data_dir)}`;
 }
 
+// Formats milliseconds in the largest unit that fits, such as "3 min".
 function duration(time) {
   const [size, unit] = UNITS.find(([size]) => time >= size) ?? UNITS.at(-1);
   return `${time < size ? "<1" : Math.floor(time / size)} ${unit}`;
@@ -66,24 +75,29 @@ function update(target, children) {
   while (target.children.length > children.length) target.lastElementChild.remove();
 }
 
-// A cell is [text or element, class].
+// Sets the rows of a table body. Each cell is [text or element, class name].
 function fill(body, rows) {
   const cell = ([content, className = ""]) => element("td", { className }, content);
   update(body, rows.map((cells) => element("tr", {}, ...cells.map(cell))));
 }
 
+// Sends a GET to the node, or a POST if there is a `body`, and resolves to the JSON or text of the response. `reviver`
+// is for JSON.parse. An error response is thrown as an Error with `status` and `body`. Also sets `now`.
 async function request(path, body, reviver, signal) {
   const options = { signal, headers: token ? { Authorization: `Bearer ${token}` } : {} };
   if (body) Object.assign(options, { method: "POST", body: JSON.stringify(body) });
   const response = await fetch(path, options), text = await response.text();
+
   now = Date.parse(response.headers.get("Date")) || Date.now();
   const isJson = response.headers.get("Content-Type")?.startsWith("application/json");
   const result = isJson ? JSON.parse(text, reviver) : text;
   if (response.ok) return result;
+
   const message = [result.error, result.remedy].filter(Boolean).join("; ") || `HTTP status ${response.status}`;
   throw Object.assign(new Error(message), { status: response.status, body: result });
 }
 
+// A Copy button copies the text of the element before it.
 // The clipboard API exists only on HTTPS and localhost; copying a selection works everywhere.
 document.addEventListener("click", async ({ target }) => {
   if (!target.matches(".copy")) return;

@@ -1,18 +1,22 @@
-// The read-only view of tables, rows and SQL results. The node enforces the token's role.
+// The Data tab: a read-only view of tables, rows and SQL results. It uses the helpers of common.js.
+//
+// One grid shows either a page of a table or the result of a query. The node enforces the token's role.
 
 const PAGE_ROWS = 50, SQL_ROWS_SHOWN = 500, CELL_CHARS = 200, FIELDS_SHOWN = 20;
 const INTERNAL_TABLE = /^(locks$|neumann_(expiry$|lock_queue$|jobs_))/; // as in format/command.py
 const TAGGED_VALUE = /^\$(bytes|map|float|ext)$/; // types that JSON lacks (format/values.py)
 
 let scan = null; // { table, prefix, cursors }: the last cursor starts the page that is shown
-let latestRead = 0;
+let latestRead = 0; // numbers the reads, so that an outdated response is ignored
 
-// JavaScript would round an integer above 2^53, and show 5.0 as 5.
+// A JSON.parse reviver that keeps numbers as they were sent. JavaScript would round an integer above 2^53, and show 5.0
+// as 5.
 const exactNumbers = (key, value, context) => (
   typeof value === "number" && context && context.source !== `${value}` ? JSON.rawJSON(context.source) : value);
 const isNumber = (value) => typeof value === "number" || JSON.isRawJSON?.(value);
 
-// One part of a tuple key (format/tuple_keys.py) as JSON, or null if the text is not such a part.
+// Converts one part of a tuple key (format/tuple_keys.py) to JSON, or returns null if it is not such a part. The prefix
+// gives the type: s is a string, u a UUID, t a time, and i an integer.
 function partJson(part) {
   const text = part.slice(2);
   if (/^s:([^\x00-,]|,[01][\da-f]|,2[\da-c])*$/.test(part)) {
@@ -20,22 +24,25 @@ function partJson(part) {
   }
   if (/^u:[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/.test(part)) return `{"$uuid": "${text}"}`;
   if (/^t:\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z$/.test(part)) return `{"$time": "${text.replace(".000000", "")}"}`;
+
   const digits = text.slice(1);
   const letter = parseInt(text[0], 36) - 9; // its position in the alphabet encodes the number of digits
   if (/^i:[a-z](0|[1-9]\d*)$/.test(part) && digits.length === letter) return digits;
+  // A negative integer has a capital letter, counted from Z, and the nines' complement of its digits.
   if (/^i:[A-Z][0-8]\d*$/.test(part) && digits.length === 27 - letter) {
     return `-${digits.replace(/\d/g, (digit) => 9 - digit)}`;
   }
   return null;
 }
 
-// A tuple key in the form that --key-json accepts. Any other text is unchanged.
+// Formats a tuple key as --key-json accepts it. Any other text is unchanged.
 function keyText(key) {
   if (!key.endsWith("!")) return key;
   const parts = key.slice(0, -1).split("!").map(partJson);
   return parts.includes(null) ? key : `[${parts.join(", ")}]`;
 }
 
+// Returns the field names of a row's value, or [] if the value is not an ordinary object.
 function fieldsOf(value) {
   if (value === null || typeof value !== "object" || Array.isArray(value) || isNumber(value)) return [];
   const names = Object.keys(value);
@@ -47,6 +54,7 @@ function showFields(rows) {
   const fields = [...new Set(rows.flatMap(({ value }) => fieldsOf(value)))].slice(0, FIELDS_SHOWN);
   const isCovered = (value) => fieldsOf(value).length && fieldsOf(value).every((name) => fields.includes(name));
   const needsValue = !rows.every(({ value }) => isCovered(value));
+
   const cells = rows.map(({ key, value, revision, time }) => {
     const own = new Set(fieldsOf(value));
     const rest = needsValue ? [isCovered(value) ? "" : JSON.stringify(value)] : [];
@@ -67,7 +75,7 @@ function showDetail(title, value) {
   at("detail").showModal();
 }
 
-// `detailOf(n)` is the title and the complete content of row n.
+// Fills the grid. `detailOf(n)` returns the title and the complete content of row n, which a click shows.
 function showRows(columns, rows, detailOf) {
   const kind = (value) => (value === null ? "mono quiet" : isNumber(value) ? "mono number" : "mono");
   at("columns").replaceChildren(...columns.map((name, n) => (
@@ -90,6 +98,7 @@ async function read(title, work, show) {
     each.setAttribute("aria-current", each.value === scan?.table);
   }
   showRows([], []);
+
   const outcome = await work.then((result) => ({ result }), (error) => ({ error }));
   if (number !== latestRead) return;
   put(at("rows-note"), "");
@@ -97,11 +106,13 @@ async function read(title, work, show) {
   else show(outcome.result);
 }
 
+// Requests and shows the current page of `scan`.
 function showPage() {
   const { table, prefix, cursors } = scan;
   const query = new URLSearchParams({ prefix, start: cursors.at(-1), limit: PAGE_ROWS });
   const work = /^\.\.?$/.test(table) ? Promise.reject(new Error("A URL cannot name this table. Use an SQL query."))
     : request(`/kv/${encodeURIComponent(table)}?${query}`, null, exactNumbers);
+
   read(visible(table), work, ({ rows, cursor }) => {
     showFields(rows);
     put(at("rows-note"), rows.length ? `Page ${cursors.length}. Select a row to see its whole value.` : "No rows.");
@@ -124,6 +135,7 @@ function listTables(own, internal) {
   at("internal").hidden = !internal.length;
 }
 
+// Opens the tab: lists the tables, and reloads the open one, or at first opens the first one.
 async function showTables() {
   try {
     const { tables } = await request("/kv");

@@ -1,6 +1,7 @@
-// The counts of jobs. They come from /metrics, which caches them, so an open console adds little load.
+// The table of job queues. Its counts come from /metrics, which caches them, so an open console adds little load.
 
 const JOB_STATES = ["waiting", "delayed", "running", "failed"];
+// Matches a line of /metrics, and captures the queue, the state (none for the oldest job's age) and the value.
 const JOB_SAMPLE = /^neumann_jobs(?:_oldest_waiting_seconds)?\{queue="((?:[^"\\]|\\.)*)"(?:,state="(\w+)")?\} (.+)$/gm;
 const COUNTS_FRESH_MS = 5000;
 
@@ -12,6 +13,7 @@ function showQueues(metrics) {
   for (const [, label, state, number] of metrics.matchAll(JOB_SAMPLE)) {
     queues.set(label, { ...queues.get(label), [state ?? "oldest"]: Number(number) });
   }
+
   const counted = gauge(metrics, "jobs_counted_timestamp_seconds") * 1000;
   const omitted = gauge(metrics, "jobs_omitted_queues");
   at("queues-card").hidden = !queues.size;

@@ -1,19 +1,26 @@
 // Draws what can be restored, and turns a selected point into a restore command. All times are UTC.
+//
+// The data is `listing`, the node's listing of the repository (common.js). In it, a `line` describes a timeline, which
+// was created at `line.made`. Each timeline is drawn as a *lane*: a bar with its restorable windows and gaps, and
+// *marks* for restore points, backups and checks. The marks are arranged in three rows, called *tracks*.
 
 const LABEL = 22, TRACK = 20, BAR = 14, EDGE = 14, MARK = 24, GAP_MIN = 6; // pixels
+// The possible distances between the ticks of a time axis.
 const STEPS_S = [1, 5, 15, 60, 300, 900, 3600, 10800, 21600, 86400, 604800, 2592000, 7776000, 31536000, 315360000];
 const STATES = { lives: "current", left: "superseded by a restore", ended: "fenced", "may live": "may be in use" };
 const CHECKS = { read: "verification", restore: "restore test", drill: "drill" };
 
-let chosen = null, lanes = [];
+let chosen = null; // the selected mark or time, with its `line`
+let lanes = []; // the layout of the latest drawing, to find what a click has hit
 const addedPoints = []; // restore points from this page, which a cached listing lacks
 
 const on = (line, list) => (list ?? []).filter((each) => each.timeline === line.timeline);
+// A period with its ends both as timestamps (first, last) and in milliseconds (from, to).
 const span = (first, last, more) => ({ first, last, from: ms(first), to: ms(last), ...more });
 
 // --- windows, gaps and markers -------------------------------------------------------------------
 
-// A timeline's own part of its restorable windows; earlier parts belong to its ancestors. The listing may be
+// Returns a timeline's own part of its restorable windows; earlier parts belong to its ancestors. The listing may be
 // minutes old, so the leader's window replaces the one that it continues.
 function windowsOf(line) {
   let windows = on(line, listing.windows);
@@ -28,10 +35,11 @@ function windowsOf(line) {
     .filter((window) => window.from <= window.to);
 }
 
-// What cannot be restored although it is not older than the retained WAL.
+// Returns the periods that cannot be restored although they are not older than the retained WAL.
 function gapsOf(line) {
   const log = on(line, listing.log), gaps = [];
   if (!log.length) return gaps;
+
   const windows = windowsOf(line);
   let reached = { last_time: log[0].first_time, last_index: log[0].first_index }, isFirst = true;
   for (const window of windows.filter((each) => each.last_index >= log[0].first_index - 1)) {
@@ -60,7 +68,8 @@ function checkMark(check) {
     more: [`finished at ${ended}`, error, !error && rto != null && `restored in ${duration(rto * 1000)}`] };
 }
 
-// `words` name a marker, `more` describes it. Tracks 0 and 1 are above the bar, 2 is below.
+// Returns the marks of a timeline, oldest first. `words` names a mark, `more` describes it, and `until` has the options
+// that restore to it. Tracks 0 and 1 are above the bar, and 2 is below.
 function marksOf(line) {
   const checks = [...(listing.drills ?? []), ...(listing.checks ?? []).filter((check) => check.error)];
   const points = new Map(on(line, [...addedPoints, ...(listing.restore_points ?? [])]).map((one) => [one.index, one]));
@@ -74,16 +83,18 @@ function marksOf(line) {
 
 // --- the selected point --------------------------------------------------------------------------
 
-// Why this point cannot be restored, or "".
+// Returns why this point cannot be restored, or "" if it can.
 function obstacle({ line, time, until, kind }) {
   if (kind === "corrupt") return "This backup is corrupt. Select another point.";
   if (kind === "backup" || kind === "unverified") return "";
+
   const point = ms(time), windows = windowsOf(line);
   if (!windows.some((window) => window.from <= point && point <= window.to)) {
     const before = windows.findLast((window) => window.to < point), after = windows.find((window) => window.from > point);
     const nearest = [before?.last, after?.first].filter(Boolean).join(" and ");
     return `This point cannot be restored.${nearest && ` Nearest restorable: ${nearest}.`}`;
   }
+
   const skewed = !until && on(line, listing.wrong_times).find((each) => (
     ms(each.first_time) <= point && !(ms(each.last_time) < point)));
   return skewed ? "Timestamps are unreliable here because of clock skew. Use --until-index with an entry from "
@@ -103,6 +114,7 @@ function clearChoice(why) {
   draw();
 }
 
+// Describes the selected point, and shows its restore command. `group` has the marks drawn at the same place.
 function showChoice(line, mark, group = []) {
   chosen = { ...mark, line };
   const point = ms(mark.time), others = marksOf(line).filter((other) => other.until && other.time !== mark.time);
@@ -115,8 +127,10 @@ function showChoice(line, mark, group = []) {
     after && `${duration(ms(after.time) - point)} before ${after.words}`,
     `on timeline ${line.timeline}`,
   ].filter(Boolean).join(" · "));
+
   const choices = group.length > 1 ? group : [];
   update(at("nearby"), choices.map((one) => button(one.words, () => choose(line, one, group))));
+
   const why = obstacle(chosen), which = listing.lines.length > 1 ? ["--timeline", line.timeline] : [];
   const words = ["restore", "--repo", listing.repo, ...which, ...(mark.until ?? ["--until", mark.time])];
   // The store is stopped for a restore, and cannot report its key then.
@@ -127,24 +141,28 @@ function showChoice(line, mark, group = []) {
   draw();
 }
 
+// Selects what the user has clicked: a mark, or else the middle of a gap, or else the time at that position.
 function pick(event) {
   const { x, timeAt } = scale(), box = at("picture").getBoundingClientRect();
   const left = event.clientX - box.left, top = event.clientY - box.top;
   const { line, groups } = lanes.find((lane) => top < lane.bottom) ?? lanes.at(-1);
   const group = groups.find((each) => Math.abs(each.x - left) <= MARK / 2 && Math.abs(each.y - top) <= TRACK / 2);
   if (group) return choose(line, group.marks.findLast(isBad) ?? group.marks.at(-1), group.marks);
+
   const gap = gapsOf(line).find(({ from, to }) => Math.abs((x(from) + x(to)) / 2 - left) <= GAP_MIN / 2);
   const point = gap ? (gap.from + gap.to) / 2 : timeAt(left), end = windowsOf(line).at(-1);
   const isPastEnd = end && point > end.to && !gapsOf(line).some((each) => each.from >= end.to);
+  // Milliseconds are kept in a gap, and if a pixel is less than a second.
   const isFine = gap || timeAt(left + 1) - point < 1000;
   return choose(line, { time: isPastEnd ? end.last : isFine ? new Date(point).toISOString() : utc(point) });
 }
 
-// An entered time means the newest timeline on which it can be restored.
+// Selects the entered time, on the newest timeline on which it can be restored.
 function enter() {
   const time = at("moment").value.trim().replace(/ UTC$/, "Z").replace(" ", "T"); // as the tables print it
   const isTime = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)$/.test(time) && ms(time);
   if (!isTime) return clearChoice(time && "Enter a time with its zone, like 2024-01-15T10:30:00Z.");
+
   const lines = [...listing.lines].reverse();
   const line = lines.find((each) => !obstacle({ line: each, time })) ?? lines[0];
   return showChoice(line, marksOf(line).find((mark) => mark.time === time) ?? { time });
@@ -154,7 +172,7 @@ function enter() {
 
 const isBad = (mark) => mark.kind === "failed" || mark.kind === "corrupt";
 
-// The visible timelines, newest on top, and the mapping between time and pixels.
+// Returns the visible timelines, newest on top, and the mapping between time and pixels.
 function scale() {
   const lines = [...listing.lines].reverse(), width = at("picture").clientWidth, range = at("span").value * 1000;
   const ends = lines.flatMap((line) => [ms(line.last_time) || 0, ...windowsOf(line).map((window) => window.to)]);
@@ -173,7 +191,7 @@ function svg(name, attributes, ...children) {
   return made;
 }
 
-// Vertical positions of a timeline's bar and markers. Markers that would overlap form one group.
+// Lays out the lane of a timeline, from `top` downwards. Marks that would overlap form one group.
 function layOut(line, top, { from, x }) {
   const marks = marksOf(line).filter((mark) => ms(mark.time) >= from), groups = [];
   let bottom = top + LABEL, barY = 0;
@@ -190,6 +208,7 @@ function layOut(line, top, { from, x }) {
   return { line, top, barY, bottom: bottom + 4, groups };
 }
 
+// Yields the grid lines and labels of a time axis at the height `floor`.
 function* ticks({ from, to, width, x }, floor) {
   const step = STEPS_S.find((seconds) => (to - from) / seconds / 1000 < width / 110) * 1000;
   for (let tick = Math.ceil(from / step) * step; tick <= to; tick += step) {
@@ -205,14 +224,17 @@ function* drawLane({ line, top, barY, groups }, { from, to, width, x }) {
     const wide = Math.max(least, x(each.to) - x(each.from)), left = (x(each.from) + x(each.to) - wide) / 2;
     return svg("rect", { class: kind, x: left, y: barY, width: wide, height: BAR });
   });
+
   const windows = windowsOf(line), end = ms(line.last_time) || ms(line.made);
   yield* bars("track", [{ from: ms(line.made), to: Math.max(end, windows.at(-1)?.to ?? 0) }]);
   yield* bars("window", windows);
   yield* bars("wrong", on(line, listing.wrong_times).map((each) => span(each.first_time, each.last_time ?? utc(to))));
   yield* bars("gap", gapsOf(line), GAP_MIN);
+
   const label = `timeline ${line.timeline.slice(0, 10)} · ${STATES[line.state] ?? line.state}`;
   const left = Math.max(EDGE, Math.min(x(ms(line.made)), width - 7 * label.length));
   yield svg("text", { class: "label", x: left, y: top + 15 }, label);
+
   for (const { x: middle, y, marks } of groups) {
     const title = svg("title", {}, marks.slice(-10).map((mark) => `${mark.words}, ${mark.time}`).join("\n"));
     const [{ symbol, kind }] = marks, box = { x: middle - 8, y: y - 8, width: 16, height: 16 };
@@ -230,11 +252,14 @@ function draw() {
   for (const line of view.lines) lanes.push(layOut(line, lanes.at(-1)?.bottom ?? 0, view));
   const floor = lanes.at(-1).bottom, laneOf = (timeline) => lanes.find((lane) => lane.line.timeline === timeline);
   const drawn = svg("g", {}, ...ticks(view, floor));
+
+  // Connect each timeline to the point of its parent from which it was restored.
   for (const { line, barY } of lanes.filter((lane) => laneOf(lane.line.parent))) {
     const start = `${x(ms(line.restored_to) || from)} ${laneOf(line.parent).barY}`;
     drawn.append(svg("path", { class: "fork", d: `M${start}V${barY + BAR / 2}H${x(ms(line.made))}` }));
   }
   for (const lane of lanes) drawn.append(...drawLane(lane, view));
+
   const selected = laneOf(chosen?.line.timeline);
   if (selected && ms(chosen.time) >= from) {
     drawn.append(svg("path", { class: "chosen", d: `M${x(ms(chosen.time))} ${selected.barY - 4}v${BAR + 8}` }));
@@ -243,7 +268,7 @@ function draw() {
   update(at("picture"), [drawn]);
 }
 
-// The same content for a screen reader and a keyboard.
+// Lists the content of the drawing as text, for screen readers and keyboards.
 function listEvents() {
   const events = listing.lines.flatMap((line) => [
     ...windowsOf(line).flatMap(({ first, last }) => [

@@ -1,4 +1,4 @@
-// Who wrote to which tables. The view of changes opens on this list.
+// The list of who wrote to which tables, with which the Changes tab (changes.js) opens.
 
 // As a selection, "unnamed" would also include the HTTP clients that sent no name.
 const exactWriter = (writer) => (writer === "unnamed" ? "unnamed:0" : writer);
@@ -14,6 +14,7 @@ function showWriters(list) {
   showNotes(list.notes);
 }
 
+// Returns the table rows of one writer. Only the first has its name and period.
 function writerRows({ writer, title, first_time: first, last_time: last, lines }) {
   const label = visible(writerLabel(title));
   const name = writer === null ? label : button(label, () => openChanges("", exactWriter(writer)));
