@@ -12,7 +12,9 @@ const NOT_REVERTED = {
 };
 const NO_COMMAND = "A command cannot contain these names. Use db.revert in Python.";
 const PLOT = { left: 52, right: 14, top: 10, floor: 160, barMax: 48, barMin: 2 }; // pixels
-const GROUP_FIELDS_SHOWN = 4, LAG_NOTED_S = 5, PROGRESS_MS = 1000;
+const GROUP_FIELDS_SHOWN = 4;
+const LAG_NOTED_S = 5;
+const PROGRESS_MS = 1000;
 
 let zooms = []; // summaries: the one that was requested, then each range that was zoomed into
 let selection = null; // { first, last } are bucket numbers; a group also has `group`
@@ -21,24 +23,26 @@ let summaryRequest = null; // the AbortController of the latest request
 
 const shownSummary = () => zooms.at(-1);
 const withoutFractions = (text) => text.replace(/(T\d\d:\d\d:\d\d)\.\d+Z/g, "$1Z");
-const changesIn = (buckets, kinds = KINDS) => (
-  buckets.reduce((sum, { counts }) => kinds.reduce((more, kind) => more + (counts[kind] ?? 0), sum), 0));
+const changesIn = (buckets, kinds = KINDS) =>
+  buckets.reduce((sum, { counts }) => kinds.reduce((more, kind) => more + (counts[kind] ?? 0), sum), 0);
 const tableCell = (className, ...content) => element("td", { className }, ...content);
 const swatch = (kind) => element("i", { className: `swatch ${kind}` });
 
 function dayAndTime(time) {
-  return utc(ms(time)).slice(0, -1).split("T");
+  return utc(toMillis(time)).slice(0, -1).split("T");
 }
 
 function period(first, last) {
-  const [firstDay, start] = dayAndTime(first), [lastDay, end] = dayAndTime(last);
+  const [firstDay, start] = dayAndTime(first);
+  const [lastDay, end] = dayAndTime(last);
   if (firstDay !== lastDay) return `${firstDay} ${start} to ${lastDay} ${end} UTC`;
   return `${firstDay} ${start}${start === end ? "" : ` to ${end}`} UTC`;
 }
 
 // Formats a time, and omits its day if the whole chart lies within one day.
 function clockTime(time) {
-  const { buckets } = shownSummary(), [day, clock] = dayAndTime(time);
+  const { buckets } = shownSummary();
+  const [day, clock] = dayAndTime(time);
   const isOneDay = dayAndTime(buckets[0].start_time)[0] === dayAndTime(buckets.at(-1).end_time)[0];
   return isOneDay ? clock : `${day.slice(5)} ${clock}`;
 }
@@ -55,56 +59,59 @@ async function showProgress(target) {
   const { step, done, total, elapsed_s: elapsed } = await request("/admin/changes/progress").catch(() => ({}));
   if (!done) return;
   const left = duration((1000 * elapsed * (total - done)) / done);
-  put(target, `Now ${step}: ${Math.floor((100 * done) / total)}%, ${left} left. `);
+  setText(target, `Now ${step}: ${Math.floor((100 * done) / total)}%, ${left} left. `);
 }
 
 // Resolves to the summary, or to null after showing in `note` why there is none.
 async function requestSummary(query, note) {
   cancelSummary();
-  const own = summaryRequest = new AbortController();
+  const controller = (summaryRequest = new AbortController());
   note.className = "quiet";
   const progress = element("span", {}, "Reading the log in the repository… ");
   const polling = setInterval(showProgress, PROGRESS_MS, progress);
   note.replaceChildren(progress, button("Cancel", cancelSummary));
-  own.signal.onabort = () => put(note, "Cancelled.");
+  controller.signal.onabort = () => setText(note, "Cancelled.");
   const parameters = new URLSearchParams(Object.entries(query).filter(([, value]) => value !== ""));
   try {
-    const summary = await request(`/admin/changes?${parameters}`, null, undefined, own.signal);
-    put(note, "");
+    const summary = await request(`/admin/changes?${parameters}`, null, undefined, controller.signal);
+    setText(note, "");
     return summary;
   } catch (error) {
-    if (own.signal.aborted) return null;
+    if (controller.signal.aborted) return null;
     note.className = "trouble";
-    put(note, `The changes cannot be shown: ${visible(error.message)}`);
+    setText(note, `The changes cannot be shown: ${visible(error.message)}`);
     return null;
   } finally {
     clearInterval(polling);
-    own.signal.onabort = null;
+    controller.signal.onabort = null;
   }
 }
 
 // Requests and shows a summary for the form's time range. Without a table and a writer, it lists the writers.
 async function openChanges(table, writer, field = "") {
-  const isCustom = !at("changes-range").value;
-  const since = (isCustom ? at("changes-since") : at("changes-range")).value.trim();
-  const until = isCustom ? at("changes-until").value.trim() : "";
+  const isCustom = !byId("changes-range").value;
+  const since = (isCustom ? byId("changes-since") : byId("changes-range")).value.trim();
+  const until = isCustom ? byId("changes-until").value.trim() : "";
 
-  at("changes-table").value = table;
-  at("changes-writer").value = writer;
-  at("changes-field").value = field;
-  at("all-writers").hidden = !table && !writer;
-  put(at("changes-title"), table || writer ? "Changes" : "Writers");
+  byId("changes-table").value = table;
+  byId("changes-writer").value = writer;
+  byId("changes-field").value = field;
+  byId("all-writers").hidden = !table && !writer;
+  setText(byId("changes-title"), table || writer ? "Changes" : "Writers");
   showWriters(null);
   showZooms([]);
 
-  const requested = requestSummary({ table, writer, field, since, until }, at("changes-note")), own = summaryRequest;
+  const requested = requestSummary({ table, writer, field, since, until }, byId("changes-note"));
+  const controller = summaryRequest;
   const summary = await requested;
-  if (own !== summaryRequest || !summary) return;
+  if (controller !== summaryRequest || !summary) return;
 
   const { lag_entries: lag, recoverable_age_s: age } = status.archive ?? {};
   if (!until && lag && age >= LAG_NOTED_S) {
-    summary.notes.push(`the writes of the last ${duration(age * 1000)} are not archived yet, and are missing here; `
-      + 'use "Flush WAL archive" in the overview');
+    summary.notes.push(
+      `the writes of the last ${duration(age * 1000)} are not archived yet, and are missing here; ` +
+        'use "Flush WAL archive" in the overview',
+    );
   }
   if (summary.writers) showWriters(summary);
   else showZooms([summary]);
@@ -115,7 +122,9 @@ async function showChanges() {
   drawChart();
   if (!shownSummary()) openChanges("", "");
   const { tables } = await request("/kv").catch(() => ({ tables: [] })); // they are only suggestions
-  at("table-names").replaceChildren(...tables.filter((name) => !INTERNAL_TABLE.test(name)).map((name) => new Option(name)));
+  byId("table-names").replaceChildren(
+    ...tables.filter((name) => !INTERNAL_TABLE.test(name)).map((name) => new Option(name)),
+  );
 }
 
 // --- the summary ---------------------------------------------------------------------------------
@@ -123,20 +132,23 @@ async function showChanges() {
 // Replaces the stack of zoom levels, and shows its last summary.
 function showZooms(summaries) {
   zooms = summaries;
-  select(null);
+  setSelection(null);
   const summary = shownSummary();
-  at("chart-area").hidden = at("groups-card").hidden = at("selection-card").hidden = !summary?.changes;
-  at("zoom-out").hidden = zooms.length < 2;
-  put(at("changes-total"), summary ? totalText(summary) : "");
+  byId("chart-area").hidden = byId("groups-card").hidden = byId("selection-card").hidden = !summary?.changes;
+  byId("zoom-out").hidden = zooms.length < 2;
+  setText(byId("changes-total"), summary ? totalText(summary) : "");
   showNotes(summary?.notes ?? []);
   if (!summary?.changes) return;
 
   const { buckets, groups, field } = summary;
-  at("kinds").replaceChildren(...KINDS.filter((kind) => changesIn(buckets, [kind])).map((kind) => (
-    element("span", {}, swatch(kind), `${count(changesIn(buckets, [kind]))} ${kind}`))));
-  at("groups").replaceChildren(...groups.map(groupRow));
-  put(at("groups-title"), field ? `New values of ${visible(field)}` : "Largest groups");
-  at("groups-note").replaceChildren(...groupNotes(summary).map((content) => element("p", {}, ...content)));
+  byId("kinds").replaceChildren(
+    ...KINDS.filter((kind) => changesIn(buckets, [kind])).map((kind) =>
+      element("span", {}, swatch(kind), `${formatCount(changesIn(buckets, [kind]))} ${kind}`),
+    ),
+  );
+  byId("groups").replaceChildren(...groups.map(groupRow));
+  setText(byId("groups-title"), field ? `New values of ${visible(field)}` : "Largest groups");
+  byId("groups-note").replaceChildren(...groupNotes(summary).map((content) => element("p", {}, ...content)));
   if (summary.writer && !field) selectWriter();
   else drawChart();
 }
@@ -145,9 +157,10 @@ function showZooms(summaries) {
 function* groupNotes({ writer, omitted, omitted_groups: groups }) {
   if (groups) yield [`${plural(groups, "smaller group")} not shown. Zoom into a range to see more.`];
   for (const { table, kind, changes, fields, has_more_fields: hasMore } of omitted) {
-    yield [`${visible(table)}: ${count(changes)} ${kind} `, ...fieldButtons(table, fields), hasMore ? ", …" : ""];
+    yield [`${visible(table)}: ${formatCount(changes)} ${kind} `, ...fieldButtons(table, fields), hasMore ? ", …" : ""];
   }
-  if (writer && !writer.includes(":")) yield ["The runs of a program share its groups. Enter NAME:N as the writer to see only run N."];
+  if (writer && !writer.includes(":"))
+    yield ["The runs of a program share its groups. Enter NAME:N as the writer to see only run N."];
 }
 
 function fieldButton(table, field, text = cellText(field)) {
@@ -158,11 +171,21 @@ function fieldButton(table, field, text = cellText(field)) {
 const fieldButtons = (table, fields) => fields.flatMap((field) => [", ", fieldButton(table, field)]).slice(1);
 
 function showNotes(notes) {
-  update(at("changes-notes"), notes.map((note) => element("li", {}, `Note: ${visible(withoutFractions(note))}`)));
+  updateChildren(
+    byId("changes-notes"),
+    notes.map((note) => element("li", {}, `Note: ${visible(withoutFractions(note))}`)),
+  );
 }
 
 const readUpTo = ({ time }) => (time ? `The log was read up to ${period(time, time)}.` : "");
-const scopeText = ({ table, writer, field = "" }) => visible(`${field && ` to the field ${field}`}${table && ` ${field ? "of" : "to"} ${table}`}${writer && ` by ${writerLabel(writer)}`}`);
+
+// Describes what a summary covers, such as " to the field total of orders by reprice.py".
+function scopeText({ table, writer, field = "" }) {
+  const fieldPart = field && ` to the field ${field}`;
+  const tablePart = table && ` ${field ? "of" : "to"} ${table}`;
+  const writerPart = writer && ` by ${writerLabel(writer)}`;
+  return visible(`${fieldPart}${tablePart}${writerPart}`);
+}
 
 function totalText(summary) {
   const { changes, buckets, until } = summary;
@@ -177,58 +200,76 @@ function groupTitle({ kind, fields, usual, is_period: isPeriod }) {
   const { field } = shownSummary();
   if (isPeriod) return "changes in one period";
   if (field) return Object.hasOwn(usual, field) ? visible(`became ${usual[field]}`) : "all changes";
-  const named = fields.slice(0, GROUP_FIELDS_SHOWN).map((name) => (
-    Object.hasOwn(usual, name) ? `${name} → ${usual[name]}` : name));
-  if (fields.length > named.length) named.push(`${count(fields.length - named.length)} more`);
+  const named = fields
+    .slice(0, GROUP_FIELDS_SHOWN)
+    .map((name) => (Object.hasOwn(usual, name) ? `${name} → ${usual[name]}` : name));
+  if (fields.length > named.length) named.push(`${formatCount(fields.length - named.length)} more`);
   return visible(`${kind} ${named.join(", ")}`.trim());
 }
 
 function groupRow(group) {
   const title = groupTitle(group);
   const origin = scopeText({ table: shownSummary().table ? "" : group.table, writer: exactWriter(group.writer ?? "") });
-  const row = element("tr", { onclick: () => selectGroup(group) },
-    tableCell("change", element("button", { type: "button", title }, swatch(group.kind), title),
-      element("div", { className: "quiet origin" }, origin)),
-    tableCell("number", count(group.changes)),
+  const row = element(
+    "tr",
+    { onclick: () => selectGroup(group) },
+    tableCell(
+      "change",
+      element("button", { type: "button", title }, swatch(group.kind), title),
+      element("div", { className: "quiet origin" }, origin),
+    ),
+    tableCell("number", formatCount(group.changes)),
     tableCell("number", clockTime(group.first_time)),
-    tableCell("number spare", duration(ms(group.last_time) - ms(group.first_time))));
+    tableCell("number spare", duration(toMillis(group.last_time) - toMillis(group.first_time))),
+  );
   return Object.assign(row, { group });
 }
 
 // --- the selection -------------------------------------------------------------------------------
 
 // Highlights a selection, or none, and clears the card with its details for the caller to fill.
-function select(selected) {
+function setSelection(selected) {
   cancelSummary();
   selection = selected;
-  for (const row of at("groups").rows) row.setAttribute("aria-current", row.group === selected?.group);
-  at("selection").hidden = !selected;
-  at("selection-hint").hidden = Boolean(selected);
-  at("zoom-in").hidden = true;
-  put(at("selection-title"), "Selection");
-  put(at("selection-fields"), "");
-  put(at("samples-note"), "");
+  for (const row of byId("groups").rows) row.setAttribute("aria-current", row.group === selected?.group);
+  byId("selection").hidden = !selected;
+  byId("selection-hint").hidden = Boolean(selected);
+  byId("zoom-in").hidden = true;
+  setText(byId("selection-title"), "Selection");
+  setText(byId("selection-fields"), "");
+  setText(byId("samples-note"), "");
   showSamples([]);
   drawChart();
 }
 
 function selectGroup(group) {
   const overlaps = (bucket) => bucket.until > group.since && bucket.since < group.until;
-  const { buckets, field } = shownSummary(), { kind, changes, entries, other_tables: others } = group;
-  select({ first: buckets.findIndex(overlaps), last: buckets.findLastIndex(overlaps), group });
-  put(at("selection-title"), groupTitle(group));
-  put(at("selection-facts"), `${plural(changes, "change")} in ${plural(entries, "log entry", "log entries")}, `
-    + `${period(group.first_time, group.last_time)}.`);
+  const { buckets, field } = shownSummary();
+  const { kind, changes, entries, other_tables: others } = group;
+  setSelection({ first: buckets.findIndex(overlaps), last: buckets.findLastIndex(overlaps), group });
+  setText(byId("selection-title"), groupTitle(group));
+  setText(
+    byId("selection-facts"),
+    `${plural(changes, "change")} in ${plural(entries, "log entry", "log entries")}, ` +
+      `${period(group.first_time, group.last_time)}.`,
+  );
 
   const isRevertible = group.revert_options.length > 0;
   const older = group.may_be_older ? "These changes begin at the start of the range, so there may be older ones." : "";
   const isWhole = field && !Object.hasOwn(group.usual, field);
-  const good = isWhole ? `This includes ${group.includes_others ? "the program's groups above, and " : ""}any good changes.` : "";
-  put(at("selection-warning"), isRevertible ? `${good} ${older} ${splitWarning(others)}`.trim() : NOT_REVERTED[kind] ?? NO_COMMAND);
+  const good = isWhole
+    ? `This includes ${group.includes_others ? "the program's groups above, and " : ""}any good changes.`
+    : "";
+  setText(
+    byId("selection-warning"),
+    isRevertible ? `${good} ${older} ${splitWarning(others)}`.trim() : (NOT_REVERTED[kind] ?? NO_COMMAND),
+  );
 
   if (group.fields.length > 1) {
-    at("selection-fields").append("This command puts back all these fields. If only one is wrong, select it: ",
-      ...fieldButtons(group.table, group.fields));
+    byId("selection-fields").append(
+      "This command puts back all these fields. If only one is wrong, select it: ",
+      ...fieldButtons(group.table, group.fields),
+    );
   }
 
   showRevert(group.revert_options);
@@ -237,63 +278,76 @@ function selectGroup(group) {
 
 function selectWriter() {
   const { writer, buckets, changes, samples, revert_options: options } = shownSummary();
-  select({ first: 0, last: buckets.length - 1 });
-  put(at("selection-title"), `All changes by ${visible(writerLabel(writer))}`);
-  put(at("selection-facts"), `${plural(changes, "change")}. To revert only some, select a group or a field.`);
-  put(at("selection-warning"), "");
+  setSelection({ first: 0, last: buckets.length - 1 });
+  setText(byId("selection-title"), `All changes by ${visible(writerLabel(writer))}`);
+  setText(byId("selection-facts"), `${plural(changes, "change")}. To revert only some, select a group or a field.`);
+  setText(byId("selection-warning"), "");
   showRevert(options);
   showSamples(samples, changes);
 }
 
 // Warns that a revert would undo only a part of transactions that also wrote these tables.
 function splitWarning(tables) {
-  return tables.length ? `The same transactions also wrote ${tables.map(visible).join(", ")}. `
-    + "This command leaves those writes in place." : "";
+  return tables.length
+    ? `The same transactions also wrote ${tables.map(visible).join(", ")}. ` +
+        "This command leaves those writes in place."
+    : "";
 }
 
 // Selects the buckets `first` to `last`, and requests their summary, for its samples and for zooming in.
 async function selectRange(first, last) {
-  const { table, writer, field, buckets: all } = shownSummary(), buckets = all.slice(first, last + 1);
+  const { table, writer, field, buckets: all } = shownSummary();
+  const buckets = all.slice(first, last + 1);
   const filled = buckets.filter((bucket) => changesIn([bucket]));
-  select({ first, last });
-  put(at("selection-title"), period(buckets[0].start_time, buckets.at(-1).end_time));
+  setSelection({ first, last });
+  setText(byId("selection-title"), period(buckets[0].start_time, buckets.at(-1).end_time));
   const kinds = KINDS.filter((kind) => changesIn(buckets, [kind]));
-  const counts = kinds.map((kind) => `${count(changesIn(buckets, [kind]))} ${kind}`).join(", ");
-  put(at("selection-facts"), filled.length ? `${counts}.` : "No changes in this range.");
+  const counts = kinds.map((kind) => `${formatCount(changesIn(buckets, [kind]))} ${kind}`).join(", ");
+  setText(byId("selection-facts"), filled.length ? `${counts}.` : "No changes in this range.");
 
-  const warning = `This command reverts every change${scopeText({ table, writer, field })} in this range, including good ones. `
-    + "To revert less, zoom in and select a group.";
-  put(at("selection-warning"), filled.length ? warning : "");
+  const warning =
+    `This command reverts every change${scopeText({ table, writer, field })} in this range, including good ones. ` +
+    "To revert less, zoom in and select a group.";
+  setText(byId("selection-warning"), filled.length ? warning : "");
   if (!filled.length) return showRevert([]);
 
-  const since = Math.min(...filled.map((each) => each.since)), until = Math.max(...filled.map((each) => each.until));
-  const scope = [["--table", table], ["--writer", writer], ["--field", field]].filter(([, value]) => value).flat();
+  const since = Math.min(...filled.map((each) => each.since));
+  const until = Math.max(...filled.map((each) => each.until));
+  const scope = [
+    ["--table", table],
+    ["--writer", writer],
+    ["--field", field],
+  ]
+    .filter(([, value]) => value)
+    .flat();
   showRevert(["--from", `${since}`, "--to", `${until}`, ...scope]);
 
-  const summary = await requestSummary({ table, writer, field, since, until }, at("samples-note"));
+  const summary = await requestSummary({ table, writer, field, since, until }, byId("samples-note"));
   if (!summary) return;
   const others = table ? [...new Set(summary.groups.flatMap((group) => group.other_tables))] : [];
-  put(at("selection-warning"), `${warning} ${splitWarning(others)}`.trim());
+  setText(byId("selection-warning"), `${warning} ${splitWarning(others)}`.trim());
   showSamples(summary.samples, summary.changes);
-  at("zoom-in").hidden = false;
-  at("zoom-in").onclick = () => showZooms([...zooms, summary]);
+  byId("zoom-in").hidden = false;
+  byId("zoom-in").onclick = () => showZooms([...zooms, summary]);
 }
 
 // Shows the revert command with these options, or hides it if there are none.
 function showRevert(options) {
   const words = ["neumann-admin", "revert", ...options, ...(status.data_dir ? ["--data-dir", status.data_dir] : [])];
   const hasNul = words.some((word) => word.includes("\0")); // a shell would cut the name short
-  if (hasNul) put(at("selection-warning"), NO_COMMAND);
-  at("revert").hidden = !options.length || hasNul;
+  if (hasNul) setText(byId("selection-warning"), NO_COMMAND);
+  byId("revert").hidden = !options.length || hasNul;
   const parts = words.flatMap((word) => [" ", element("span", {}, quoted(word))]); // no line break inside an option
-  at("revert-command").replaceChildren(...(at("revert").hidden ? [] : parts.slice(1)));
+  byId("revert-command").replaceChildren(...(byId("revert").hidden ? [] : parts.slice(1)));
 }
 
 // Renders one difference of a sample row, as "field: before → after".
 function differenceLine(table, kind, { field, before, after }) {
   const label = field !== null ? `${cellText(field)}:` : !selection.group && kind;
   const parts = [
-    field && !shownSummary().field ? fieldButton(table, field, label) : label && element("span", { className: "quiet" }, label),
+    field && !shownSummary().field
+      ? fieldButton(table, field, label)
+      : label && element("span", { className: "quiet" }, label),
     before !== null && element("del", {}, visible(before)),
     before !== null && after !== null && "→",
     after !== null && element("ins", {}, visible(after)),
@@ -305,16 +359,27 @@ function sampleChange({ table, kind, differences, omitted_differences: omitted, 
   const remarks = [
     omitted && plural(omitted, "more field"),
     kind === "updated" && isExpiryChanged ? "expiry changed" : !differences.length && "same value",
-  ].filter(Boolean).map((remark) => element("div", { className: "quiet" }, remark));
+  ]
+    .filter(Boolean)
+    .map((remark) => element("div", { className: "quiet" }, remark));
   return element("div", {}, ...differences.map((each) => differenceLine(table, kind, each)), ...remarks);
 }
 
 function showSamples(samples, total) {
-  at("samples-table").hidden = !samples.length;
-  put(at("samples-title"), samples.length < total ? `Change (${samples.length} of ${count(total)})` : "Change");
+  byId("samples-table").hidden = !samples.length;
+  setText(
+    byId("samples-title"),
+    samples.length < total ? `Change (${samples.length} of ${formatCount(total)})` : "Change",
+  );
   const name = ({ table, key }) => cellText(shownSummary().table ? key : `${table}/${key}`);
-  fill(at("samples"), samples.map((sample) => (
-    [[name(sample), "mono key"], [sampleChange(sample), "mono"], [clockTime(sample.time), "number spare"]])));
+  fillTable(
+    byId("samples"),
+    samples.map((sample) => [
+      [name(sample), "mono key"],
+      [sampleChange(sample), "mono"],
+      [clockTime(sample.time), "number spare"],
+    ]),
+  );
 }
 
 // --- the chart -----------------------------------------------------------------------------------
@@ -325,20 +390,25 @@ function axisTop(most) {
   return 2 * unit * Math.ceil(most / (2 * unit));
 }
 
-const bucketWidth = () => (at("chart").clientWidth - PLOT.left - PLOT.right) / shownSummary().buckets.length;
+const bucketWidth = () => (byId("chart").clientWidth - PLOT.left - PLOT.right) / shownSummary().buckets.length;
 
 function bucketAt({ clientX }) {
-  const number = Math.floor((clientX - at("chart").getBoundingClientRect().left - PLOT.left) / bucketWidth());
+  const number = Math.floor((clientX - byId("chart").getBoundingClientRect().left - PLOT.left) / bucketWidth());
   return Math.max(0, Math.min(number, shownSummary().buckets.length - 1));
 }
 
 // Even one change gets a visible bar: a few deletes must not vanish beside many updates.
 function drawBar(bucket, number, perChange) {
-  const step = bucketWidth(), width = Math.min(PLOT.barMax, step > 4 ? step - 1.5 : step);
-  const x = PLOT.left + (number + 0.5) * step - width / 2, kinds = KINDS.filter((kind) => bucket.counts[kind]);
-  const isSelected = (kind) => (
-    selection.first <= number && number <= selection.last && kind === (selection.group?.kind ?? kind));
-  const title = [period(bucket.start_time, bucket.end_time), ...kinds.map((kind) => `${count(bucket.counts[kind])} ${kind}`)];
+  const step = bucketWidth();
+  const width = Math.min(PLOT.barMax, step > 4 ? step - 1.5 : step);
+  const x = PLOT.left + (number + 0.5) * step - width / 2;
+  const kinds = KINDS.filter((kind) => bucket.counts[kind]);
+  const isSelected = (kind) =>
+    selection.first <= number && number <= selection.last && kind === (selection.group?.kind ?? kind);
+  const title = [
+    period(bucket.start_time, bucket.end_time),
+    ...kinds.map((kind) => `${formatCount(bucket.counts[kind])} ${kind}`),
+  ];
   const bar = svg("g", { class: "bar" }, svg("title", {}, title.join("\n")));
 
   let y = PLOT.floor;
@@ -351,28 +421,43 @@ function drawBar(bucket, number, perChange) {
 }
 
 function drawChart() {
-  const width = at("chart").clientWidth, buckets = shownSummary()?.buckets;
+  const width = byId("chart").clientWidth;
+  const buckets = shownSummary()?.buckets;
   if (!width || !buckets?.length) return;
-  const { left, right, top, floor } = PLOT, most = axisTop(Math.max(...buckets.map((bucket) => changesIn([bucket]))));
-  const from = ms(buckets[0].start_time), to = Math.max(from + 1, ms(buckets.at(-1).end_time));
+  const { left, right, top, floor } = PLOT;
+  const most = axisTop(Math.max(...buckets.map((bucket) => changesIn([bucket]))));
+  const from = toMillis(buckets[0].start_time);
+  const to = Math.max(from + 1, toMillis(buckets.at(-1).end_time));
   const x = (time) => Math.round(left + ((time - from) / (to - from)) * (width - left - right));
 
   const drawn = [...ticks({ from, to, width, x }, floor)];
   for (const share of [0, 0.5, 1]) {
     const y = floor - share * (floor - top);
-    drawn.push(svg("path", { class: "tick", d: `M${left} ${y}H${width - right}` }),
-      svg("text", { x: left - 8, y: y + 4, "text-anchor": "end" }, (share * most).toLocaleString("en", { notation: "compact" })));
+    drawn.push(
+      svg("path", { class: "tick", d: `M${left} ${y}H${width - right}` }),
+      svg(
+        "text",
+        { x: left - 8, y: y + 4, "text-anchor": "end" },
+        (share * most).toLocaleString("en", { notation: "compact" }),
+      ),
+    );
   }
 
   if (selection?.first >= 0) {
-    const step = bucketWidth(), { first, last } = selection;
-    drawn.push(svg("rect", { class: "band", x: left + first * step, y: 1, width: (last - first + 1) * step, height: floor }));
+    const step = bucketWidth();
+    const { first, last } = selection;
+    drawn.push(
+      svg("rect", { class: "band", x: left + first * step, y: 1, width: (last - first + 1) * step, height: floor }),
+    );
   }
   drawn.push(...buckets.map((bucket, number) => drawBar(bucket, number, (floor - top) / most)));
-  at("chart").replaceChildren(...drawn);
+  byId("chart").replaceChildren(...drawn);
 
   const each = (to - from) / buckets.length;
-  put(at("bar-span"), each < 1 ? "" : `One bar is ${each < 1000 ? `${Math.round(each)} ms` : `about ${duration(each)}`}.`);
+  setText(
+    byId("bar-span"),
+    each < 1 ? "" : `One bar is ${each < 1000 ? `${Math.round(each)} ms` : `about ${duration(each)}`}.`,
+  );
 }
 
 function draggedBuckets(event) {
@@ -380,35 +465,35 @@ function draggedBuckets(event) {
   return { first: Math.min(dragStart, end), last: Math.max(dragStart, end) };
 }
 
-at("chart").onpointerdown = (event) => {
+byId("chart").onpointerdown = (event) => {
   if (event.button !== 0) return;
   dragStart = bucketAt(event);
-  at("chart").setPointerCapture(event.pointerId);
+  byId("chart").setPointerCapture(event.pointerId);
 };
-at("chart").onpointermove = (event) => {
+byId("chart").onpointermove = (event) => {
   if (dragStart === null) return;
-  select(null);
+  setSelection(null);
   selection = draggedBuckets(event);
   drawChart();
 };
-at("chart").onpointerup = (event) => {
+byId("chart").onpointerup = (event) => {
   if (dragStart === null) return;
   const { first, last } = draggedBuckets(event);
   dragStart = null;
   selectRange(first, last);
 };
-at("chart").onpointercancel = () => {
+byId("chart").onpointercancel = () => {
   dragStart = null;
-  select(null);
+  setSelection(null);
 };
-at("changes-form").onsubmit = (event) => {
+byId("changes-form").onsubmit = (event) => {
   event.preventDefault();
-  openChanges(at("changes-table").value, at("changes-writer").value, at("changes-field").value);
+  openChanges(byId("changes-table").value, byId("changes-writer").value, byId("changes-field").value);
 };
-at("changes-range").onchange = ({ target }) => {
-  at("changes-bounds").hidden = Boolean(target.value);
-  if (target.value) at("changes-form").requestSubmit();
+byId("changes-range").onchange = ({ target }) => {
+  byId("changes-bounds").hidden = Boolean(target.value);
+  if (target.value) byId("changes-form").requestSubmit();
 };
-at("all-writers").onclick = () => openChanges("", "");
-at("zoom-out").onclick = () => showZooms(zooms.slice(0, -1));
+byId("all-writers").onclick = () => openChanges("", "");
+byId("zoom-out").onclick = () => showZooms(zooms.slice(0, -1));
 addEventListener("resize", drawChart);

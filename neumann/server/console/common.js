@@ -4,21 +4,27 @@
 // only ever goes into textContent, never into markup.
 
 // Each unit of a duration, with its length in milliseconds.
-const UNITS = [[86400e3, "d"], [3600e3, "h"], [60e3, "min"], [1000, "s"]];
+const UNITS = [
+  [86400e3, "d"],
+  [3600e3, "h"],
+  [60e3, "min"],
+  [1000, "s"],
+];
 const INVISIBLE = /[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]/g;
 
 let token = sessionStorage.getItem("neumann-token") ?? "";
 let now = Date.now(); // the node's clock
-let status = {}, listing = null; // the latest responses of /admin/status and /admin/backups
+let status = {}; // the latest response of /admin/status
+let listing = null; // the latest response of /admin/backups
 
-const at = (id) => document.getElementById(id);
-const count = (number) => (number == null ? "-" : Math.round(number).toLocaleString("en"));
-const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number === 1 ? noun : nouns}`;
+const byId = (id) => document.getElementById(id);
+const formatCount = (number) => (number == null ? "-" : Math.round(number).toLocaleString("en"));
+const plural = (number, noun, nouns = `${noun}s`) => `${formatCount(number)} ${number === 1 ? noun : nouns}`;
 
 // Convert between the node's ISO 8601 timestamps and Unix milliseconds. A Date has no nanoseconds.
-const ms = (time) => (time ? Date.parse(time.replace(/(\.\d{3})\d+/, "$1")) : NaN);
+const toMillis = (time) => (time ? Date.parse(time.replace(/(\.\d{3})\d+/, "$1")) : NaN);
 const utc = (time) => new Date(time).toISOString().replace(/\.\d+/, "");
-const ago = (time) => `${duration(now - ms(time))} ago`;
+const ago = (time) => `${duration(now - toMillis(time))} ago`;
 
 const escaped = (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
 // Escapes control characters, which would hide or reorder the text that follows them.
@@ -29,7 +35,8 @@ const visible = (text) => text.replace(INVISIBLE, (found) => (found === "\n" ? "
 function quoted(word) {
   if (/^(?!=)[\w@%+=:,./-]+$/.test(word)) return word; // zsh expands a leading =
   if (word.search(INVISIBLE) < 0) return `'${word.replaceAll("'", `'\\''`)}'`;
-  const octal = (text) => [...new TextEncoder().encode(text)].map((byte) => `\\${byte.toString(8).padStart(3, "0")}`).join("");
+  const octal = (text) =>
+    [...new TextEncoder().encode(text)].map((byte) => `\\${byte.toString(8).padStart(3, "0")}`).join("");
   return `$'${word.replace(/['\\!]/g, octal).replace(INVISIBLE, octal)}'`;
 }
 
@@ -45,9 +52,10 @@ function duration(time) {
   return `${time < size ? "<1" : Math.floor(time / size)} ${unit}`;
 }
 
-function bytes(number) {
+function formatBytes(number) {
   if (number == null) return "-";
-  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, number)) / 3)), value = number / 1000 ** power;
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, number)) / 3));
+  const value = number / 1000 ** power;
   return `${value.toFixed(power && value < 10 ? 1 : 0)} ${["B", "KB", "MB", "GB", "TB"][power]}`;
 }
 
@@ -60,25 +68,28 @@ function element(name, properties, ...children) {
 const button = (text, onclick) => element("button", { type: "button", onclick }, text);
 
 // These two change the page only where it differs, which keeps selections, focus and screen readers in place.
-function put(target, text) {
+function setText(target, text) {
   if (target.textContent !== text) target.textContent = text;
 }
 
-function update(target, children) {
+function updateChildren(target, children) {
   children.forEach((child, number) => {
     const old = target.children[number];
     if (!old) target.append(child);
     else if (old.isEqualNode(child)) old.onclick = child.onclick;
-    else if (old.tagName === "TR") update(old, [...child.children]);
+    else if (old.tagName === "TR") updateChildren(old, [...child.children]);
     else old.replaceWith(child);
   });
   while (target.children.length > children.length) target.lastElementChild.remove();
 }
 
 // Sets the rows of a table body. Each cell is [text or element, class name].
-function fill(body, rows) {
+function fillTable(body, rows) {
   const cell = ([content, className = ""]) => element("td", { className }, content);
-  update(body, rows.map((cells) => element("tr", {}, ...cells.map(cell))));
+  updateChildren(
+    body,
+    rows.map((cells) => element("tr", {}, ...cells.map(cell))),
+  );
 }
 
 // Sends a GET to the node, or a POST if there is a `body`, and resolves to the JSON or text of the response. `reviver`
@@ -86,7 +97,8 @@ function fill(body, rows) {
 async function request(path, body, reviver, signal) {
   const options = { signal, headers: token ? { Authorization: `Bearer ${token}` } : {} };
   if (body) Object.assign(options, { method: "POST", body: JSON.stringify(body) });
-  const response = await fetch(path, options), text = await response.text();
+  const response = await fetch(path, options);
+  const text = await response.text();
 
   now = Date.parse(response.headers.get("Date")) || Date.now();
   const isJson = response.headers.get("Content-Type")?.startsWith("application/json");
@@ -103,7 +115,10 @@ document.addEventListener("click", async ({ target }) => {
   if (!target.matches(".copy")) return;
   const source = target.previousElementSibling;
   getSelection().selectAllChildren(source);
-  const isCopied = await navigator.clipboard?.writeText(source.textContent).then(() => true, () => false);
+  const isCopied = await navigator.clipboard?.writeText(source.textContent).then(
+    () => true,
+    () => false,
+  );
   target.textContent = isCopied || document.execCommand("copy") ? "Copied" : "Press Ctrl+C";
-  setTimeout(() => put(target, "Copy"), 2000);
+  setTimeout(() => setText(target, "Copy"), 2000);
 });

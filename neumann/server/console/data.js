@@ -2,7 +2,10 @@
 //
 // One grid shows either a page of a table or the result of a query. The node enforces the token's role.
 
-const PAGE_ROWS = 50, SQL_ROWS_SHOWN = 500, CELL_CHARS = 200, FIELDS_SHOWN = 20;
+const PAGE_ROWS = 50;
+const SQL_ROWS_SHOWN = 500;
+const CELL_CHARS = 200;
+const FIELDS_SHOWN = 20;
 const INTERNAL_TABLE = /^(locks$|neumann_(expiry$|lock_queue$|jobs_))/; // as in format/command.py
 const TAGGED_VALUE = /^\$(bytes|map|float|ext)$/; // types that JSON lacks (format/values.py)
 
@@ -11,13 +14,13 @@ let latestRead = 0; // numbers the reads, so that an outdated response is ignore
 
 // A JSON.parse reviver that keeps numbers as they were sent. JavaScript would round an integer above 2^53, and show 5.0
 // as 5.
-const exactNumbers = (key, value, context) => (
-  typeof value === "number" && context && context.source !== `${value}` ? JSON.rawJSON(context.source) : value);
+const exactNumbers = (key, value, context) =>
+  typeof value === "number" && context && context.source !== `${value}` ? JSON.rawJSON(context.source) : value;
 const isNumber = (value) => typeof value === "number" || JSON.isRawJSON?.(value);
 
 // Converts one part of a tuple key (format/tuple_keys.py) to JSON, or returns null if it is not such a part. The prefix
 // gives the type: s is a string, u a UUID, t a time, and i an integer.
-function partJson(part) {
+function tuplePartJson(part) {
   const text = part.slice(2);
   if (/^s:([^\x00-,]|,[01][\da-f]|,2[\da-c])*$/.test(part)) {
     return JSON.stringify(text.replace(/,(..)/g, (_, code) => String.fromCharCode(parseInt(code, 16))));
@@ -38,7 +41,7 @@ function partJson(part) {
 // Formats a tuple key as --key-json accepts it. Any other text is unchanged.
 function keyText(key) {
   if (!key.endsWith("!")) return key;
-  const parts = key.slice(0, -1).split("!").map(partJson);
+  const parts = key.slice(0, -1).split("!").map(tuplePartJson);
   return parts.includes(null) ? key : `[${parts.join(", ")}]`;
 }
 
@@ -58,7 +61,7 @@ function showFields(rows) {
   const cells = rows.map(({ key, value, revision, time }) => {
     const own = new Set(fieldsOf(value));
     const rest = needsValue ? [isCovered(value) ? "" : JSON.stringify(value)] : [];
-    return [key, ...fields.map((name) => (own.has(name) ? value[name] : "")), ...rest, revision, utc(ms(time))];
+    return [key, ...fields.map((name) => (own.has(name) ? value[name] : "")), ...rest, revision, utc(toMillis(time))];
   });
   const columns = ["Key", ...fields, ...(needsValue ? ["Value"] : []), "Revision", "Written"];
   showRows(columns, cells, (n) => [cellText(rows[n].key), rows[n].value]);
@@ -70,39 +73,52 @@ function cellText(value) {
 }
 
 function showDetail(title, value) {
-  put(at("detail-title"), title);
-  put(at("detail-text"), JSON.stringify(value, null, 2).split("\n").map(visible).join("\n"));
-  at("detail").showModal();
+  setText(byId("detail-title"), title);
+  setText(byId("detail-text"), JSON.stringify(value, null, 2).split("\n").map(visible).join("\n"));
+  byId("detail").showModal();
 }
 
 // Fills the grid. `detailOf(n)` returns the title and the complete content of row n, which a click shows.
 function showRows(columns, rows, detailOf) {
   const kind = (value) => (value === null ? "mono quiet" : isNumber(value) ? "mono number" : "mono");
-  at("columns").replaceChildren(...columns.map((name, n) => (
-    element("th", { className: rows.some((cells) => isNumber(cells[n])) ? "number" : "" }, visible(name)))));
-  at("rows").replaceChildren(...rows.map((cells, number) => element("tr",
-    { onclick: () => getSelection().isCollapsed && showDetail(...detailOf(number)) },
-    ...cells.map((value, n) => (
-      element("td", { className: kind(value) }, n ? cellText(value) : button(cellText(value))))))));
+  byId("columns").replaceChildren(
+    ...columns.map((name, n) =>
+      element("th", { className: rows.some((cells) => isNumber(cells[n])) ? "number" : "" }, visible(name)),
+    ),
+  );
+  byId("rows").replaceChildren(
+    ...rows.map((cells, number) =>
+      element(
+        "tr",
+        { onclick: () => getSelection().isCollapsed && showDetail(...detailOf(number)) },
+        ...cells.map((value, n) =>
+          element("td", { className: kind(value) }, n ? cellText(value) : button(cellText(value))),
+        ),
+      ),
+    ),
+  );
 }
 
 // Shows the result of `work`, unless a later read has started in the meantime.
-async function read(title, work, show) {
+async function showRead(title, work, show) {
   const number = ++latestRead;
-  put(at("rows-title"), title);
-  put(at("rows-error"), "");
-  put(at("rows-note"), "Loading…");
-  at("filter").hidden = !scan;
-  at("previous").disabled = at("next").disabled = true;
-  for (const each of at("tables").querySelectorAll("button")) {
+  setText(byId("rows-title"), title);
+  setText(byId("rows-error"), "");
+  setText(byId("rows-note"), "Loading…");
+  byId("filter").hidden = !scan;
+  byId("previous").disabled = byId("next").disabled = true;
+  for (const each of byId("tables").querySelectorAll("button")) {
     each.setAttribute("aria-current", each.value === scan?.table);
   }
   showRows([], []);
 
-  const outcome = await work.then((result) => ({ result }), (error) => ({ error }));
+  const outcome = await work.then(
+    (result) => ({ result }),
+    (error) => ({ error }),
+  );
   if (number !== latestRead) return;
-  put(at("rows-note"), "");
-  if (outcome.error) put(at("rows-error"), outcome.error.message);
+  setText(byId("rows-note"), "");
+  if (outcome.error) setText(byId("rows-error"), outcome.error.message);
   else show(outcome.result);
 }
 
@@ -110,29 +126,37 @@ async function read(title, work, show) {
 function showPage() {
   const { table, prefix, cursors } = scan;
   const query = new URLSearchParams({ prefix, start: cursors.at(-1), limit: PAGE_ROWS });
-  const work = /^\.\.?$/.test(table) ? Promise.reject(new Error("A URL cannot name this table. Use an SQL query."))
+  const work = /^\.\.?$/.test(table)
+    ? Promise.reject(new Error("A URL cannot name this table. Use an SQL query."))
     : request(`/kv/${encodeURIComponent(table)}?${query}`, null, exactNumbers);
 
-  read(visible(table), work, ({ rows, cursor }) => {
+  showRead(visible(table), work, ({ rows, cursor }) => {
     showFields(rows);
-    put(at("rows-note"), rows.length ? `Page ${cursors.length}. Select a row to see its whole value.` : "No rows.");
-    at("previous").disabled = cursors.length === 1;
-    at("next").disabled = cursor === null;
-    at("next").onclick = () => openTable(table, prefix, [...cursors, cursor]);
+    setText(
+      byId("rows-note"),
+      rows.length ? `Page ${cursors.length}. Select a row to see its whole value.` : "No rows.",
+    );
+    byId("previous").disabled = cursors.length === 1;
+    byId("next").disabled = cursor === null;
+    byId("next").onclick = () => openTable(table, prefix, [...cursors, cursor]);
   });
 }
 
 function openTable(table, prefix = "", cursors = [""]) {
   scan = { table, prefix, cursors };
-  at("prefix").value = prefix;
+  byId("prefix").value = prefix;
   showPage();
 }
 
 function listTables(own, internal) {
-  const link = (name) => Object.assign(button(visible(name), () => openTable(name)), { value: name });
-  at("own-tables").replaceChildren(...own.map(link));
-  at("internal-tables").replaceChildren(...internal.map(link));
-  at("internal").hidden = !internal.length;
+  const link = (name) =>
+    Object.assign(
+      button(visible(name), () => openTable(name)),
+      { value: name },
+    );
+  byId("own-tables").replaceChildren(...own.map(link));
+  byId("internal-tables").replaceChildren(...internal.map(link));
+  byId("internal").hidden = !internal.length;
 }
 
 // Opens the tab: lists the tables, and reloads the open one, or at first opens the first one.
@@ -140,33 +164,36 @@ async function showTables() {
   try {
     const { tables } = await request("/kv");
     const own = tables.filter((name) => !INTERNAL_TABLE.test(name));
-    listTables(own, tables.filter((name) => INTERNAL_TABLE.test(name)));
-    put(at("tables-note"), own.length ? "" : "No tables yet.");
+    listTables(
+      own,
+      tables.filter((name) => INTERNAL_TABLE.test(name)),
+    );
+    setText(byId("tables-note"), own.length ? "" : "No tables yet.");
     if (scan) showPage();
     else if (own.length && !latestRead) openTable(own[0]);
   } catch (error) {
     listTables([], []);
-    put(at("tables-note"), error.message);
+    setText(byId("tables-note"), error.message);
   }
 }
 
-at("sql-form").onsubmit = (event) => {
+byId("sql-form").onsubmit = (event) => {
   event.preventDefault();
   scan = null;
-  read("Query result", request("/query", { sql: at("sql").value }, exactNumbers), (result) => {
+  showRead("Query result", request("/query", { sql: byId("sql").value }, exactNumbers), (result) => {
     const { columns, rows, index, warnings = [] } = result;
     const rowOf = (n) => [`Row ${n + 1}`, Object.fromEntries(columns.map((name, c) => [name, rows[n][c]]))];
     showRows(columns, rows.slice(0, SQL_ROWS_SHOWN), rowOf);
     const shown = rows.length > SQL_ROWS_SHOWN ? `; the first ${SQL_ROWS_SHOWN} are shown` : "";
-    const summary = `${plural(rows.length, "row")} at index ${count(index)}${shown}.`;
-    put(at("rows-note"), [summary, ...warnings.map((text) => `Warning: ${visible(text)}.`)].join(" "));
+    const summary = `${plural(rows.length, "row")} at index ${formatCount(index)}${shown}.`;
+    setText(byId("rows-note"), [summary, ...warnings.map((text) => `Warning: ${visible(text)}.`)].join(" "));
   });
 };
-at("sql").onkeydown = (event) => {
-  if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) at("sql-form").requestSubmit();
+byId("sql").onkeydown = (event) => {
+  if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) byId("sql-form").requestSubmit();
 };
-at("filter").onsubmit = (event) => {
+byId("filter").onsubmit = (event) => {
   event.preventDefault();
-  openTable(scan.table, at("prefix").value);
+  openTable(scan.table, byId("prefix").value);
 };
-at("previous").onclick = () => openTable(scan.table, scan.prefix, scan.cursors.slice(0, -1));
+byId("previous").onclick = () => openTable(scan.table, scan.prefix, scan.cursors.slice(0, -1));

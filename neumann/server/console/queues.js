@@ -16,16 +16,27 @@ function showQueues(metrics) {
 
   const counted = gauge(metrics, "jobs_counted_timestamp_seconds") * 1000;
   const omitted = gauge(metrics, "jobs_omitted_queues");
-  at("queues-card").hidden = !queues.size;
-  fill(at("queues"), [...queues].map(([label, jobs]) => [
-    [visible(labelText(label))],
-    ...JOB_STATES.map((state) => [count(jobs[state]), state === "failed" && jobs.failed ? "number trouble" : "number"]),
-    [jobs.waiting ? duration(jobs.oldest * 1000) : "-", "number"],
-  ]));
-  put(at("queues-note"), [
-    now - counted > COUNTS_FRESH_MS && `Counted ${duration(now - counted)} ago.`,
-    omitted && `Queues that are not shown: ${count(omitted)}.`,
-    [...queues.values()].some((jobs) => jobs.failed)
-      && `To list the failed jobs, run: ${forThisStore("neumann-admin jobs --failed")}`,
-  ].filter(Boolean).join(" "));
+  byId("queues-card").hidden = !queues.size;
+  fillTable(
+    byId("queues"),
+    [...queues].map(([label, jobs]) => [
+      [visible(labelText(label))],
+      ...JOB_STATES.map((state) => [
+        formatCount(jobs[state]),
+        state === "failed" && jobs.failed ? "number trouble" : "number",
+      ]),
+      [jobs.waiting ? duration(jobs.oldest * 1000) : "-", "number"],
+    ]),
+  );
+  setText(
+    byId("queues-note"),
+    [
+      now - counted > COUNTS_FRESH_MS && `Counted ${duration(now - counted)} ago.`,
+      omitted && `Queues that are not shown: ${formatCount(omitted)}.`,
+      [...queues.values()].some((jobs) => jobs.failed) &&
+        `To list the failed jobs, run: ${forThisStore("neumann-admin jobs --failed")}`,
+    ]
+      .filter(Boolean)
+      .join(" "),
+  );
 }

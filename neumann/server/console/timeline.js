@@ -4,7 +4,14 @@
 // was created at `line.made`. Each timeline is drawn as a *lane*: a bar with its restorable windows and gaps, and
 // *marks* for restore points, backups and checks. The marks are arranged in three rows, called *tracks*.
 
-const LABEL = 22, TRACK = 20, BAR = 14, EDGE = 14, MARK = 24, GAP_MIN = 6; // pixels
+// Sizes in pixels
+const LABEL = 22;
+const TRACK = 20;
+const BAR = 14;
+const EDGE = 14;
+const MARK = 24;
+const GAP_MIN = 6;
+
 // The possible distances between the ticks of a time axis.
 const STEPS_S = [1, 5, 15, 60, 300, 900, 3600, 10800, 21600, 86400, 604800, 2592000, 7776000, 31536000, 315360000];
 const STATES = { lives: "current", left: "superseded by a restore", ended: "fenced", "may live": "may be in use" };
@@ -14,16 +21,16 @@ let chosen = null; // the selected mark or time, with its `line`
 let lanes = []; // the layout of the latest drawing, to find what a click has hit
 const addedPoints = []; // restore points from this page, which a cached listing lacks
 
-const on = (line, list) => (list ?? []).filter((each) => each.timeline === line.timeline);
+const onTimeline = (line, list) => (list ?? []).filter((each) => each.timeline === line.timeline);
 // A period with its ends both as timestamps (first, last) and in milliseconds (from, to).
-const span = (first, last, more) => ({ first, last, from: ms(first), to: ms(last), ...more });
+const timeSpan = (first, last, more) => ({ first, last, from: toMillis(first), to: toMillis(last), ...more });
 
 // --- windows, gaps and markers -------------------------------------------------------------------
 
 // Returns a timeline's own part of its restorable windows; earlier parts belong to its ancestors. The listing may be
 // minutes old, so the leader's window replaces the one that it continues.
 function windowsOf(line) {
-  let windows = on(line, listing.windows);
+  let windows = onTimeline(line, listing.windows);
   const live = status.protection?.window;
   if (live?.timeline === line.timeline) {
     const same = windows.find((each) => each.first_index <= live.first_index && live.first_index <= each.last_index);
@@ -31,126 +38,174 @@ function windowsOf(line) {
     windows = [...earlier, { ...(same ?? live), last_index: live.last_index, last_time: live.last_time }];
   }
   return windows
-    .map((each) => span(ms(each.first_time) > ms(line.made) ? each.first_time : line.made, each.last_time, each))
+    .map((each) =>
+      timeSpan(toMillis(each.first_time) > toMillis(line.made) ? each.first_time : line.made, each.last_time, each),
+    )
     .filter((window) => window.from <= window.to);
 }
 
 // Returns the periods that cannot be restored although they are not older than the retained WAL.
 function gapsOf(line) {
-  const log = on(line, listing.log), gaps = [];
+  const log = onTimeline(line, listing.log);
+  const gaps = [];
   if (!log.length) return gaps;
 
   const windows = windowsOf(line);
-  let reached = { last_time: log[0].first_time, last_index: log[0].first_index }, isFirst = true;
+  let reached = { last_time: log[0].first_time, last_index: log[0].first_index };
+  let isFirst = true;
   for (const window of windows.filter((each) => each.last_index >= log[0].first_index - 1)) {
     if (reached.last_index >= log.at(-1).last_index) break; // the listing is older than this window
-    if (!isFirst) gaps.push(span(reached.last_time, window.first));
-    else if (window.first_index > log[0].last_index) gaps.push(span(log[0].last_time, window.first));
+    if (!isFirst) gaps.push(timeSpan(reached.last_time, window.first));
+    else if (window.first_index > log[0].last_index) gaps.push(timeSpan(log[0].last_time, window.first));
     [reached, isFirst] = [window, false];
   }
-  if (reached.last_index < log.at(-1).last_index) gaps.push(span(reached.last_time, log.at(-1).last_time));
+  if (reached.last_index < log.at(-1).last_index) gaps.push(timeSpan(reached.last_time, log.at(-1).last_time));
   return gaps;
 }
 
 function backupMark({ id, name, time, index, damage, verified, rows }) {
   const state = damage ? `corrupt: ${damage}` : verified ? `verified at ${verified}` : "not verified yet";
-  return { time, track: 1, symbol: "backup", kind: damage ? "corrupt" : verified ? "backup" : "unverified",
-    words: `backup ${id}`, more: [name && `"${name}"`, rows != null && plural(rows, "row"), state],
-    until: ["--until-index", `${index}`] };
+  return {
+    time,
+    track: 1,
+    symbol: "backup",
+    kind: damage ? "corrupt" : verified ? "backup" : "unverified",
+    words: `backup ${id}`,
+    more: [name && `"${name}"`, rows != null && plural(rows, "row"), state],
+    until: ["--until-index", `${index}`],
+  };
 }
 
 // A check is drawn at the point that it checked. One that failed early may know only its backup, or nothing.
 function checkMark(check) {
-  const backup = listing.backups.find((each) => each.id === check.backup), { error, ended, rto_s: rto } = check;
-  const kind = error ? "failed" : "drill", name = CHECKS[check.kind] ?? "check";
-  return { timeline: check.timeline || backup?.timeline || listing.lines.at(-1).timeline,
-    time: check.time ?? backup?.time ?? ended, track: 2, symbol: kind, kind, words: error ? `failed ${name}` : name,
-    more: [`finished at ${ended}`, error, !error && rto != null && `restored in ${duration(rto * 1000)}`] };
+  const backup = listing.backups.find((each) => each.id === check.backup);
+  const { error, ended, rto_s: rto } = check;
+  const kind = error ? "failed" : "drill";
+  const name = CHECKS[check.kind] ?? "check";
+  return {
+    timeline: check.timeline || backup?.timeline || listing.lines.at(-1).timeline,
+    time: check.time ?? backup?.time ?? ended,
+    track: 2,
+    symbol: kind,
+    kind,
+    words: error ? `failed ${name}` : name,
+    more: [`finished at ${ended}`, error, !error && rto != null && `restored in ${duration(rto * 1000)}`],
+  };
 }
 
 // Returns the marks of a timeline, oldest first. `words` names a mark, `more` describes it, and `until` has the options
 // that restore to it. Tracks 0 and 1 are above the bar, and 2 is below.
 function marksOf(line) {
   const checks = [...(listing.drills ?? []), ...(listing.checks ?? []).filter((check) => check.error)];
-  const points = new Map(on(line, [...addedPoints, ...(listing.restore_points ?? [])]).map((one) => [one.index, one]));
+  const points = new Map(
+    onTimeline(line, [...addedPoints, ...(listing.restore_points ?? [])]).map((one) => [one.index, one]),
+  );
   return [
-    ...[...points.values()].map(({ time, name }) => ({ time, track: 0, symbol: "restore-point",
-      kind: "restore-point", words: `restore point "${visible(name)}"`, until: ["--until-name", name] })),
-    ...on(line, listing.backups).map(backupMark),
-    ...on(line, checks.map(checkMark)),
-  ].map((mark) => ({ ...mark, time: mark.time ?? line.made })).sort((a, b) => ms(a.time) - ms(b.time));
+    ...[...points.values()].map(({ time, name }) => ({
+      time,
+      track: 0,
+      symbol: "restore-point",
+      kind: "restore-point",
+      words: `restore point "${visible(name)}"`,
+      until: ["--until-name", name],
+    })),
+    ...onTimeline(line, listing.backups).map(backupMark),
+    ...onTimeline(line, checks.map(checkMark)),
+  ]
+    .map((mark) => ({ ...mark, time: mark.time ?? line.made }))
+    .sort((a, b) => toMillis(a.time) - toMillis(b.time));
 }
 
 // --- the selected point --------------------------------------------------------------------------
 
 // Returns why this point cannot be restored, or "" if it can.
-function obstacle({ line, time, until, kind }) {
+function whyNotRestorable({ line, time, until, kind }) {
   if (kind === "corrupt") return "This backup is corrupt. Select another point.";
   if (kind === "backup" || kind === "unverified") return "";
 
-  const point = ms(time), windows = windowsOf(line);
+  const point = toMillis(time);
+  const windows = windowsOf(line);
   if (!windows.some((window) => window.from <= point && point <= window.to)) {
-    const before = windows.findLast((window) => window.to < point), after = windows.find((window) => window.from > point);
+    const before = windows.findLast((window) => window.to < point);
+    const after = windows.find((window) => window.from > point);
     const nearest = [before?.last, after?.first].filter(Boolean).join(" and ");
     return `This point cannot be restored.${nearest && ` Nearest restorable: ${nearest}.`}`;
   }
 
-  const skewed = !until && on(line, listing.wrong_times).find((each) => (
-    ms(each.first_time) <= point && !(ms(each.last_time) < point)));
-  return skewed ? "Timestamps are unreliable here because of clock skew. Use --until-index with an entry from "
-    + `${skewed.first_index} to ${skewed.last_index}; wal-search lists them.` : "";
+  const skewed =
+    !until &&
+    onTimeline(line, listing.wrong_times).find(
+      (each) => toMillis(each.first_time) <= point && !(toMillis(each.last_time) < point),
+    );
+  return skewed
+    ? "Timestamps are unreliable here because of clock skew. Use --until-index with an entry from " +
+        `${skewed.first_index} to ${skewed.last_index}; wal-search lists them.`
+    : "";
 }
 
 function choose(line, mark, group) {
-  at("moment").value = mark.time;
+  byId("moment").value = mark.time;
   showChoice(line, mark, group);
 }
 
 function clearChoice(why) {
   chosen = null;
-  for (const id of ["there", "nearby", "command"]) put(at(id), "");
-  put(at("obstacle"), why);
-  at("how").hidden = true;
-  draw();
+  for (const id of ["there", "nearby", "command"]) setText(byId(id), "");
+  setText(byId("obstacle"), why);
+  byId("how").hidden = true;
+  drawTimelines();
 }
 
 // Describes the selected point, and shows its restore command. `group` has the marks drawn at the same place.
 function showChoice(line, mark, group = []) {
   chosen = { ...mark, line };
-  const point = ms(mark.time), others = marksOf(line).filter((other) => other.until && other.time !== mark.time);
-  const before = others.findLast((other) => ms(other.time) <= point);
-  const after = others.find((other) => ms(other.time) > point);
-  put(at("there"), [
-    mark.words,
-    ...(mark.more ?? []),
-    before && `${duration(point - ms(before.time))} after ${before.words}`,
-    after && `${duration(ms(after.time) - point)} before ${after.words}`,
-    `on timeline ${line.timeline}`,
-  ].filter(Boolean).join(" · "));
+  const point = toMillis(mark.time);
+  const others = marksOf(line).filter((other) => other.until && other.time !== mark.time);
+  const before = others.findLast((other) => toMillis(other.time) <= point);
+  const after = others.find((other) => toMillis(other.time) > point);
+  setText(
+    byId("there"),
+    [
+      mark.words,
+      ...(mark.more ?? []),
+      before && `${duration(point - toMillis(before.time))} after ${before.words}`,
+      after && `${duration(toMillis(after.time) - point)} before ${after.words}`,
+      `on timeline ${line.timeline}`,
+    ]
+      .filter(Boolean)
+      .join(" · "),
+  );
 
   const choices = group.length > 1 ? group : [];
-  update(at("nearby"), choices.map((one) => button(one.words, () => choose(line, one, group))));
+  updateChildren(
+    byId("nearby"),
+    choices.map((one) => button(one.words, () => choose(line, one, group))),
+  );
 
-  const why = obstacle(chosen), which = listing.lines.length > 1 ? ["--timeline", line.timeline] : [];
+  const why = whyNotRestorable(chosen);
+  const which = listing.lines.length > 1 ? ["--timeline", line.timeline] : [];
   const words = ["restore", "--repo", listing.repo, ...which, ...(mark.until ?? ["--until", mark.time])];
   // The store is stopped for a restore, and cannot report its key then.
   if (status.data_dir && status.encryption_key_file) words.push("--encryption-key-file", status.encryption_key_file);
-  put(at("obstacle"), why);
-  put(at("command"), why ? "" : forThisStore(`neumann-admin ${words.map(quoted).join(" ")}`));
-  at("how").hidden = Boolean(why);
-  draw();
+  setText(byId("obstacle"), why);
+  setText(byId("command"), why ? "" : forThisStore(`neumann-admin ${words.map(quoted).join(" ")}`));
+  byId("how").hidden = Boolean(why);
+  drawTimelines();
 }
 
 // Selects what the user has clicked: a mark, or else the middle of a gap, or else the time at that position.
-function pick(event) {
-  const { x, timeAt } = scale(), box = at("picture").getBoundingClientRect();
-  const left = event.clientX - box.left, top = event.clientY - box.top;
+function chooseAtPointer(event) {
+  const { x, timeAt } = scale();
+  const box = byId("picture").getBoundingClientRect();
+  const left = event.clientX - box.left;
+  const top = event.clientY - box.top;
   const { line, groups } = lanes.find((lane) => top < lane.bottom) ?? lanes.at(-1);
   const group = groups.find((each) => Math.abs(each.x - left) <= MARK / 2 && Math.abs(each.y - top) <= TRACK / 2);
   if (group) return choose(line, group.marks.findLast(isBad) ?? group.marks.at(-1), group.marks);
 
   const gap = gapsOf(line).find(({ from, to }) => Math.abs((x(from) + x(to)) / 2 - left) <= GAP_MIN / 2);
-  const point = gap ? (gap.from + gap.to) / 2 : timeAt(left), end = windowsOf(line).at(-1);
+  const point = gap ? (gap.from + gap.to) / 2 : timeAt(left);
+  const end = windowsOf(line).at(-1);
   const isPastEnd = end && point > end.to && !gapsOf(line).some((each) => each.from >= end.to);
   // Milliseconds are kept in a gap, and if a pixel is less than a second.
   const isFine = gap || timeAt(left + 1) - point < 1000;
@@ -158,13 +213,13 @@ function pick(event) {
 }
 
 // Selects the entered time, on the newest timeline on which it can be restored.
-function enter() {
-  const time = at("moment").value.trim().replace(/ UTC$/, "Z").replace(" ", "T"); // as the tables print it
-  const isTime = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)$/.test(time) && ms(time);
+function chooseEnteredTime() {
+  const time = byId("moment").value.trim().replace(/ UTC$/, "Z").replace(" ", "T"); // as the tables print it
+  const isTime = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)$/.test(time) && toMillis(time);
   if (!isTime) return clearChoice(time && "Enter a time with its zone, like 2024-01-15T10:30:00Z.");
 
   const lines = [...listing.lines].reverse();
-  const line = lines.find((each) => !obstacle({ line: each, time })) ?? lines[0];
+  const line = lines.find((each) => !whyNotRestorable({ line: each, time })) ?? lines[0];
   return showChoice(line, marksOf(line).find((mark) => mark.time === time) ?? { time });
 }
 
@@ -174,11 +229,15 @@ const isBad = (mark) => mark.kind === "failed" || mark.kind === "corrupt";
 
 // Returns the visible timelines, newest on top, and the mapping between time and pixels.
 function scale() {
-  const lines = [...listing.lines].reverse(), width = at("picture").clientWidth, range = at("span").value * 1000;
-  const ends = lines.flatMap((line) => [ms(line.last_time) || 0, ...windowsOf(line).map((window) => window.to)]);
+  const lines = [...listing.lines].reverse();
+  const width = byId("picture").clientWidth;
+  const range = byId("span").value * 1000;
+  const ends = lines.flatMap((line) => [toMillis(line.last_time) || 0, ...windowsOf(line).map((window) => window.to)]);
   const to = Math.max(now + 1000, ...ends); // the Date header is rounded down
-  const from = range ? to - range : Math.min(to - 1000, ...lines.map((line) => ms(line.made)));
-  const shown = lines.filter((line, n) => !n || line.state === "lives" || (ms(line.last_time) || ms(line.made)) >= from);
+  const from = range ? to - range : Math.min(to - 1000, ...lines.map((line) => toMillis(line.made)));
+  const shown = lines.filter(
+    (line, n) => !n || line.state === "lives" || (toMillis(line.last_time) || toMillis(line.made)) >= from,
+  );
   const x = (time) => Math.round(EDGE + ((Math.max(time, from) - from) / (to - from)) * (width - 2 * EDGE));
   const timeAt = (left) => from + ((left - EDGE) / (width - 2 * EDGE)) * (to - from);
   return { lines: shown, width, from, to, x, timeAt };
@@ -193,13 +252,16 @@ function svg(name, attributes, ...children) {
 
 // Lays out the lane of a timeline, from `top` downwards. Marks that would overlap form one group.
 function layOut(line, top, { from, x }) {
-  const marks = marksOf(line).filter((mark) => ms(mark.time) >= from), groups = [];
-  let bottom = top + LABEL, barY = 0;
+  const marks = marksOf(line).filter((mark) => toMillis(mark.time) >= from);
+  const groups = [];
+  let bottom = top + LABEL;
+  let barY = 0;
   for (const track of [0, 1, 2]) {
     if (track === 2) [barY, bottom] = [bottom + 2, bottom + BAR + 4];
     const y = bottom + TRACK / 2;
     for (const mark of marks.filter((each) => each.track === track)) {
-      const last = groups.at(-1), left = x(ms(mark.time));
+      const last = groups.at(-1);
+      const left = x(toMillis(mark.time));
       if (last?.y === y && left - last.x < MARK) last.marks.push(mark);
       else groups.push({ x: left, y, marks: [mark] });
       bottom = y + TRACK / 2;
@@ -212,7 +274,8 @@ function layOut(line, top, { from, x }) {
 function* ticks({ from, to, width, x }, floor) {
   const step = STEPS_S.find((seconds) => (to - from) / seconds / 1000 < width / 110) * 1000;
   for (let tick = Math.ceil(from / step) * step; tick <= to; tick += step) {
-    const [day, time] = utc(tick).slice(0, -1).split("T"), isDay = step >= 86400e3 || time === "00:00:00";
+    const [day, time] = utc(tick).slice(0, -1).split("T");
+    const isDay = step >= 86400e3 || time === "00:00:00";
     yield svg("path", { class: "tick", d: `M${x(tick)} 0V${floor + 4}` });
     const position = { x: Math.min(Math.max(x(tick), 36), width - 36), y: floor + 18, "text-anchor": "middle" };
     yield svg("text", position, isDay ? day : `${step < 60e3 ? time : time.slice(0, 5)}Z`);
@@ -220,69 +283,107 @@ function* ticks({ from, to, width, x }, floor) {
 }
 
 function* drawLane({ line, top, barY, groups }, { from, to, width, x }) {
-  const bars = (kind, spans, least = 2) => spans.filter((each) => each.to >= from).map((each) => {
-    const wide = Math.max(least, x(each.to) - x(each.from)), left = (x(each.from) + x(each.to) - wide) / 2;
-    return svg("rect", { class: kind, x: left, y: barY, width: wide, height: BAR });
-  });
+  const bars = (kind, spans, least = 2) =>
+    spans
+      .filter((each) => each.to >= from)
+      .map((each) => {
+        const wide = Math.max(least, x(each.to) - x(each.from));
+        const left = (x(each.from) + x(each.to) - wide) / 2;
+        return svg("rect", { class: kind, x: left, y: barY, width: wide, height: BAR });
+      });
 
-  const windows = windowsOf(line), end = ms(line.last_time) || ms(line.made);
-  yield* bars("track", [{ from: ms(line.made), to: Math.max(end, windows.at(-1)?.to ?? 0) }]);
+  const windows = windowsOf(line);
+  const end = toMillis(line.last_time) || toMillis(line.made);
+  yield* bars("track", [{ from: toMillis(line.made), to: Math.max(end, windows.at(-1)?.to ?? 0) }]);
   yield* bars("window", windows);
-  yield* bars("wrong", on(line, listing.wrong_times).map((each) => span(each.first_time, each.last_time ?? utc(to))));
+  yield* bars(
+    "wrong",
+    onTimeline(line, listing.wrong_times).map((each) => timeSpan(each.first_time, each.last_time ?? utc(to))),
+  );
   yield* bars("gap", gapsOf(line), GAP_MIN);
 
   const label = `timeline ${line.timeline.slice(0, 10)} · ${STATES[line.state] ?? line.state}`;
-  const left = Math.max(EDGE, Math.min(x(ms(line.made)), width - 7 * label.length));
+  const left = Math.max(EDGE, Math.min(x(toMillis(line.made)), width - 7 * label.length));
   yield svg("text", { class: "label", x: left, y: top + 15 }, label);
 
   for (const { x: middle, y, marks } of groups) {
-    const title = svg("title", {}, marks.slice(-10).map((mark) => `${mark.words}, ${mark.time}`).join("\n"));
-    const [{ symbol, kind }] = marks, box = { x: middle - 8, y: y - 8, width: 16, height: 16 };
-    yield marks.length === 1 ? svg("use", { href: `#${symbol}`, class: `mark ${kind}`, ...box }, title)
-      : svg("g", { class: `mark group${marks.some(isBad) ? " bad" : ""}` }, title,
-        svg("rect", { ...box, x: middle - 11, width: 22, rx: 8 }),
-        svg("text", { x: middle, y: y + 3.5 }, marks.length > 99 ? "99+" : `${marks.length}`));
+    const title = svg(
+      "title",
+      {},
+      marks
+        .slice(-10)
+        .map((mark) => `${mark.words}, ${mark.time}`)
+        .join("\n"),
+    );
+    const [{ symbol, kind }] = marks;
+    const box = { x: middle - 8, y: y - 8, width: 16, height: 16 };
+    yield marks.length === 1
+      ? svg("use", { href: `#${symbol}`, class: `mark ${kind}`, ...box }, title)
+      : svg(
+          "g",
+          { class: `mark group${marks.some(isBad) ? " bad" : ""}` },
+          title,
+          svg("rect", { ...box, x: middle - 11, width: 22, rx: 8 }),
+          svg("text", { x: middle, y: y + 3.5 }, marks.length > 99 ? "99+" : `${marks.length}`),
+        );
   }
 }
 
-function draw() {
-  if (!listing?.lines.length || !at("picture").clientWidth) return;
-  const view = scale(), { from, x } = view;
+function drawTimelines() {
+  if (!listing?.lines.length || !byId("picture").clientWidth) return;
+  const view = scale();
+  const { from, x } = view;
   lanes = [];
   for (const line of view.lines) lanes.push(layOut(line, lanes.at(-1)?.bottom ?? 0, view));
-  const floor = lanes.at(-1).bottom, laneOf = (timeline) => lanes.find((lane) => lane.line.timeline === timeline);
+  const floor = lanes.at(-1).bottom;
+  const laneOf = (timeline) => lanes.find((lane) => lane.line.timeline === timeline);
   const drawn = svg("g", {}, ...ticks(view, floor));
 
   // Connect each timeline to the point of its parent from which it was restored.
   for (const { line, barY } of lanes.filter((lane) => laneOf(lane.line.parent))) {
-    const start = `${x(ms(line.restored_to) || from)} ${laneOf(line.parent).barY}`;
-    drawn.append(svg("path", { class: "fork", d: `M${start}V${barY + BAR / 2}H${x(ms(line.made))}` }));
+    const start = `${x(toMillis(line.restored_to) || from)} ${laneOf(line.parent).barY}`;
+    drawn.append(svg("path", { class: "fork", d: `M${start}V${barY + BAR / 2}H${x(toMillis(line.made))}` }));
   }
   for (const lane of lanes) drawn.append(...drawLane(lane, view));
 
   const selected = laneOf(chosen?.line.timeline);
-  if (selected && ms(chosen.time) >= from) {
-    drawn.append(svg("path", { class: "chosen", d: `M${x(ms(chosen.time))} ${selected.barY - 4}v${BAR + 8}` }));
+  if (selected && toMillis(chosen.time) >= from) {
+    drawn.append(svg("path", { class: "chosen", d: `M${x(toMillis(chosen.time))} ${selected.barY - 4}v${BAR + 8}` }));
   }
-  at("picture").setAttribute("height", floor + 24);
-  update(at("picture"), [drawn]);
+  byId("picture").setAttribute("height", floor + 24);
+  updateChildren(byId("picture"), [drawn]);
 }
 
 // Lists the content of the drawing as text, for screen readers and keyboards.
 function listEvents() {
-  const events = listing.lines.flatMap((line) => [
-    ...windowsOf(line).flatMap(({ first, last }) => [
-      { time: first, words: "start of a restorable window" }, { time: last, words: "end of a restorable window" }]),
-    ...gapsOf(line).map(({ first, last }) => ({ time: first, words: `gap until ${last}`, kind: "failed" })),
-    ...marksOf(line),
-  ].map((event) => ({ ...event, line }))).sort((a, b) => ms(b.time) - ms(a.time));
-  fill(at("marks"), events.map((event) => (
-    [[event.time, "mono"], [event.words, isBad(event) ? "trouble" : ""], [event.line.timeline, "mono spare"]])));
-  update(at("times"), events.filter((event) => !isBad(event)).map(({ time, words }) => new Option(words, time)));
+  const events = listing.lines
+    .flatMap((line) =>
+      [
+        ...windowsOf(line).flatMap(({ first, last }) => [
+          { time: first, words: "start of a restorable window" },
+          { time: last, words: "end of a restorable window" },
+        ]),
+        ...gapsOf(line).map(({ first, last }) => ({ time: first, words: `gap until ${last}`, kind: "failed" })),
+        ...marksOf(line),
+      ].map((event) => ({ ...event, line })),
+    )
+    .sort((a, b) => toMillis(b.time) - toMillis(a.time));
+  fillTable(
+    byId("marks"),
+    events.map((event) => [
+      [event.time, "mono"],
+      [event.words, isBad(event) ? "trouble" : ""],
+      [event.line.timeline, "mono spare"],
+    ]),
+  );
+  updateChildren(
+    byId("times"),
+    events.filter((event) => !isBad(event)).map(({ time, words }) => new Option(words, time)),
+  );
 }
 
 // Not onclick: a redraw between press and release replaces the pressed element, and the click is lost.
-at("picture").onpointerup = (event) => event.button === 0 && pick(event);
-at("moment").oninput = enter;
-at("span").onchange = draw;
-addEventListener("resize", draw);
+byId("picture").onpointerup = (event) => event.button === 0 && chooseAtPointer(event);
+byId("moment").oninput = chooseEnteredTime;
+byId("span").onchange = drawTimelines;
+addEventListener("resize", drawTimelines);

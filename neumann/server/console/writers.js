@@ -7,10 +7,13 @@ const exactWriter = (writer) => (writer === "unnamed" ? "unnamed:0" : writer);
 const writerLabel = (writer) => writer.replace(/:([1-9]\d*)(?= and |$)/, " (run $1)");
 
 function showWriters(list) {
-  at("writers-area").hidden = !list?.writers.length;
-  at("writers").replaceChildren(...(list?.writers ?? []).flatMap(writerRows));
+  byId("writers-area").hidden = !list?.writers.length;
+  byId("writers").replaceChildren(...(list?.writers ?? []).flatMap(writerRows));
   if (!list) return;
-  put(at("changes-total"), `${list.writers.length ? "" : "No writes were found in this range."} ${readUpTo(list.until)}`.trim());
+  setText(
+    byId("changes-total"),
+    `${list.writers.length ? "" : "No writes were found in this range."} ${readUpTo(list.until)}`.trim(),
+  );
   showNotes(list.notes);
 }
 
@@ -18,10 +21,19 @@ function showWriters(list) {
 function writerRows({ writer, title, first_time: first, last_time: last, lines }) {
   const label = visible(writerLabel(title));
   const name = writer === null ? label : button(label, () => openChanges("", exactWriter(writer)));
-  return lines.map(({ tables: [table, ...others], puts, deletes }, number) => element("tr", {},
-    tableCell("writer", number ? "" : name),
-    tableCell("spare", number ? "" : period(first, last)),
-    tableCell("table", button(visible(table), () => openChanges(table, "")), others.length ? ` and ${count(others.length)} more` : ""),
-    tableCell("number", count(puts)),
-    tableCell("number", count(deletes))));
+  return lines.map(({ tables: [table, ...others], puts, deletes }, number) =>
+    element(
+      "tr",
+      {},
+      tableCell("writer", number ? "" : name),
+      tableCell("spare", number ? "" : period(first, last)),
+      tableCell(
+        "table",
+        button(visible(table), () => openChanges(table, "")),
+        others.length ? ` and ${formatCount(others.length)} more` : "",
+      ),
+      tableCell("number", formatCount(puts)),
+      tableCell("number", formatCount(deletes)),
+    ),
+  );
 }
