@@ -1,8 +1,8 @@
-"""Converts the JSON operations (*ops*) of POST /kv into those of a batch command, for kv.py.
+"""Converts the JSON operations (*ops*) of POST /kv into those of a batch command.
 
-An op is {"put": {"table", "key", "value"}}, {"delete": {"table", "key"}} or {"check": ...}. Each has at most
-one condition: "if_absent": true, "if_revision": n or "if_value": v. An "if_absent" of false and an
-"if_revision" of null count as no condition. A put may also have "expires_in", in seconds.
+An op is a put, a delete or a check of one row, with at most one condition. kv.py documents the format:
+
+    {"put": {"table": "cities", "key": "berlin", "value": {"country": "DE"}, "if_absent": true}}
 """
 
 from __future__ import annotations
