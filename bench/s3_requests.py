@@ -120,7 +120,7 @@ def _repeat(action: Callable[[], object], per_s: float, seconds: int) -> None:
 
 
 def _action(workload: Workload, node: S3Node, db: neumann.sync.Store) -> Callable[[], object]:
-    console_status = _in_console(r'request\("(/admin/status.*?)"')
+    console_status = _in_console(r'watchedRequest\("(/admin/status.*?)"')
     actions: dict[str, Callable[[], object]] = {
         "nothing": lambda: None,
         "console": lambda: (node.get(console_status), node.get("/metrics")),
