@@ -33,8 +33,10 @@ class Listener:
     """Accepts connections on one port, and gives each a protocol after its handshake. Runs on the event loop.
 
     The protocol factory is responsible for enforcing `connections_max`. Here, that number only sizes the
-    handshake slots, which use an eighth more descriptors, within `_SLOTS_MIN` and `_SLOTS_MAX`. `rejected` is
-    called with the host and the error of each failed TLS handshake.
+    handshake slots, which each use a further descriptor while occupied. There are an eighth as many slots,
+    within `_SLOTS_MIN` and `_SLOTS_MAX`.
+
+    `rejected` is called with the host and the error of each failed TLS handshake.
     """
 
     def __init__(

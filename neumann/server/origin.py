@@ -2,8 +2,8 @@
 
 Any web page can make a browser send a request to a node, even on loopback, and a write takes effect even if
 the page cannot read the response. But the browser names the request's origin in Sec-Fetch-Site or Origin,
-which pages cannot change. Programs and curl send neither header. The content type is no help, because `curl
--d` sends that of a form.
+which pages cannot change. Programs and curl send neither header. The content type is no help, because
+`curl -d` sends that of a form.
 
 One gap remains: a page whose own name resolves to this machine (DNS rebinding) can read over plain HTTP,
 because a browser then sends neither header. A token or TLS prevents that.

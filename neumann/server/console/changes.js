@@ -2,8 +2,10 @@
 // This view never writes. It uses the helpers of common.js.
 //
 // The node sends a *summary* (GET /admin/changes). Its *buckets* count the changes in each interval of time, and are
-// the bars of the chart. Its *groups* are sets of similar changes. Both cover the log after the index `since`, up to
-// `until`. The user selects a group or drags over buckets, and then sees sample rows and the command.
+// the bars of the chart. Its *groups* are sets of similar changes. Each bucket and group covers the log after its
+// index `since`, up to `until`.
+//
+// The user selects a group or drags over buckets, and then sees sample rows and the command.
 
 const KINDS = ["updated", "inserted", "expired", "restored", "deleted"]; // stacked from the bottom
 const NOT_REVERTED = {

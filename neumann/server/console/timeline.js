@@ -194,6 +194,7 @@ function showChoice(line, mark, group = []) {
 }
 
 // Selects what the user has clicked: a mark, or else the middle of a gap, or else the time at that position.
+// A click after the last restorable window selects its end, unless a gap follows it.
 function chooseAtPointer(event) {
   const { x, timeAt } = scale();
   const box = byId("picture").getBoundingClientRect();
