@@ -67,7 +67,7 @@ class Listener:
             raise
 
         for each in self._sockets:
-            each.setblocking(False)
+            each.setblocking(False)  # noqa: FBT003
             loop.add_reader(each, self._accept, each)
 
     def close(self) -> None:
@@ -126,7 +126,7 @@ class Listener:
     async def _establish(self, accepted: socket.socket, host: str) -> None:
         """Give the connection its protocol, after the TLS handshake if it has one."""
         try:
-            accepted.setblocking(False)
+            accepted.setblocking(False)  # noqa: FBT003
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             async with asyncio.timeout(_HANDSHAKE_TIMEOUT_S):
                 certificates = self._tls.now
