@@ -11,6 +11,9 @@ Everything else derives from the declaration:
 The first part of this file is the mechanism: `@operation` and `@leader_operation` register an `Operation` in
 OPERATIONS, and `Admin` runs it by name. The declarations follow, grouped by topic.
 
+An operation has a local part (`handler`), a leader's part (`leader_handler`), or both. `Admin.on_leader` gets
+a request to the leader, where `_run_as_leader` checks its inputs and calls the leader's part.
+
 A handler's docstring is the summary in the reference, and its name is the OpenAPI operationId.
 """
 
@@ -206,10 +209,14 @@ class Admin:
         raise BadInput(f"unknown RPC method {method!r:.80}")
 
     async def on_leader(self, name: str, inputs: Inputs, leader_wait_s: float | None = None) -> Result:
-        """Run the leader's part of an operation, here or over the network."""
+        """Run the leader's part of an operation, here or over the network.
+
+        `leader_wait_s` limits the wait for a leader, and the input `timeout_s` the operation itself.
+        """
         timeout_s = inputs.get("timeout_s", _READ_TIMEOUT_S)
         wait_s = min(LEADER_WAIT_S, timeout_s) if leader_wait_s is None else leader_wait_s
         here = partial(_run_as_leader, OPERATIONS[name], inputs)
+        # The leader cancels the operation after one margin. The second one leaves time for its reply.
         forward_s = wait_s + timeout_s + 2 * _MARGIN_S
         return dict(await self.leader_calls.run(here, LEADER_ONLY + name, [inputs], forward_s, wait_s))
 
@@ -233,6 +240,7 @@ async def _run_as_leader(declared: Operation, given: Mapping[str, object], repli
     timeout_s = inputs.get("timeout_s", OPERATION_TIMEOUT_S)
     try:
         async with asyncio.timeout(timeout_s + _MARGIN_S):
+            # Undeclared inputs, such as the `owner` of a pause, are passed on unchecked.
             return await declared.on_leader(replica, {**given, **inputs})
     except TimeoutError:
         raise OutcomeUnknown(

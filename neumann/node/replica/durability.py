@@ -4,7 +4,7 @@ These are steps 3 and 4 of a write (replica.py). `write` starts a batch on the e
 writes it in the I/O thread, and `_batch_written` continues on the event loop.
 
 The *core* is the Raft state machine of raft/. The *sync mark* is a file that records how far the log is
-durable (sync_mark.py). R9 and R16 are rules of docs/internals/architecture.md.
+durable (sync_mark.py). Rule numbers refer to docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ class Durability:
 
     One I/O thread writes. A batch is everything that queued while the I/O thread wrote the batch before
     (group commit). The replies that promise durability are sent after the batch, in the order in which they
-    were staged. Then the core is notified. Before a truncation, the sync mark is lowered (R16). A failed
-    write is final (R9). If the disk has no space for the next segment, the write is repeated until it has,
-    and nothing is acknowledged meanwhile.
+    were staged. Then the core is notified. Before a truncation, the sync mark is lowered, because it must
+    never be ahead of the synced log (R16). A failed write is final: the node stops (R9). If the disk has no
+    space for the next segment, the write is repeated until it has, and nothing is acknowledged meanwhile.
 
     The vote record also holds the floor. A node that lost acknowledged frames to corruption records there how
     far its log once reached, and votes only for candidates whose logs reach as far. When the node has caught

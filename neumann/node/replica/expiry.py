@@ -63,6 +63,7 @@ _LOOKAHEAD_NS = 600 * _SECOND_NS
 _REPLACED_MAX = 100_000
 """An early pass begins when the records in memory exceed twice those after the last pass by this many."""
 _GRACE_NS = 10 * _SECOND_NS
+"""The grace period for rows from before this start, in case the clocks were wrong (see `_due_of`)."""
 _FENCE_S = 1
 
 _Operations = list[command.Operation]
@@ -119,6 +120,13 @@ class Expiry:
 
     Use it on the event loop. It reads in I/O threads, and drops a result that arrives in a later term. It is
     the `Sink` (responses.py) of its own deletes, whose outcomes arrive in `wrote` and `failed`.
+
+    A record passes through these stages:
+
+    1. It enters the schedule, `_due`, from the applier, a pass, or the note.
+    2. When its time is over, `check` takes it out, and `_expire_if_unchanged` reads it again.
+    3. `_expire` submits the deletes, which wait in `_sent` for their outcome.
+    4. If they have to be repeated later, the record returns to `_due`.
     """
 
     def __init__(
@@ -141,15 +149,20 @@ class Expiry:
         self._start_index = context.raft.last.index
         """Where the log ended when this replica started."""
         self._log_ahead_ns: int | None = None
+        """The cached result of `_log_ahead`."""
+
         self._due: list[_Due] = []
         """A heap, with the earliest expiry first."""
         self._due_max = _REPLACED_MAX
+        """The size of `_due` above which a pass begins early, to drop replaced records."""
         self._sent: dict[int, list[_Deletion]] = {}
         """The batches of deletes that await their outcome, by request id."""
         self._next_id = 0
+
         self._next_pass_ns = 0
         """When the next pass is due. 0 until this leadership has used the note, or a pass ends or fails."""
         self._is_reading = False
+        """Whether the note, the table or overdue records are being read. `check` then starts nothing."""
         self._is_portless = not (context.config.node.listen or context.config.node.admin_listen)
         self._has_failed = False
         """Whether any read has failed. `catch_up` then gives up."""
@@ -241,6 +254,7 @@ class Expiry:
                 log_ends_ns, _, _ = lifetime
                 if log_ends_ns <= log_now_ns + _LOOKAHEAD_NS:
                     heapq.heappush(self._due, self._due_of(address, lifetime, now_ns))
+            # The pass is due halfway through the time that the schedule now covers.
             self._next_pass_ns = now_ns + min(_LOOKAHEAD_NS, note.horizon_ns - log_now_ns) // 2
 
         note_file.read(self._applier.applied_index, done)

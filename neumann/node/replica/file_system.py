@@ -1,7 +1,7 @@
 """Syncs and checks a data directory at a start, in case it was just copied or moved here.
 
 `mv`, `rsync` and `tar` do not sync what they write. After a power loss, such files are empty or missing, and
-the node would not start although it has acknowledged writes (R1). The new file system may also lack hard
+the node would not start although it has acknowledged writes. The new file system may also lack hard
 links, which would otherwise show only at the next snapshot.
 """
 

@@ -57,6 +57,10 @@ class Reader:
     waits for the disk. A read has no task and no future of its own. The memory of waiting reads is limited by
     `[raft] proposal_bytes_max`. Reads that a sink has no memory for go back to it, so a slow client does not
     use up that limit.
+
+    A linearizable read starts in `_waiting`, and moves to `_rounds` when its round begins. Once confirmed,
+    the round is also listed in `_ready`, until `applied` serves it. The reads of a round that has to be
+    repeated return to the front of `_waiting`.
     """
 
     def __init__(self, context: Context, repair: Repair) -> None:
@@ -83,6 +87,7 @@ class Reader:
         self._stop_error: NeumannError | None = None
         """Once the replica has stopped, the error with which every read fails."""
         self._token = 0
+        """The token of the newest round."""
         self._scheduled = False
 
         # Stale reads wait for the replay of the committed log, as if that were a confirmed round.
@@ -350,6 +355,7 @@ class Reader:
             sink.flush()
 
     def _serve_cold(self, run: _Run) -> None:
+        """Serve a run through an I/O thread, because some of its rows are not in memory."""
         sink = run.sink
 
         def read() -> list[Version | None]:
@@ -388,7 +394,8 @@ async def request_read_index(context: Context) -> int:
 
     The leader returns its commit index from when the call came, after a round has confirmed that it
     still leads. The call names cluster and timeline, because another node may listen at the leader's address
-    now, and must not return it (R11).
+    now, and must not return it: nodes of another cluster or timeline are refused (R11 in
+    docs/internals/architecture.md).
 
     Raises Unavailable if there is no leader or the node called does not lead, OutcomeUnknown if no reply
     comes.

@@ -2,7 +2,7 @@
 
 The *core* (raft/) does no I/O. Its inputs are messages, proposals, finished syncs, and the *ticks* of a
 timer. After each input, `Replica.pump` collects its output, a `Ready`, and has the replica's components carry
-that out. __init__.py lists the components. R9 and R15 are rules of docs/internals/architecture.md.
+that out. __init__.py lists the components. Rule numbers refer to docs/internals/architecture.md.
 
 Writes go through `Replica._handle_ready`, which keeps the order of durability:
 
@@ -102,6 +102,12 @@ class Replica(Context):
 
     The components call it through the interface `Context` (context.py), which documents those methods. It
     runs on the event loop, from `start` until `stop` or `fail`, and can't be started again.
+
+    Three conditions describe a leader, each stricter than the one before:
+
+    - `raft.role == "leader"`: it has won the election.
+    - `is_settled`: it has also applied the first entry of its term, and has neither ended nor stalled.
+    - `leads`: the node also serves, and is not handing the leadership over.
     """
 
     def __init__(
@@ -525,7 +531,7 @@ class Replica(Context):
         self.pump()
 
     def disk_full(self, error: DiskFull) -> None:
-        """Refuse writes. A leader steps down, because it has created frames that it can't write (R15)."""
+        """Refuse writes. A leader steps down, because it can neither write nor retract its frames (R15)."""
         self.space.refusal = error
         if self.raft.role == "leader":
             log.error("%s", error)
@@ -706,6 +712,7 @@ class Replica(Context):
 
     @property
     def _has_missed_ticks(self) -> bool:
+        """Whether no tick has run for an election timeout, and for at least _STALL_NS."""
         limit_ns = max(_STALL_NS, self.config.raft.election_timeout_ms * 1_000_000)
         return self.env.clock.elapsed_ns() - self._ticked_ns >= limit_ns
 

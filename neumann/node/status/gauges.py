@@ -99,6 +99,7 @@ def replica_gauges(replica: Replica) -> Gauges:
         "peer_contact_age_seconds": {
             node_id: (now_ns - peer.heard_ns) / 1e9 for node_id, peer in peers.items()
         },
+        # The peer's reported clock, advanced by the age of its report, minus this node's clock.
         "clock_skew_seconds": {
             node_id: (peer.status.clock_ns + now_ns - peer.heard_ns - wall_ns) / 1e9
             for node_id, peer in peers.items()

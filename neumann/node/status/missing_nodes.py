@@ -4,6 +4,9 @@ These are members that the leader has not heard lately, and nodes that should vo
 well be running, for example on a fenced timeline or as a learner. So the remedy depends on the leader's
 latest probe of the node, whose result is in `replica.reports`.
 
+A node is *unheard* if it has had no recent Raft contact with this one. It is presumed *stopped* only if
+nothing has answered the probe either.
+
 No remedy says to start a node that has answered that probe. tests/campaigns/advice checks this.
 """
 

@@ -2,8 +2,6 @@
 
 A leader's log may lack entries that the archive still needs. The leader then searches the other members with
 the RPC `segment.find`. Both sides of that call are here: `ReplicaLog.search_peers` and `find_segment`.
-
-R6 and R16 are rules in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -98,8 +96,11 @@ class ReplicaLog:
         return self._context.wal.base.index + 1
 
     def archivable_index(self) -> int:
-        """Return the last index that may leave this machine: it is committed, and synced to this disk."""
-        return min(self._context.raft.commit_index, self._context.wal.synced.point.index)  # R6, R16
+        """Return the last index that may leave this machine: it is committed, and synced to this disk.
+
+        These two conditions are rules R6 and R16 of docs/internals/architecture.md.
+        """
+        return min(self._context.raft.commit_index, self._context.wal.synced.point.index)
 
     def sealed_segments(self, after_index: int) -> Sequence[SegmentInfo]:
         return sealed_segments(self._context, after_index)
@@ -134,6 +135,12 @@ class ReplicaLog:
         This log may begin after that entry, if the node was installed from a snapshot. A segment from a peer
         is checked completely. The entry counts as lost only if every voter has replied that it lacks it: a
         silent voter may have it.
+
+        The result has one of three forms:
+
+        - Found: `path` is the local copy of a peer's segment.
+        - Undecided: `silent` names the voters that have not replied.
+        - Lost: no voter has the entries from `first_index` to `gone_through`, which is at most `last_index`.
 
         Raises Corrupt or Unavailable if a peer has the segment, but it could not be fetched.
         """

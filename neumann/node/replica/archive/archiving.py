@@ -83,10 +83,13 @@ class LeaderArchiving:
         """The cached result of `gate`, computed at `_refusal_checked_ns`."""
         self._refusal_checked_ns = -_GATE_INTERVAL_NS
 
+        # The state of a shutdown or an exit.
         self._deadline_s: float | None = None
         """The event loop's time by which the shutdown must end, or None before a shutdown."""
         self._has_seen_leader = False
+        """Whether this replica has known any leader, including itself, since it started."""
         self._led_while_stopping = False
+        """Whether it has led since the shutdown began, which makes it responsible for the tail."""
         self._waiting_exits = 0
         """The number of calls of `upload_before_exit` in progress."""
         self._exit_upload: _ExitUpload | None = None

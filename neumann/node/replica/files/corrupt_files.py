@@ -15,7 +15,7 @@ All other files stay, and the next scrub tries again: a newer file is needed, an
 or release in raft/snapshots/ belong to a user. During a pause of writes, nothing is removed, because
 the directory may be being copied. A file that another process removed counts as dropped.
 
-Unarchived log stays because of rule R7 in docs/internals/architecture.md.
+Unarchived log stays, because only an operator may allow its loss (R7 in docs/internals/architecture.md).
 """
 
 from __future__ import annotations

@@ -430,6 +430,7 @@ class Scrub:
         *,
         may_discard: bool = True,
     ) -> None:
+        """Try to repair or remove a corrupt file, and record the outcome in `progress`."""
         corruption.detail = corruption.detail | {"path": path}
         try:
             outcome = await self._repair_or_discard(corruption, path, rewrite, may_discard=may_discard)
@@ -443,7 +444,8 @@ class Scrub:
     ) -> str:
         """Repair a file, or else remove it if `may_discard` and it is not needed.
 
-        Returns "repaired", "dropped", "set_aside" or "unrepaired".
+        Returns the outcome as GET /admin/verify reports it: "repaired", "dropped" or "set_aside" for a
+        removed file, or "unrepaired" if the corruption remains.
         """
         if rewrite is None:
             kind = "segment" if path.startswith(self._paths.wal) else "table"

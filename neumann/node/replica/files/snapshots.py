@@ -5,7 +5,7 @@ When a marker is applied, `Snapshots.on_marker` freezes the memtable and starts 
 *publishes* the snapshot as a directory of hard links. `Snapshots._take` has the steps, in order.
 
 Every member takes the same snapshot at the same marker, and they compare its *layout digest* to verify that.
-R5, R9 and R16 are rules in docs/internals/architecture.md.
+Rule numbers refer to docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ majority flushed at the same time."""
 
 
 class SnapshotDigest(NamedTuple):
-    """What members report about a snapshot, and compare (R5)."""
+    """What members report about a snapshot, and compare to verify that their table files are the same."""
 
     last_index: int
     digest: bytes
@@ -162,7 +162,8 @@ class Snapshots:
         snapshot = self._unfinished[index]
 
         async with self._flush_order:
-            # 1. Wait for this node's own log: the others may have committed the marker without it (R16).
+            # 1. Wait for this node's own log: the others may have committed the marker without it, and
+            #    a manifest must never be ahead of the synced log (R16).
             await context.wait_until(lambda: context.raft.durable_index >= index)
             # 2. Write the frozen rows as a table file, and then a manifest that names all table files.
             pieces = context.wal.locate(frozen.first.index, index)

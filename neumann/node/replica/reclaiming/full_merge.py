@@ -78,6 +78,10 @@ _SPACE_REMEDY = "free or add disk space there; see docs/runbook.md, A disk is fu
 class FullMerges:
     """Tracks the full merges of one replica, and drives them while it leads. Use it on the event loop.
 
+    Every member follows the manifests in `snapshot_done`: a merge of all files sets `_chosen_index` while it
+    is pending, and raises `merged_index` to that index once it is installed. A leader also tracks its own
+    markers, in the fields that `became_leader` resets.
+
     Attributes:
         merged_index: No table file has a value that was replaced before this index.
         request_turn: The lock that a `compact` request holds while it runs.
@@ -103,6 +107,7 @@ class FullMerges:
         self._chosen_index = 0
         """The log index at which the newest merge of all table files was chosen. It identifies that merge."""
 
+        # The last estimate of the dead bytes, and the files and time of the last sample that was started.
         self._estimate = Estimate()
         self._sampled_tables: tuple[TableRef, ...] = ()
         self._sampled_ns = 0
@@ -118,6 +123,7 @@ class FullMerges:
         self._flush_due_ns = 0
         """The earliest time for the next flush on a full disk."""
         self._is_release_due = False
+        """Whether step 3 still has to follow a snapshot that was proposed here."""
 
     def snapshot_done(self, manifest: Manifest) -> None:
         """Update `merged_index` after a snapshot, whether or not this node has ordered the merge."""
@@ -300,6 +306,8 @@ class FullMerges:
         """Return why a full merge would harm a member now, or None."""
         if corrupt := self._repair.corrupt_in_use():  # a merge that cannot read its inputs stops the node
             return Corrupt(f"a full merge must wait for the repair of {corrupt[0]}", remedy=REMEDY)
+
+        # The output is at most all present data, less the low estimate of the dead bytes that remain.
         freed_bytes = max(0, estimate.dead_bytes_min - self._bytes_merged_since(estimate))
         return self.space_error(self._store.disk_bytes + self._store.memtable_bytes - freed_bytes)
 
