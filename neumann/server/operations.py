@@ -15,7 +15,7 @@ from neumann.server.routes import Route, route
 def _route(operation: Operation) -> Route:
     """Build the route of an operation, with the name and docstring of the function that implements it."""
     method, path = operation.route.split()
-    declared = operation.handler or operation.on_leader
+    declared = operation.handler or operation.leader_handler
     assert declared is not None
 
     @wraps(declared, assigned=("__name__", "__doc__"))

@@ -35,7 +35,7 @@ def reply_type(handler: object) -> object:
 
 
 REPLY_TYPES = {
-    operation.route or f"RPC op.{name}": reply_type(operation.handler or operation.on_leader)
+    operation.route or f"RPC op.{name}": reply_type(operation.handler or operation.leader_handler)
     for name, operation in OPERATIONS.items()
 } | {
     "POST /admin/reload": reply_type(Reload.run),

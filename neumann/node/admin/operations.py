@@ -86,8 +86,8 @@ if TYPE_CHECKING:
     )
     from neumann.format.status_replies import ArchiveReply, StatusReply
 
+# The prefixes of the RPC methods.
 ANY_NODE, LEADER_ONLY = "op.", "admin."
-"""The prefixes of the RPC methods."""
 
 _WEEK_S = 7 * 86_400.0
 _READ_TIMEOUT_S = 3.0
@@ -118,8 +118,8 @@ class Operation:
             parameter.
         query: Over HTTP, the query parameters.
         background: Whether the operation can return before its work is done (202).
-        handler: Runs on the node that got the request. If None, the request goes straight to `on_leader`.
-        on_leader: The part that runs on the leader. A `handler` calls it through `Admin.on_leader`.
+        handler: Runs on the node that got the request. If None, the request goes straight to the leader.
+        leader_handler: The part that runs on the leader. A `handler` calls it through `Admin.on_leader`.
     """
 
     name: str
@@ -129,7 +129,7 @@ class Operation:
     query: Sequence[Input] = ()
     background: bool = False
     handler: Handler | None = None
-    on_leader: LeaderHandler | None = None
+    leader_handler: LeaderHandler | None = None
 
     @property
     def changes_state(self) -> bool:
@@ -170,7 +170,7 @@ def leader_operation(
     """Declare an operation that runs on the leader. Other nodes forward it."""
 
     def declare(handler: LeaderHandler) -> LeaderHandler:
-        OPERATIONS[name] = Operation(name, role, route, inputs, on_leader=handler, **options)
+        OPERATIONS[name] = Operation(name, role, route, inputs, leader_handler=handler, **options)
         return handler
 
     return declare
@@ -204,7 +204,7 @@ class Admin:
         declared = OPERATIONS.get(name)
         if declared is not None and f"{prefix}." == ANY_NODE:
             return await self.run(name, **check_map(given, declared.rpc_inputs))
-        if declared is not None and f"{prefix}." == LEADER_ONLY and declared.on_leader is not None:
+        if declared is not None and f"{prefix}." == LEADER_ONLY and declared.leader_handler is not None:
             return await _run_as_leader(declared, given, self.host.running_replica())
         raise BadInput(f"unknown RPC method {method!r:.80}")
 
@@ -229,19 +229,19 @@ class Admin:
 
 async def _run_as_leader(declared: Operation, given: Mapping[str, object], replica: Replica) -> Result:
     """Run the leader's part of an operation on this node, with a time limit."""
-    assert declared.on_leader is not None
+    assert declared.leader_handler is not None
 
     # The sender may run another release, so unknown inputs are not refused, and a missing flag is false.
-    known = {each.name: given[each.name] for each in declared.rpc_inputs if each.name in given}
-    flags = {each.name: False for each in declared.rpc_inputs if isinstance(each, Flag)}
-    inputs = declared.with_defaults({**flags, **check_map(known, declared.rpc_inputs)})
+    known_inputs = {each.name: given[each.name] for each in declared.rpc_inputs if each.name in given}
+    false_flags = {each.name: False for each in declared.rpc_inputs if isinstance(each, Flag)}
+    inputs = declared.with_defaults({**false_flags, **check_map(known_inputs, declared.rpc_inputs)})
 
     # A leader can lose its quorum without knowing it, so the wait is bounded.
     timeout_s = inputs.get("timeout_s", OPERATION_TIMEOUT_S)
     try:
         async with asyncio.timeout(timeout_s + _MARGIN_S):
             # Undeclared inputs, such as the `owner` of a pause, are passed on unchecked.
-            return await declared.on_leader(replica, {**given, **inputs})
+            return await declared.leader_handler(replica, {**given, **inputs})
     except TimeoutError:
         raise OutcomeUnknown(
             f"{declared.name} has not ended after {timeout_s:g} s; it may continue",
@@ -273,7 +273,7 @@ async def _leader_status(replica: Replica, inputs: Inputs) -> StatusReply:
     return cluster_status(replica, replica.archiving.archiver)
 
 
-@operation("status", "metrics", "GET /admin/status", query=[Flag("cached")], on_leader=_leader_status)
+@operation("status", "metrics", "GET /admin/status", query=[Flag("cached")], leader_handler=_leader_status)
 async def get_status(admin: Admin, inputs: Inputs) -> StatusReply:
     """Return the output of neumann-admin status.
 
@@ -363,43 +363,43 @@ async def _leader_snapshot(replica: Replica, inputs: Inputs) -> SnapshotTakenRep
     _LONG_TIMEOUT,
     query=[_WAIT],
     background=True,
-    on_leader=_leader_snapshot,
+    leader_handler=_leader_snapshot,
 )
 async def post_snapshot(admin: Admin, inputs: Inputs) -> SnapshotTakenReply | SnapshotStartedReply:
     """Take a snapshot and wait until a quorum and this node have it; with ?wait=false only start it (202)."""
     timeout_s = inputs["timeout_s"]
     if inputs["wait"]:
-        return await _take_snapshot(admin, timeout_s, wait_s=timeout_s)
+        return await _take_snapshot(admin, timeout_s, snapshot_wait_s=timeout_s)
 
     # Wait just long enough to start the snapshot. The error of that timeout carries its id.
     try:
-        return await _take_snapshot(admin, timeout_s, wait_s=_PROPOSE_S)
+        return await _take_snapshot(admin, timeout_s, snapshot_wait_s=_PROPOSE_S)
     except OutcomeUnknown as started:
         if "id" not in started.detail:
             raise
         return {"id": str(started.detail["id"]), "see": "/admin/snapshots"}
 
 
-async def _take_snapshot(admin: Admin, timeout_s: float, wait_s: float) -> SnapshotTakenReply:
+async def _take_snapshot(admin: Admin, timeout_s: float, snapshot_wait_s: float) -> SnapshotTakenReply:
     """Request a snapshot from the leader, and wait until this node has reached it too.
 
-    `wait_s` limits the wait for the snapshot itself, and `timeout_s` the retries after an election.
+    `snapshot_wait_s` limits the wait for the snapshot itself, and `timeout_s` the retries after an election.
     """
     host, began_s = admin.host, asyncio.get_running_loop().time()
     try:
-        taken = cast("SnapshotTakenReply", await admin.on_leader("snapshot", {"timeout_s": wait_s}))
+        taken = cast("SnapshotTakenReply", await admin.on_leader("snapshot", {"timeout_s": snapshot_wait_s}))
     except OutcomeUnknown as interruption:
-        taken = await _retry_snapshot(admin, interruption, wait_s, began_s + timeout_s)
+        taken = await _retry_snapshot(admin, interruption, snapshot_wait_s, began_s + timeout_s)
 
     try:
-        async with asyncio.timeout_at(began_s + wait_s):
+        async with asyncio.timeout_at(began_s + snapshot_wait_s):
             await host.waiters.until(
                 lambda: host.replica and host.replica.snapshots.newest.last_index >= taken["index"]
             )
     except TimeoutError:
         raise OutcomeUnknown(
             f"snapshot {taken['id']} is on {', '.join(taken['durable_on'])} and not here after "
-            f"{wait_s:g} s; it continues",
+            f"{snapshot_wait_s:g} s; it continues",
             remedy=f"look for {taken['id']} in neumann-admin snapshot-list",
             detail={"id": taken["id"]},
         ) from None
@@ -413,7 +413,7 @@ async def _take_snapshot(admin: Admin, timeout_s: float, wait_s: float) -> Snaps
 
 
 async def _retry_snapshot(
-    admin: Admin, interruption: OutcomeUnknown, wait_s: float, deadline_s: float
+    admin: Admin, interruption: OutcomeUnknown, snapshot_wait_s: float, deadline_s: float
 ) -> SnapshotTakenReply:
     """Request the snapshot from the next leader, because an extra snapshot does no harm.
 
@@ -428,7 +428,9 @@ async def _retry_snapshot(
 
         try:
             async with asyncio.timeout_at(deadline_s):  # The leader's own timeout begins after its election.
-                reply = await admin.on_leader("snapshot", {"timeout_s": min(wait_s, left_s)}, left_s)
+                reply = await admin.on_leader(
+                    "snapshot", {"timeout_s": min(snapshot_wait_s, left_s)}, leader_wait_s=left_s
+                )
                 return cast("SnapshotTakenReply", reply)
         except OutcomeUnknown as error:
             interruption = error
@@ -514,7 +516,7 @@ async def _leader_pause(replica: Replica, inputs: Inputs) -> PauseReply:
     Seconds("max_s", default=600.0, most=_WEEK_S),
     Text("reason"),
     _TIMEOUT,
-    on_leader=_leader_pause,
+    leader_handler=_leader_pause,
 )
 async def post_pause(admin: Admin, inputs: Inputs) -> PauseReply:
     """Pause writes on the whole cluster for at most `max_s`."""

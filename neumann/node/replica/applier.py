@@ -125,7 +125,7 @@ class Applier:
 
     def apply_now(self, frame: Frame) -> None:
         """Apply a frame that was appended and committed in one step. It queues if earlier ones wait."""
-        first_index, last_index = frame.header[:2]
+        first_index, last_index = frame.header.first_index, frame.header.last_index
         if self._is_reading or first_index != self._state.applied.index + 1:
             self._keep(frame)
             self.committed(last_index, soon=False)
@@ -212,7 +212,14 @@ class Applier:
         # Look up the rows that the conditions need, so that applying itself does not read from disk.
         rows: dict[str, Version | None] = {}
         if complex_commands := batches_and_conditionals(commands):
-            cold = [row for row in needed_rows(complex_commands) if not self._load_from_memory(row, rows)]
+            cold = []
+            for row in needed_rows(complex_commands):
+                peeked = self._store.peek(row)
+                if peeked is COLD:
+                    cold.append(row)
+                else:
+                    rows[row] = as_version(peeked)
+
             self.rows_since_snapshot += rows_of_batches(complex_commands)
             self._note_expiring(header, commands or ())
             if cold:
@@ -259,14 +266,6 @@ class Applier:
             return False
         return True
 
-    def _load_from_memory(self, row: str, rows: dict[str, Version | None]) -> bool:
-        """Add a row's version to `rows` and return True, unless that would need a read from disk."""
-        peeked = self._store.peek(row)
-        if peeked is COLD:
-            return False
-        rows[row] = as_version(peeked)
-        return True
-
     def _apply_data(
         self,
         frame: Frame,
@@ -279,7 +278,7 @@ class Applier:
         Every put passes through here, so the steps are not separate calls.
         """
         header = frame.header
-        index, last_index, term = header[:3]
+        index, last_index, term = header.first_index, header.last_index, header.term
         if self._unapplied:
             self._forget(frame)
         self.lag.note(header, self._clock.monotonic_ns())

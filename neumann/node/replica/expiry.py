@@ -51,8 +51,7 @@ log = logging.getLogger("neumann.replica.expiry")
 
 _SECOND_NS = 1_000_000_000
 _PAGE_ROWS = 1000
-_AT_ONCE = 1000
-"""The most rows that one `check` expires."""
+_ROWS_PER_CHECK_MAX = 1000
 _BATCH_ROWS = 100
 _OPERATIONS_PER_ROW_MAX = 3
 """A delete each for the record, the fence and the row."""
@@ -196,7 +195,7 @@ class Expiry:
             return
 
         overdue: list[_Due] = []
-        while self._due and self._due[0].at_ns <= now_ns and len(overdue) < _AT_ONCE:
+        while self._due and self._due[0].at_ns <= now_ns and len(overdue) < _ROWS_PER_CHECK_MAX:
             overdue.append(heapq.heappop(self._due))
         if overdue:
             self._expire_if_unchanged(overdue)

@@ -56,33 +56,42 @@ class Metrics:
     """One node's metrics since the start of the process. They have no lock, so count on the event loop."""
 
     def __init__(self) -> None:
+        # Requests, and what delays them.
+        self.proposals: dict[str, int] = {"ok": 0, "refused": 0, "unknown": 0}
+        """The number of client commands, by result."""
         self.put_seconds = Histogram()
         self.get_seconds = Histogram()
         self.stale_get_seconds = Histogram()
         self.fsync_seconds = Histogram()
         self.apply_seconds = Histogram()
-        self.snapshot_seconds = Histogram()
-        self.compaction_seconds = Histogram()
         self.loop_stall_seconds = Histogram()
+        """How late the event loop ran each tick of the replica's timer."""
 
-        self.proposals: dict[str, int] = {"ok": 0, "refused": 0, "unknown": 0}
-        """The number of client commands, by result."""
-        self.leader_changes = 0
+        # Background work and disk usage.
+        self.snapshot_seconds = Histogram()
+        self.snapshot_last_success_ns = 0
         self.snapshot_failures = 0
         self.snapshot_files_missing = 0
+        """The number of files of published snapshots that were missing and linked again."""
+        self.compaction_seconds = Histogram()
         self.compaction_written_bytes = 0
-        self.usage = Usage(0, 0, 0, 0, 0)
-        self.snapshot_last_success_ns = 0
-        self.divergence = 0
         self.index_builds = 0
         self.index_failures = 0
-        self.scrub_last_success_ns = 0
+        self.usage = Usage(0, 0, 0, 0, 0)
+        """The last result of `usage_of`."""
 
+        # Integrity and backups.
+        self.divergence = 0
+        """How often this node has found that its data differs from the cluster's."""
+        self.scrub_last_success_ns = 0
         self.corruption: Counter[tuple[str, str]] = Counter()
         """The number of corrupt files, by (kind, outcome)."""
+        self.protected = Protected()
+
+        # Peers.
+        self.leader_changes = 0
         self.rejected_peers: dict[str, int] = {}
         """The number of refused messages of peers, by reason."""
-        self.protected = Protected()
         self.rejected_last_ns: dict[str, int] = {}
         """The monotonic time of the last such refusal, by reason."""
 

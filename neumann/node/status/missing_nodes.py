@@ -30,23 +30,23 @@ def other_timeline_problems(replica: Replica, missing: Collection[str]) -> list[
     return [diagnosis.of_other_timeline(is_fenced)] if is_fenced else []
 
 
-def contact_problem(replica: Replica, lost: list[str]) -> Problem:
-    """Build one problem for all `lost` members, which this leader has not heard lately."""
-    stopped = [n for n in lost if not has_answered(replica, n)]
+def contact_problem(replica: Replica, unheard: list[str]) -> Problem:
+    """Build one problem for all `unheard` members, which this leader has not heard lately."""
+    stopped = [n for n in unheard if not has_answered(replica, n)]
     stopped_peers = [n for n in stopped if n in replica.config.node.peers]
     remedies = [_START_REMEDY.format(", ".join(stopped_peers))] if stopped_peers else []
-    remedies += remedies_from_probe(replica, lost)
+    remedies += remedies_from_probe(replica, unheard)
 
     # A member that is not in `peers` may have been shut down on purpose.
-    for node_id in lost:
+    for node_id in unheard:
         if node_id not in replica.config.node.peers:
             subject = f"start {node_id}, which" if node_id in stopped else node_id
             remove = _command(replica, "member-remove", node_id)
             remedies.append(f"{subject} is not in `peers`; if it was retired: {remove}")
 
     causes = [
-        f"no recent contact with {', '.join(lost)}",
-        *(failure.cause for failure in _explained_failures(replica, lost)),
+        f"no recent contact with {', '.join(unheard)}",
+        *(failure.cause for failure in _explained_failures(replica, unheard)),
     ]
     return Problem("contact", "; ".join(causes), "; ".join(remedies))
 
@@ -63,22 +63,22 @@ def remedy_for_few_voters(replica: Replica, heard: Collection[str]) -> str:
 
     `heard` are the members that this node knows to be running.
     """
-    missing = without_vote(replica)
-    learners = [n for n in missing if n in heard]
-    absent = [n for n in missing if n not in heard]
+    non_voters = without_vote(replica)
+    learners = [n for n in non_voters if n in heard]
+    unheard = [n for n in non_voters if n not in heard]
 
     remedies = []
     if replica.leads:
-        stopped = [n for n in absent if n in replica.reports.unreachable and not has_answered(replica, n)]
+        stopped = [n for n in unheard if n in replica.reports.unreachable and not has_answered(replica, n)]
         if stopped:
             remedies.append(f"start {', '.join(stopped)}, or correct `peers`")
-        remedies += remedies_from_probe(replica, absent)
-    if absent and not remedies:  # Only the leader probes them, and it may not have done so yet.
-        remedies.append(f"check that {_are(absent)} running, and see {_command(replica, 'status')}")
+        remedies += remedies_from_probe(replica, unheard)
+    if unheard and not remedies:  # Only the leader probes them, and it may not have done so yet.
+        remedies.append(f"check that {_are(unheard)} running, and see {_command(replica, 'status')}")
 
     if learners:
         remedies.append(_promotion_remedy(replica, learners))
-    if learners and len(replica.raft.configuration.voters) + len(missing) == 2:
+    if learners and len(replica.raft.configuration.voters) + len(non_voters) == 2:
         remedies.append("two voters tolerate no failure, so consider a third node")
     return "; ".join(remedies)
 

@@ -19,7 +19,7 @@ REPLACED = 40
 
 def test_an_idle_leader_skips_no_tick_while_due_records_wait(monkeypatch):
     """Replaced records lead to no delete, so the log stays idle while the leader works through them."""
-    monkeypatch.setattr("neumann.node.replica.expiry._AT_ONCE", 1)
+    monkeypatch.setattr("neumann.node.replica.expiry._ROWS_PER_CHECK_MAX", 1)
     world = World("replaced records")
 
     async def main():

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import posixpath
 from collections.abc import Awaitable, Callable, Sequence
+from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -43,6 +44,13 @@ class _PeerSegment(NamedTuple):
     size_bytes: int
     first_index: int
     last_index: int
+
+
+class _NoSegment(Enum):
+    """Why a peer offers no segment."""
+
+    HAS_NONE = auto()
+    SILENT = auto()
 
 
 class ReplicaLog:
@@ -150,13 +158,13 @@ class ReplicaLog:
 
         silent_voters = []
         gone_through = last_index
-        for peer, segment in zip(peers, replies, strict=True):
-            if segment:
-                if segment.first_index <= first_index:
-                    return await self._fetch_from(peer, segment)
+        for peer, reply in zip(peers, replies, strict=True):
+            if isinstance(reply, _PeerSegment):
+                if reply.first_index <= first_index:
+                    return await self._fetch_from(peer, reply)
                 # The peer has only later entries, so the loss ends before those.
-                gone_through = min(gone_through, segment.first_index - 1)
-            elif segment is None and peer.role == VOTER:
+                gone_through = min(gone_through, reply.first_index - 1)
+            elif reply is _NoSegment.SILENT and peer.role == VOTER:
                 silent_voters.append(peer.node_id)
 
         if silent_voters:
@@ -173,7 +181,7 @@ class ReplicaLog:
         await io_thread.run(partial(disk.make_dirs, context.paths.scratch))
         await fetch_segment(context.env.net, peer.address, disk, io_thread, path, name, size_bytes)
         await io_thread.run(partial(_check_segment, context, path, name, last_index))
-        return PeerSearch(path, name, last_index)
+        return PeerSearch(path=path, name=name, last_index=last_index)
 
     def force_snapshot(self) -> None:
         if self._context.leads and self._context.state.pause is None:
@@ -225,21 +233,21 @@ def sealed_segments(context: Context, after_index: int) -> Sequence[SegmentInfo]
     ]
 
 
-async def _request_segment(context: Context, peer: Member, first: int) -> _PeerSegment | tuple[()] | None:
-    """Call `find_segment` on a peer. Return its segment, () if it has none, or None if it is silent."""
+async def _request_segment(context: Context, peer: Member, first: int) -> _PeerSegment | _NoSegment:
+    """Call `find_segment` on a peer, and return its segment or why there is none."""
     identity = context.identity
     params: list[object] = [identity.cluster_id, str(identity.timeline), first]
     try:
         reply = await context.env.net.call(peer.address, "segment.find", params, _FIND_TIMEOUT_S)
     except (Unavailable, OutcomeUnknown):
-        return None
+        return _NoSegment.SILENT
 
     match reply:
         case (str() as name, int() as size, int() as begin, int() as end):
             if names.parse_segment(name) == (identity.timeline, begin):
                 return _PeerSegment(name, size, begin, end)
         case () | []:
-            return ()
+            return _NoSegment.HAS_NONE
     raise Corrupt(f"invalid response from {peer.node_id} to segment.find: {reply!r:.80}")
 
 

@@ -82,7 +82,7 @@ class Scrub:
         self._corrupt_files = corrupt_files
         self._snapshots = corrupt_files.snapshots
 
-        self._wait_s = 0.0 if is_urgent else FIRST_PASS_S
+        self._pass_delay_s = 0.0 if is_urgent else FIRST_PASS_S
         """The delay before the next pass. It is 0 only for an urgent first pass."""
         self._request = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -141,7 +141,8 @@ class Scrub:
         await self._refresh_after_start()
         while True:
             is_requested = await self._wait_for_next_pass()
-            if not is_requested and self._wait_s and not self._bytes_per_s():
+            is_urgent = self._pass_delay_s == 0
+            if not (is_requested or is_urgent) and not self._bytes_per_s():
                 continue  # Periodic passes are switched off.
 
             try:
@@ -155,7 +156,7 @@ class Scrub:
                 self.progress.running = False
 
             is_corrupt = self.progress.unrepaired or self._repair.corrupt_in_use()
-            self._wait_s = PASS_AFTER_CORRUPTION_S if is_corrupt else PASS_S
+            self._pass_delay_s = PASS_AFTER_CORRUPTION_S if is_corrupt else PASS_S
             if not self.progress.unrepaired:
                 self._metrics.scrub_last_success_ns = self._context.env.clock.wall_ns()
 
@@ -167,7 +168,7 @@ class Scrub:
         """Wait until the next pass is due. Return whether it was requested, even before `start`."""
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._wait_s) as self._timeout:
+                async with asyncio.timeout(self._pass_delay_s) as self._timeout:
                     await self._request.wait()
         finally:
             self._timeout = None
@@ -179,7 +180,7 @@ class Scrub:
     def _schedule_pass_soon(self) -> None:
         """Bring the next pass forward, because a repair has failed between two passes."""
         if self._timeout is None:  # The wait has not begun, as during the refresh after the start.
-            self._wait_s = min(self._wait_s, PASS_AFTER_CORRUPTION_S)
+            self._pass_delay_s = min(self._pass_delay_s, PASS_AFTER_CORRUPTION_S)
         elif not self._timeout.expired():
             soon = asyncio.get_running_loop().time() + PASS_AFTER_CORRUPTION_S
             self._timeout.reschedule(min(soon, self._timeout.when() or soon))
@@ -507,10 +508,10 @@ class Scrub:
 
     async def _refresh_after_start(self) -> None:
         """Refresh the files that have aged while the node was down, unless the first pass is due anyway."""
-        if self._wait_s <= FIRST_REFRESH_S:
+        if self._pass_delay_s <= FIRST_REFRESH_S:
             return
 
-        self._wait_s -= FIRST_REFRESH_S
+        self._pass_delay_s -= FIRST_REFRESH_S
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FIRST_REFRESH_S):
                 await self._request.wait()
