@@ -20,7 +20,9 @@ from neumann.node.status.verdict import protection_status, verdict
 
 log = logging.getLogger(__name__)
 
-_SAMPLE_S, _PROBE_S, _ADDRESSES_S = 1.0, 1.0, 5.0
+_SAMPLE_S = 1.0
+_PROBE_S = 1.0
+_ADDRESSES_S = 5.0
 _STABLE_SAMPLES, _FAILED_PROBES = 2, 2
 """How many times in a row a state must be seen before it is logged. An ordinary election is thus not
 reported as an outage."""
@@ -81,7 +83,8 @@ class ChangeLog:
         Raft is not enough: it tells a follower nothing about other followers, and no node why a peer is
         silent.
         """
-        host, peers = self._host, dict(self._host.formation.peers)
+        host = self._host
+        peers = dict(self._host.formation.peers)
         self._probe_round += 1
         if (replica := host.replica) is not None:
             peers |= {member.node_id: member.address for member in replica.raft.configuration.members}
@@ -150,16 +153,21 @@ class ChangeLog:
         # `state` omits the counts and ages in a reason, so that they do not count as a change.
         state: object
         if not serves or replica is None:
-            level, headline = WARNING if remedy else INFO, "DOWN on this node"
+            level = WARNING if remedy else INFO
+            headline = "DOWN on this node"
             state = _NUMBER.sub("", reason), remedy
         elif replica.leads:
             protection = protection_status(replica)
             status = verdict(replica, replica.archiving.archiver, protection)
-            headline, reason, remedy = status.verdict, status.reason, status.remedy
+            headline = status.verdict
+            reason = status.reason
+            remedy = status.remedy
             level = INFO if all(_is_expected(problem, protection) for problem in status.problems) else WARNING
             state = level, [(problem.step, problem.remedy) for problem in status.problems]
         else:
-            level, headline, reason = INFO, "serving", "the leader logs the verdict of the cluster"
+            level = INFO
+            headline = "serving"
+            reason = "the leader logs the verdict of the cluster"
             state = headline
 
         if self._observe("verdict", state):

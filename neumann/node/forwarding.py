@@ -171,7 +171,8 @@ class LeaderCalls:
 
     async def _probe(self, replica: Replica, leader: str, address: str) -> None:
         """Probe the leader, mark the connection as verified on success, and wake the waiting requests."""
-        net, problem = self._host.env.net, None
+        net = self._host.env.net
+        problem = None
         before = net.connection(address)
         try:
             result = await self._host.formation.probe_member(replica, leader, address)

@@ -99,14 +99,16 @@ class NamedWrites:
             # Resending is safe: this copy had no effect, and it was the only one, because forwarding never
             # repeats a command that may have reached the log. An unknown outcome was raised above.
             if outcome == Outcome.SESSION_EXPIRED and run.session == session:
-                run.session, run.next_opening_s = 0, 0.0
+                run.session = 0
+                run.next_opening_s = 0.0
             now_s = loop.time()
 
     def _touch_run(self, name: str, now_s: float) -> _Run | None:
         """Return the current run of this name, if there is one, and restart its idle time."""
         timeline = self._host.running_replica().identity.timeline
         if timeline != self._timeline:  # After a restore, the same number may be another client's session.
-            self._timeline, self._runs = timeline, {}
+            self._timeline = timeline
+            self._runs = {}
 
         run = self._runs.get(name)
         if run is None or now_s - run.used_s >= IDLE_S:
@@ -183,7 +185,8 @@ class NamedWrites:
             elif begun_s in self._openings_s:  # An outage or a pause must not use up the openings.
                 self._openings_s.remove(begun_s)
         else:
-            run.first_session, run.session = writer.run, session
+            run.first_session = writer.run
+            run.session = session
             run.next_opening_s = begun_s + RENEWAL_S
         finally:
             assert run.opening is not None

@@ -152,7 +152,8 @@ class _Request:
 
     async def _install(self) -> None:
         """Wait for the pending compaction to finish, and take the snapshot that installs it."""
-        store, checkpointer = self._replica.store, self._replica.snapshots.checkpointer
+        store = self._replica.store
+        checkpointer = self._replica.snapshots.checkpointer
         pending = store.manifest.compaction
 
         def has_ended() -> bool:

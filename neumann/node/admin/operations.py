@@ -87,7 +87,8 @@ if TYPE_CHECKING:
     from neumann.format.status_replies import ArchiveReply, StatusReply
 
 # The prefixes of the RPC methods.
-ANY_NODE, LEADER_ONLY = "op.", "admin."
+ANY_NODE = "op."
+LEADER_ONLY = "admin."
 
 _WEEK_S = 7 * 86_400.0
 _READ_TIMEOUT_S = 3.0
@@ -96,7 +97,8 @@ _MARGIN_S = 2.0
 _PROPOSE_S = 0.05  # long enough to propose a snapshot, which then continues in the background
 _SNAPSHOT_RETRIES_MAX = 2
 """Each retry can add a snapshot, and so more load, to a cluster that keeps losing its leader."""
-_TIMEOUT, _LONG_TIMEOUT = timeout(), timeout(60.0)
+_TIMEOUT = timeout()
+_LONG_TIMEOUT = timeout(60.0)
 _WAIT = Flag("wait", default=True)
 _ID = Text("id", needed=True)
 
@@ -385,7 +387,8 @@ async def _take_snapshot(admin: Admin, timeout_s: float, snapshot_wait_s: float)
 
     `snapshot_wait_s` limits the wait for the snapshot itself, and `timeout_s` the retries after an election.
     """
-    host, began_s = admin.host, asyncio.get_running_loop().time()
+    host = admin.host
+    began_s = asyncio.get_running_loop().time()
     try:
         taken = cast("SnapshotTakenReply", await admin.on_leader("snapshot", {"timeout_s": snapshot_wait_s}))
     except OutcomeUnknown as interruption:
@@ -505,7 +508,9 @@ async def post_compact(replica: Replica, inputs: Inputs) -> CompactReply:
 async def _leader_pause(replica: Replica, inputs: Inputs) -> PauseReply:
     # `owner` is not a declared input, because `post_pause` sets it instead of the client.
     owner = Text("owner").check(inputs.get("owner"))
-    max_s, reason, timeout_s = inputs["max_s"], inputs["reason"], inputs["timeout_s"]
+    max_s = inputs["max_s"]
+    reason = inputs["reason"]
+    timeout_s = inputs["timeout_s"]
     return await leader_operations.pause_writes(replica, owner, max_s, reason, timeout_s)
 
 
@@ -562,7 +567,8 @@ async def get_log_point(admin: Admin, inputs: Inputs) -> LogPointReply:
     if not re.fullmatch(r"[0-9]{1,20}(-[0-9]{1,20}){2}", inputs["id"]):
         raise BadInput(f"invalid log point {inputs['id']!r:.80}", remedy="use INDEX-TERM-CHAIN")
 
-    replica, point = admin.host.running_replica(), LogPoint(*map(int, inputs["id"].split("-")))
+    replica = admin.host.running_replica()
+    point = LogPoint(*map(int, inputs["id"].split("-")))
     last = min(replica.raft.commit_index, replica.raft.durable_index)
     is_known = replica.wal.base.index <= point.index <= last
     return {"found": replica.wal.end_at(point.index) == point if is_known else None}
@@ -663,7 +669,8 @@ async def post_transfer(replica: Replica, inputs: Inputs) -> LeaderTransferReply
 @operation("rejoin", "operate", "POST /admin/rejoin", Text("data_dir", filled=True), _TIMEOUT)
 async def post_rejoin(admin: Admin, inputs: Inputs) -> RejoinReply:
     """Set this node's state aside and join again as a new node. `data_dir` guards against the wrong node."""
-    paths, expected = admin.host.paths, inputs["data_dir"]
+    paths = admin.host.paths
+    expected = inputs["data_dir"]
     if expected and expected != paths.root:
         raise BadInput(
             f"the data directory of this node is {paths.root}, and not {expected}", remedy="--admin URL"

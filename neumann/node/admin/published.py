@@ -56,7 +56,8 @@ def find(disk: Disk, directory: str, snapshot_id: str) -> Published:
 
 def open_file(disk: Disk, directory: str, snapshot_id: str, name: str) -> tuple[ReadableFile, int]:
     """Open the manifest, even a corrupt one, or a table file that it lists. Returns the file and its size."""
-    snapshot, digest = find(disk, directory, snapshot_id), names.parse_table(name)
+    snapshot = find(disk, directory, snapshot_id)
+    digest = names.parse_table(name)
     if name != names.MANIFEST and digest is None:
         raise BadInput(f"invalid snapshot file name {name!r:.80}", remedy="manifest, or a table file in it")
 

@@ -30,11 +30,13 @@ class EntryAges:
     def note(self, last_index: int, now_ns: int) -> None:
         """Record that the entries up to `last_index` are applied now."""
         if self._times_ns and now_ns - self._begun_ns < _SAMPLE_NS:
-            self._last_indexes[-1], self._times_ns[-1] = last_index, now_ns
+            self._last_indexes[-1] = last_index
+            self._times_ns[-1] = now_ns
             return
 
         if len(self._times_ns) >= _SAMPLES_MAX:
-            self._last_indexes, self._times_ns = self._last_indexes[1::2], self._times_ns[1::2]
+            self._last_indexes = self._last_indexes[1::2]
+            self._times_ns = self._times_ns[1::2]
         self._last_indexes.append(last_index)
         self._times_ns.append(now_ns)
         self._begun_ns = now_ns

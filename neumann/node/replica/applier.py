@@ -125,7 +125,8 @@ class Applier:
 
     def apply_now(self, frame: Frame) -> None:
         """Apply a frame that was appended and committed in one step. It queues if earlier ones wait."""
-        first_index, last_index = frame.header.first_index, frame.header.last_index
+        first_index = frame.header.first_index
+        last_index = frame.header.last_index
         if self._is_reading or first_index != self._state.applied.index + 1:
             self._keep(frame)
             self.committed(last_index, soon=False)
@@ -250,7 +251,8 @@ class Applier:
 
     def _note_expiring(self, header: FrameHeader, commands: Sequence[Any]) -> None:
         """Add the frame's expiry records to `expiring`, if this node leads the frame's term."""
-        raft, now_ns = self._context.raft, self._clock.elapsed_ns()
+        raft = self._context.raft
+        now_ns = self._clock.elapsed_ns()
         if raft.role == "leader" and header.term == raft.term:
             self.expiring += [
                 (now_ns + round(seconds * _SECOND_NS), row, index)
@@ -278,7 +280,9 @@ class Applier:
         Every put passes through here, so the steps are not separate calls.
         """
         header = frame.header
-        index, last_index, term = header.first_index, header.last_index, header.term
+        index = header.first_index
+        last_index = header.last_index
+        term = header.term
         if self._unapplied:
             self._forget(frame)
         self.lag.note(header, self._clock.monotonic_ns())
@@ -309,7 +313,8 @@ class Applier:
         pending = self._proposer.take_pending(index)
         if pending is None or pending.term != term:
             return
-        outcomes, position = result.outcomes, 0
+        outcomes = result.outcomes
+        position = 0
         for sink, ids in pending.slices:
             count = len(ids)
             own_outcomes = outcomes and outcomes[position : position + count]

@@ -195,7 +195,8 @@ class Duties:
         Such a catch-up starts no new publication interval. Otherwise, if an application writes in periodic
         batches, each batch would come too soon after the last catch-up, and would need one of its own.
         """
-        snapshots, state = self._snapshots, self._state
+        snapshots = self._snapshots
+        state = self._state
         if snapshots.published is None or snapshots.published.tables == snapshots.manifest.tables:
             return
         if snapshots.in_progress or self._marker_index > self._applier.applied_index:
@@ -244,7 +245,8 @@ class Duties:
         return level
 
     def _snapshot_due(self) -> bool:
-        settings, applier = self._context.config.snapshot, self._applier
+        settings = self._context.config.snapshot
+        applier = self._applier
         if self._snapshots.published is None and not self._snapshots.in_progress:
             return True  # without one, no node can join or catch up
         if applier.rows_since_snapshot >= settings.interval_entries:

@@ -293,7 +293,8 @@ def _newest_manifest(disk: Disk, paths: Paths, identity: Identity, mark: SyncMar
     store has none, the newest published snapshot is put back. Raises Corrupt for a missing table file,
     because a peer may have it.
     """
-    manifest, corruption = None, None
+    manifest = None
+    corruption = None
     try:
         manifest = load_newest(disk, paths.store)
         if manifest is not None and manifest.point.index < mark.manifest_index:

@@ -34,7 +34,8 @@ def is_gap_critical(replica: Replica) -> bool:
 
 def gap_notes(replica: Replica) -> list[Problem]:
     """Return a note if a requested snapshot has closed the gap, because its backup may have failed."""
-    backup, index = replica.config.backup, replica.applier.lag.break_index
+    backup = replica.config.backup
+    index = replica.applier.lag.break_index
     if backup.protect or backup.repo:  # The leader, or the command `status`, reads that repository.
         return []
     if not replica.state.archiving.on or not index or open_gap_index(replica):

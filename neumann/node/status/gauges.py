@@ -67,8 +67,11 @@ def node_gauges(metrics: Metrics, serves: bool, reason: str, now_ns: int) -> Gau
 
 def replica_gauges(replica: Replica) -> Gauges:
     """Return the metrics of a running replica."""
-    identity, raft, now_ns = replica.identity, replica.raft, replica.env.clock.monotonic_ns()
-    state, wall_ns = replica.state, replica.env.clock.wall_ns()
+    identity = replica.identity
+    raft = replica.raft
+    now_ns = replica.env.clock.monotonic_ns()
+    state = replica.state
+    wall_ns = replica.env.clock.wall_ns()
     peers = replica.peers.states
     node_labels = (
         identity.node_id,
@@ -143,8 +146,10 @@ def _copy_gauges(copy: CopyStatus) -> Gauges:
 
 def archive_gauges(replica: Replica) -> Gauges:
     """Return the metrics of this node's archiving and, on the leader, of the verdict and of `protect`."""
-    archiver, protection = replica.archiving.archiver, protection_status(replica)
-    status, lag = archiver.status, archiver.lag()
+    archiver = replica.archiving.archiver
+    protection = protection_status(replica)
+    status = archiver.status
+    lag = archiver.lag()
     numbers: Gauges = {}
     if replica.leads:
         numbers["cluster_safe"] = int(verdict(replica, archiver, protection).verdict == "SAFE")

@@ -26,6 +26,7 @@ def voters_configured(replica: Replica) -> int:
     It follows from the members and the configured nodes that have not joined yet. Removed nodes do not count,
     nor do the learners that an operator keeps from voting (`held`).
     """
-    own, configuration = replica.config.node, replica.raft.configuration
+    own = replica.config.node
+    configuration = replica.raft.configuration
     wanted = {*own.peers, own.id, *(m.node_id for m in configuration.members)}
     return voters_wanted(len(wanted - {*configuration.removed} - {*configuration.held}))

@@ -16,7 +16,8 @@ from neumann.remedy import admin_command
 
 def peers_notes(replica: Replica, heard: Collection[str]) -> list[Problem]:
     """Return one note if any `peers` may be outdated. `heard` are the members that respond to this leader."""
-    leader, configuration = replica.config.node, replica.raft.configuration
+    leader = replica.config.node
+    configuration = replica.raft.configuration
     expected = expected_peers(configuration, leader.peers)
     peers_by_node = {node_id: polled.peers for node_id, polled in replica.reports.polled.items()}
     peers_by_node[leader.id] = leader.peers

@@ -131,7 +131,8 @@ def _member_status(replica: Replica, member: Member, now_ns: int) -> MemberJson:
 def cluster_status(replica: Replica, archiver: Archiver | None = None) -> StatusReply:
     """Build the status as the leader knows it. Without `archiver`, it has fewer fields about the archive."""
     protection = protection_status(replica)
-    raft, state = replica.raft, replica.state
+    raft = replica.raft
+    state = replica.state
     notes = _leader_notes(replica) if replica.leads else []
     notes += gap_notes(replica)
 
@@ -187,7 +188,9 @@ def _published_snapshot(replica: Replica) -> PublishedJson | None:
 
 def archive_status(replica: Replica, archiver: Archiver, protection: ProtectionStatus | None) -> ArchiveReply:
     """Build the `archive` section of the status."""
-    archiving, status, lag = replica.state.archiving, archiver.status, archiver.lag()
+    archiving = replica.state.archiving
+    status = archiver.status
+    lag = archiver.lag()
     problem = next(iter(protection.problems), None) if protection else archive_problem(replica, archiver)
     trouble = problem.cause if problem else ""
 

@@ -203,7 +203,8 @@ def _other_cluster_problems(replica: Replica, lost: list[str], *, lacks_voters: 
 
 def own_problems(replica: Replica) -> list[Problem]:
     """Return the problems with this member's files and connections. Followers report them to the leader."""
-    node_id, problems = replica.identity.node_id, []
+    node_id = replica.identity.node_id
+    problems = []
     if (problem := replica.reports.follower_problem) and problem.step == diagnosis.LEADER_PORT:
         problems.append(problem)
 
@@ -251,7 +252,9 @@ def archive_problem(replica: Replica, archiver: Archiver) -> Problem | None:
         return Problem("archive", "archiving is on, and the leader has no archive_command", remedy)
 
     # archive_command is in use. It may keep failing, lag behind, or have left a gap.
-    status, lag, timeout_s = archiver.status, archiver.lag(), config.wal.archive_timeout
+    status = archiver.status
+    lag = archiver.lag()
+    timeout_s = config.wal.archive_timeout
     if status.failures_in_a_row >= _FAILURES_MAX:
         cause = f"the archive has failed {status.failures_in_a_row} times in a row: {status.last_error}"
         return Problem("archive", cause, status.remedy or _FIX_COMMAND)

@@ -173,7 +173,8 @@ class ReplicaLog:
 
     async def _fetch_from(self, peer: Member, segment: _PeerSegment) -> PeerSearch:
         """Fetch a peer's segment into scratch/, and check it."""
-        context, io_thread = self._context, self._io_thread
+        context = self._context
+        io_thread = self._io_thread
         disk = context.env.disk
         name, size_bytes, _, last_index = segment
         path = f"{context.paths.scratch}/{name}"

@@ -122,7 +122,8 @@ class LeaderArchiving:
         It must then stay out of the archive. For example, a trial restore may still have production's
         `archive_command`, and would add its abandoned timeline to production's archive.
         """
-        through, history = self._log.archiving().through, self._log.history()
+        through = self._log.archiving().through
+        history = self._log.history()
         return self._context.state.ended is not None and through <= history.base.index
 
     # --- Limiting the archive's lag --------------------------------------------------------------
@@ -320,7 +321,8 @@ class LeaderArchiving:
 
     def _has_other_leader(self) -> bool:
         """Return whether another node leads, and was heard from within half an election timeout."""
-        context, leader = self._context, self._context.raft.leader
+        context = self._context
+        leader = self._context.raft.leader
         if leader in ("", context.identity.node_id):
             return False
         return context.silent_ns(leader) <= context.config.raft.election_timeout_ms * 1_000_000 // 2
@@ -331,7 +333,8 @@ class LeaderArchiving:
         A failure is only logged, because the entries are still in this node's log.
         """
         assert self._deadline_s is not None
-        context, archiver = self._context, self.archiver
+        context = self._context
+        archiver = self.archiver
         through = self._log.archivable_index()
         after = archiver.pushed_through
         has_tail = self._log.client_entries(after) or self._log.sealed_segments(after)

@@ -128,7 +128,8 @@ class RecentChanges:
 
     def resume(self, known_after: int, flags: bytes) -> None:
         """Adopt an earlier run's `skipped_flags` for the entries up to `begin`. Call it before `add`."""
-        self.known_after, self._skipped = known_after, bytearray(flags)
+        self.known_after = known_after
+        self._skipped = bytearray(flags)
 
     def prepend(self, frames: Sequence[Frame]) -> None:
         """Add frames after `known_after` that end at `begin`, unless newer ones have filled the memory."""

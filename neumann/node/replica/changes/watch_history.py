@@ -82,7 +82,8 @@ class WatchHistory:
 
         The I/O thread writes the file before that snapshot's manifest.
         """
-        context, changes = self._context, self._changes
+        context = self._context
+        changes = self._changes
         skipped = Skipped(str(context.identity.timeline), changes.known_after, index, changes.skipped_flags())
 
         def write() -> None:
@@ -98,7 +99,8 @@ class WatchHistory:
 
     async def load(self, since: int) -> None:
         """Read the frames from before the start, if a watcher at this index needs them."""
-        changes, wal = self._changes, self._context.wal
+        changes = self._changes
+        wal = self._context.wal
         loadable_after = max(changes.known_after, wal.base.index)
         if not loadable_after <= since < changes.begin:
             return

@@ -74,7 +74,9 @@ class CorruptFiles:
 
     def _set_aside(self, directory: str) -> str:
         """Move a published snapshot to aside/, if it is an older one of this history. Blocks on the disk."""
-        disk, paths, newest = self._disk, self._paths, self.snapshots.published
+        disk = self._disk
+        paths = self._paths
+        newest = self.snapshots.published
         snapshot_id = posixpath.basename(directory)
         if newest is None or (names.parse_snapshot(snapshot_id) or newest.point) >= newest.point[:2]:
             return NEEDED

@@ -114,14 +114,16 @@ class LogRetention:
         archive keeps it until the entry that switches archiving on is applied, because that entry names the
         point where this log begins.
         """
-        context, state = self._context, self._context.state
+        context = self._context
+        state = self._context.state
         is_off = not state.archiving.on and not is_held(self._snapshots.manifest.history, state.archiving)
         is_about_to_archive = is_off and context.leads and context.config.archives
         return state.pause is not None or is_about_to_archive
 
     def _snapshot_and_archive_indexes(self) -> tuple[int, int | None]:
         """Return the newest published snapshot's index, and the archived index (None if not archiving)."""
-        snapshots, archiving = self._snapshots, self._context.state.archiving
+        snapshots = self._snapshots
+        archiving = self._context.state.archiving
         snapshot_index = min(snapshots.finished_manifest.point.index, snapshots.published_index)
         return snapshot_index, archiving.through if archiving.on else None
 

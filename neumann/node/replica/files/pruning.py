@@ -103,7 +103,8 @@ class Pruner:
         return prune.spare(self._disk, self._paths, self._policy(), self._ages, now_ns, kept)
 
     def _policy(self) -> prune.Policy:
-        context, settings = self._context, self._context.config.snapshot
+        context = self._context
+        settings = self._context.config.snapshot
         archived_index = context.state.archiving.through if context.config.wal.archive_command else 0
         return prune.Policy(
             settings.keep_newest,

@@ -244,7 +244,8 @@ class Repair:
 
     def _is_repairable(self, file: _CorruptFile) -> bool:
         """Return whether the file is a table file, or a final segment that is still in the log."""
-        name, segments = posixpath.basename(file.path), self.segments
+        name = posixpath.basename(file.path)
+        segments = self.segments
         return file.kind == "table" or (segments is not None and segments.is_final(name))
 
     def _check_segment(self, _: Disk, name: str, path: str) -> None:
@@ -267,7 +268,8 @@ class ReplicaRepair(Repair):
         self.segments: SealedSegments = segments
 
     def _addresses(self) -> Sequence[str]:
-        context, raft = self._context, self._context.raft
+        context = self._context
+        raft = self._context.raft
         others = [member for member in raft.configuration.members if member.node_id != raft.node_id]
         others.sort(key=lambda member: (member.node_id != raft.leader, context.silent_ns(member.node_id)))
         return [member.address for member in others]

@@ -116,7 +116,8 @@ class Scrub:
 
     def describe(self) -> ScrubReply:
         """Return the reply to GET /admin/verify."""
-        progress, last_ns = self.progress, self._metrics.scrub_last_success_ns
+        progress = self.progress
+        last_ns = self._metrics.scrub_last_success_ns
         scope: dict[str, ScrubbedJson] = {
             kind: {"files": count.files, "bytes": count.size_bytes} for kind, count in progress.scope.items()
         }
@@ -298,7 +299,8 @@ class Scrub:
 
     def _needs_reading(self, path: str, intact: set[_FileId]) -> bool:
         """Return whether a snapshot's table file must be read. A hard link to store/ is checked there."""
-        name, inode = posixpath.basename(path), self._inode(path)
+        name = posixpath.basename(path)
+        inode = self._inode(path)
         return (name, inode) not in intact and inode != self._inode(f"{self._paths.store}/{name}")
 
     def _is_at_rest(self, directory: str) -> bool:

@@ -158,7 +158,8 @@ class Snapshots:
         The locks are fair, so snapshots pass each step in the order of their markers. There are two, so that
         flushes continue while a publication waits for disk space.
         """
-        context, index = self._context, frozen.point.index
+        context = self._context
+        index = frozen.point.index
         snapshot = self._unfinished[index]
 
         async with self._flush_order:
@@ -357,7 +358,8 @@ class _Unfinished:
         self._is_written = asyncio.Event()
 
     def set_written(self, manifest: Manifest, digest: bytes) -> None:
-        self.manifest, self._digest = manifest, digest
+        self.manifest = manifest
+        self._digest = digest
         self._is_written.set()
 
     async def written(self) -> tuple[Manifest, bytes]:

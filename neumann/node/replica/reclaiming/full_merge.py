@@ -185,7 +185,8 @@ class FullMerges:
 
     def _free_space(self) -> None:
         """Take a snapshot if it brings the deletion of table files or log closer."""
-        checkpointer, published = self._snapshots.checkpointer, self._snapshots.published
+        checkpointer = self._snapshots.checkpointer
+        published = self._snapshots.published
         tables = self._store.manifest.tables
         published_tables = published.tables if published else ()
         has_unpublished_rows = self._store.memtable_bytes or tables != published_tables
@@ -402,7 +403,8 @@ class FullMerges:
 
         This assumes that each new row replaces one of its own size, and each tombstone one of the mean size.
         """
-        tables, total_bytes = self._store.tables, self._store.disk_bytes
+        tables = self._store.tables
+        total_bytes = self._store.disk_bytes
         row_bytes = total_bytes // max(1, sum(table.ref.rows - table.ref.tombstones for table in tables))
         changed_bytes = sum(
             table.file_bytes + table.ref.tombstones * row_bytes

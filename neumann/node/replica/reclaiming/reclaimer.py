@@ -51,7 +51,8 @@ class Reclaimer:
 
         The result is computed and not measured, because some file systems report freed space late.
         """
-        context, snapshots = self._context, self._snapshots
+        context = self._context
+        snapshots = self._snapshots
         space = Space(free_bytes, context.config.store.disk_free_bytes_min, context.store.disk_bytes)
         if free_bytes >= space.wanted_bytes or self._keeps_everything():
             return 0
@@ -107,7 +108,8 @@ class Reclaimer:
 
         This runs in the I/O thread that publishes, so that no publication comes between choice and removal.
         """
-        context, snapshots = self._context, self._snapshots
+        context = self._context
+        snapshots = self._snapshots
         if context.has_ended:
             return Plan()  # The replica ended while this call was queued.
 
