@@ -180,7 +180,7 @@ class Finding:
                 rows, _ = await index.wait(lambda entries: entries.rows, applier.applied_index, WAIT_S_MAX)
                 return rows
 
-        return await self._scans.count_table(table, stale=True)  # It has passed the barrier.
+        return await self._scans.count_table(table, stale=True)  # `_fresh_replica` has already waited.
 
     async def _fresh_replica(self, stale: bool) -> Replica:
         if stale:
@@ -250,7 +250,10 @@ def _check_limit(limit: int) -> None:
 def _select_page(
     query: Query, limit: int, options: Options, entries: FieldIndex
 ) -> tuple[list[bytes], list[bytes]]:
-    """Return the positions of a page and of the next row, and the types as an optional part of the result."""
+    """Return the positions of a page and of the next row, and a list of items to append to the reply.
+
+    That list has one item, the types, if `options` requests them. Otherwise it is empty.
+    """
     types = [entries.types_after(options.types_after)] if options.types_after else []
     return entries.select(query, limit + 1, options.one_of), types
 

@@ -56,6 +56,7 @@ class Transactions:
                 await asyncio.sleep(0)
 
         # The rows were read one by one, so also check that none was written in the meantime.
+        # Each of these ranges covers one key.
         row_ranges = Ranges(start_index, [(table, key, key + "\x01") for table, key, _ in rows])
         for checked in (row_ranges, ranges):
             if not await checked.catch_up(changes, self._budget):

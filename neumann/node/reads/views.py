@@ -65,7 +65,11 @@ class Views:
         return len(self._entries)
 
     async def respond(self, method: str, params: Sequence[Any], connection: object = None) -> Any:
-        """Answer one of the RPCs. The result of a read is None if the view is lost."""
+        """Answer one of the RPCs.
+
+        The result of a read is None if the view is *lost*: this node has no view of that name and index, or
+        its replica has ended.
+        """
         match method, params:
             case "view.open", (bytes() as name, int() | float() as wait_s) if wait_s >= 0:
                 return await self._open(name, min(wait_s, _WAIT_S_MAX), connection)
@@ -149,6 +153,7 @@ class Views:
             self._slots.release()
 
     async def _read(self, pinned: Pinned, method: str, request: Sequence[Any]) -> Any:
+        """Serve a read from a view. The result is never None, which would mean that the view is lost."""
         view = pinned.view
         scans = self._scans
         match method, request:

@@ -8,8 +8,9 @@ snapshots/. `open_replica` runs in an I/O thread before the node serves anything
 2. Open the newest manifest and the log after it, and check that they meet.
 3. Sync them, because another program may just have copied them here.
 
-It cuts off only a torn batch above the sync mark, and corruption that a voting floor makes safe (see
-log_loss.py, and R8 in docs/internals/architecture.md).
+It cuts off only a torn batch above the sync mark, and corruption that a voting *floor* makes safe: the node
+then votes only for candidates whose logs cover what it may have lost (see log_loss.py, and R8 in
+docs/internals/architecture.md).
 """
 
 from __future__ import annotations
@@ -171,7 +172,7 @@ def _open_replica(
     closed_on_error.callback(wal.close)
 
     headers = recovery.headers
-    vote = log_loss.vote  # A loss has raised its floor, if there was one.
+    vote = log_loss.vote  # If frames were lost, this vote has the raised floor.
     noted_index = commit_note.read(disk, paths, identity.timeline, wal)
     initial_state = _initial_state(vote, wal, headers, manifest, noted_index)
     store = LsmTree.open(disk, paths.store, manifest, config.store.cache_bytes_max)

@@ -58,7 +58,7 @@ class Reader:
     `[raft] proposal_bytes_max`. Reads that a sink has no memory for go back to it, so a slow client does not
     use up that limit.
 
-    A linearizable read starts in `_waiting`, and moves to `_rounds` when its round begins. Once confirmed,
+    A read that needs a round starts in `_waiting`, and moves to `_rounds` when that begins. Once confirmed,
     the round is also listed in `_ready`, until `applied` serves it. The reads of a round that has to be
     repeated return to the front of `_waiting`.
     """
@@ -394,8 +394,7 @@ async def request_read_index(context: Context) -> int:
 
     The leader returns its commit index from when the call came, after a round has confirmed that it
     still leads. The call names cluster and timeline, because another node may listen at the leader's address
-    now, and must not return it: nodes of another cluster or timeline are refused (R11 in
-    docs/internals/architecture.md).
+    now. A node of another cluster or timeline must refuse the call (R11 in docs/internals/architecture.md).
 
     Raises Unavailable if there is no leader or the node called does not lead, OutcomeUnknown if no reply
     comes.

@@ -53,6 +53,7 @@ class Repair:
     """
 
     segments: SealedSegments | None = None
+    """The log's sealed segments, or None while the node opens."""
 
     def __init__(self, env: Env, paths: Paths, metrics: Metrics, peers: Sequence[str]) -> None:
         self._env = env
@@ -173,7 +174,7 @@ class Repair:
 
     async def _repair_from_peers(self, file: _CorruptFile, message: str) -> RepairResult:
         """Try each peer until one supplies a good copy, and record the outcome."""
-        outcome = RepairResult.NOT_FOUND
+        outcome = RepairResult.NOT_FOUND  # unless some peer fails for another reason
         failures = []
         for address in self._addresses():
             try:

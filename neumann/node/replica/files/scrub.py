@@ -447,8 +447,8 @@ class Scrub:
     ) -> str:
         """Repair a file, or else remove it if `may_discard` and it is not needed.
 
-        Returns the outcome as GET /admin/verify reports it: "repaired", "dropped" or "set_aside" for a
-        removed file, or "unrepaired" if the corruption remains.
+        Returns the outcome as GET /admin/verify reports it: "repaired"; "dropped" or "set_aside" for a
+        removed file; or "unrepaired" if the corruption remains.
         """
         if rewrite is None:
             kind = "segment" if path.startswith(self._paths.wal) else "table"

@@ -79,6 +79,7 @@ class ColdLookups:
         self._last: _Scanned | None = None
         """The last result. It is kept because a caller may be between two polls."""
         self._due_at_rows = 0
+        """How many rows the build must have loaded before the next scan."""
 
     def want(self, equality: Equality) -> None:
         """Include a lookup in the next scan, unless it is unselective or too many are waiting."""

@@ -93,6 +93,7 @@ class Index:
         self._upkeep_cost = 0
         """The estimated cost of following the writes since the last use."""
         self._cold: ColdLookups | None = ColdLookups(table, fields)
+        """The lookups that are served during the build. None once the index is built."""
 
         self._context = context
         self._owner = owner
@@ -294,7 +295,7 @@ class Index:
     async def _load_in_steps(self, rows: list[str], values: list[bytes]) -> None:
         """Add one page of the table to the index that is being built."""
         key_start = len(self._prefix)
-        ends = list(accumulate(map(len, values), initial=0))
+        ends = list(accumulate(map(len, values), initial=0))  # ends[n] is the size of the first n values.
         done = 0
         while done < len(rows):
             stop = min(done + _LOAD_ROWS, bisect_right(ends, ends[done] + _STEP_BYTES))

@@ -67,6 +67,7 @@ class Indexes:
         self._indexes: dict[_IndexKey, Index] = {}
         self._failures: dict[_IndexKey, _Failure] = {}
         self._timer: asyncio.TimerHandle | None = None
+        """The timer for the next call of `_drop_idle`."""
 
     def use(self, query: Query) -> Index:
         """Return the index of a query, and start its build if necessary.
