@@ -12,31 +12,31 @@ from neumann.format.status import Problem
 from neumann.node.discovery.diagnosis import SILENT
 from neumann.node.discovery.fencing import (
     LIMIT_ROUNDS,
-    Meeting,
     PeerTimeline,
     Verdict,
+    WaitForLower,
     describe,
-    members_beside,
+    members_of_other_timelines,
 )
 from neumann.node.discovery.states import PeerReport
 from neumann.remedy import admin_command
 
 
-def while_waiting(meeting: Meeting, old_nodes: Collection[str], own_entry: str) -> tuple[str, str]:
+def while_waiting(wait: WaitForLower, old_nodes: Collection[str], own_entry: str) -> tuple[str, str]:
     """Return why the leader of the higher timeline does not serve, and how to end the wait.
 
     `old_nodes` are the known nodes of the lower timeline, and `own_entry` is this node's ID=HOST:PORT.
     """
-    other = f"{meeting.lower.node_id} runs the older {describe(meeting.lower.history)}"
-    if meeting.verdict is Verdict.ACTIVE:
+    other = f"{wait.lower.node_id} runs the older {describe(wait.lower.history)}"
+    if wait.verdict is Verdict.ACTIVE:
         return f"{other}, which was active during the restore, so this timeline is about to end", "wait"
 
     awaited = {
         Verdict.OPEN: "commit an entry later than the restore, and so decide which timeline continues",
         Verdict.INACTIVE: "fence it, because its log has no entries from the time of the restore",
         Verdict.UNREPORTED: "fence it; it cannot report its log, so this timeline ends soon otherwise",
-    }[meeting.verdict]
-    nodes = ", ".join(sorted({meeting.lower.node_id, *old_nodes}))
+    }[wait.verdict]
+    nodes = ", ".join(sorted({wait.lower.node_id, *old_nodes}))
     remedy = (
         f'wait, and check that the older timeline has a quorum, and that its leader has "{own_entry}" in '
         f"`peers` and can reach it; to continue with this timeline without waiting: stop {nodes}, which lets "
@@ -58,7 +58,7 @@ def without_leader(lower: PeerTimeline, voters: Collection[str]) -> tuple[str, s
     return reason, remedy
 
 
-def beside_original(lower: PeerTimeline, own_id: str) -> tuple[str, str]:
+def for_restored_copy(lower: PeerTimeline, own_id: str) -> tuple[str, str]:
     """Return why a restored copy of a running member does not serve, and how to end the wait."""
     reason = (
         f"{lower.node_id} runs the older {describe(lower.history)}, where another node was found running as "
@@ -76,10 +76,10 @@ def why_lower_ends(winner: PeerTimeline) -> str:
     return f"{winner.node_id} serves {describe(winner.history)}, while this timeline was inactive"
 
 
-def why_higher_ends(meeting: Meeting) -> str:
+def why_higher_ends(wait: WaitForLower) -> str:
     """Return the reason that the last entry of a higher timeline records."""
-    other = f"{meeting.lower.node_id} serves {describe(meeting.lower.history)}"
-    if meeting.verdict is Verdict.UNREPORTED:
+    other = f"{wait.lower.node_id} serves {describe(wait.lower.history)}"
+    if wait.verdict is Verdict.UNREPORTED:
         return f"{other}, keeps running, and cannot report whether it ran when this timeline was created"
     return f"{other}, and was active when this timeline was created"
 
@@ -117,7 +117,7 @@ def if_both_fenced(own: PeerReport, reports: Mapping[str, PeerReport]) -> str:
         if report.history
         and (report.history.timeline, report.successor) == (own.successor, own.history.timeline)
     ]
-    has_unfenced_node = not all(members_beside(own.history, reports).values())
+    has_unfenced_node = not all(members_of_other_timelines(own.history, reports).values())
     if own.successor is None or not other_side or has_unfenced_node:
         return ""
 

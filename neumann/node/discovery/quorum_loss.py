@@ -142,9 +142,9 @@ def recovery_steps(states: Mapping[str, NodeState], silent: Mapping[str, str], r
         step = f"check the network between {_listed(voting)}: they are a majority, and elect a leader"
         return Advice((step,), starts_over=False)
     if not silent:
-        return begin(states, repo)
+        return steps_to_start_over(states, repo)
 
-    if_lost = begin(states, repo).first
+    if_lost = steps_to_start_over(states, repo).first
     if not repo and not any(state.end > (0, 0) for state in states.values()):
         # An empty cluster would replace what the silent nodes may have.
         if_lost = (_FROM_A_BACKUP,)
@@ -156,7 +156,7 @@ def start_silent(silent: Mapping[str, str]) -> str:
     return "start " + ", ".join(f"{node_id} at {address}" for node_id, address in sorted(silent.items()))
 
 
-def begin(states: Mapping[str, NodeState], repo: str) -> Advice:
+def steps_to_start_over(states: Mapping[str, NodeState], repo: str) -> Advice:
     """Return the steps that start the cluster again from the node with the newest state.
 
     Without a repository, that state must be intact. The other nodes then join it, automatically or by

@@ -18,11 +18,11 @@ from neumann.node.discovery.quorum_loss import (
     UNKNOWN,
     Advice,
     NodeState,
-    begin,
     only_here,
     recovery_steps,
     rejoin,
     start_silent,
+    steps_to_start_over,
 )
 from neumann.node.discovery.states import DiskState, PeerReport
 
@@ -71,7 +71,7 @@ def with_remedy(error: Corrupt, on_disk: DiskState, node_id: str, repo: str) -> 
 
     An error that already has a remedy is returned as it is.
     """
-    remedy = str(begin(node_states(on_disk, node_id, {}), repo))
+    remedy = str(steps_to_start_over(node_states(on_disk, node_id, {}), repo))
     return error if error.remedy else Corrupt(error.message, remedy=remedy, detail=error.detail)
 
 

@@ -10,7 +10,7 @@ once a second. In each such *round*, the leader:
    members.
 2. Applies the rule, and so serves, waits, or commits the entry `Ended`.
 3. Calls the timelines that it has found, so that a link which works in one direction suffices. A higher
-   timeline sends its history (`on_above`), and a lower one reports that it keeps running (`on_beside`).
+   timeline sends its history (`on_higher_history`), and a lower one reports that it keeps running (`on_still_running`).
 
 With TLS, a restored member refuses a leader that its `peers` lacks. Unless that member sends its history, the
 timelines cannot be compared. So the leader's timeline is not fenced, but does not serve meanwhile.
@@ -32,7 +32,7 @@ from neumann.format.ids import Timeline
 from neumann.format.limits import FENCING_LEVEL
 from neumann.format.special import Ended
 from neumann.node.discovery import diagnosis, fencing, fencing_advice, quorum_loss
-from neumann.node.discovery.fencing import Meeting, PeerTimeline, Verdict
+from neumann.node.discovery.fencing import PeerTimeline, Verdict, WaitForLower
 from neumann.node.discovery.formation import Formation
 from neumann.node.discovery.states import Activity, PeerReport
 from neumann.node.replica.replica import Replica
@@ -87,9 +87,9 @@ class TimelineGuard:
         # What one leadership, a replica in one term, has found. `_enter_term` resets all of it.
         self._leadership: tuple[Replica, int] | None = None
         self._is_ending = False
-        self._meeting: Meeting | None = None
-        self._lower_callers: dict[str, History] = {}  # from `on_beside`, by node id
-        self._higher_callers: dict[str, _SentHistory] = {}  # from `on_above`, by node id
+        self._wait: WaitForLower | None = None
+        self._lower_callers: dict[str, History] = {}  # from `on_still_running`, by node id
+        self._higher_callers: dict[str, _SentHistory] = {}  # from `on_higher_history`, by node id
         self._restored_members: dict[str, _RestoredMember] = {}
 
         # These tell a restored member from a restored *copy*, whose original still runs.
@@ -132,7 +132,7 @@ class TimelineGuard:
         if self._leadership != (replica, replica.raft.term):
             self._leadership = replica, replica.raft.term
             self._is_ending = False
-            self._meeting = None
+            self._wait = None
             self._restored_members = {}
             self._lower_callers = {}
             self._higher_callers = {}
@@ -146,15 +146,15 @@ class TimelineGuard:
             problem = diagnosis.of_restored_member(node_id, member.timeline, own_entry)
             return problem.cause, problem.remedy
 
-        # A sole voter that has stepped down, as after a stall, is about to continue the meeting.
+        # A sole voter that has stepped down, as after a stall, is about to continue the wait.
         decides = replica.raft.role == "leader" or replica.raft.configuration.voters == (node.id,)
-        if decides and self._meeting and self._meeting.lower.timeline < replica.identity.timeline:
-            lower = self._meeting.lower
+        if decides and self._wait and self._wait.lower.timeline < replica.identity.timeline:
+            lower = self._wait.lower
             old_nodes = [other.node_id for other in self._other_timelines if other.timeline == lower.timeline]
             is_copy = self._timeline_of_original == lower.timeline
-            if is_copy and self._meeting.verdict is Verdict.INACTIVE:
-                return fencing_advice.beside_original(lower, node.id)
-            return fencing_advice.while_waiting(self._meeting, old_nodes, own_entry)
+            if is_copy and self._wait.verdict is Verdict.INACTIVE:
+                return fencing_advice.for_restored_copy(lower, node.id)
+            return fencing_advice.while_waiting(self._wait, old_nodes, own_entry)
 
         # After a rejoin, the other timeline of the last reports is this node's own.
         if not self._other_timelines or self._other_timelines[0].timeline == replica.identity.timeline:
@@ -177,10 +177,10 @@ class TimelineGuard:
     def observe(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         """Remember the timelines that others lead, and update the remedy if this one is fenced."""
         self._other_timelines = fencing.other_timelines(replica.manifest.history, reports)
-        meeting = fencing.meet(replica.manifest.history, reports, before=None)
+        wait = fencing.next_wait(replica.manifest.history, reports, before=None)
         self._unproven_lower = None
-        if meeting is not None and meeting.verdict in (Verdict.OPEN, Verdict.INACTIVE):
-            self._unproven_lower = meeting.lower
+        if wait is not None and wait.verdict in (Verdict.OPEN, Verdict.INACTIVE):
+            self._unproven_lower = wait.lower
 
         if replica.state.ended is not None:
             self._update_fenced_remedy(replica, replica.state.ended.successor, reports)
@@ -200,7 +200,9 @@ class TimelineGuard:
         replica.record_remedy_if_both_fenced(fencing_advice.if_both_fenced(own, reports))
 
         steps = []
-        if not fencing.members_beside(replica.manifest.history, reports):  # A mere caller is not among them.
+        if not fencing.members_of_other_timelines(
+            replica.manifest.history, reports
+        ):  # A mere caller is not among them.
             steps = fencing_advice.to_reach_successor(
                 self._formation.unreachable, self._addresses_to_probe(replica)
             )
@@ -233,7 +235,7 @@ class TimelineGuard:
 
         replica.reports.record_other_histories(
             foreign=_foreign_members(replica.identity.cluster_id, reports),
-            other_timeline=fencing.members_beside(replica.manifest.history, reports),
+            other_timeline=fencing.members_of_other_timelines(replica.manifest.history, reports),
         )
         await self._check_refusals(replica, reports)
         return reports
@@ -321,16 +323,16 @@ class TimelineGuard:
         self.observe(replica, reports)
 
         winner = self._winner(replica)
-        meeting = None if state.ended else fencing.meet(replica.manifest.history, reports, self._meeting)
-        self._meeting = meeting
+        wait = None if state.ended else fencing.next_wait(replica.manifest.history, reports, self._wait)
+        self._wait = wait
         if winner is not None:
             await self._end(replica, winner, fencing_advice.why_lower_ends(winner))
-        elif meeting is not None and meeting.is_over:
-            await self._end(replica, meeting.lower, fencing_advice.why_higher_ends(meeting))
+        elif wait is not None and wait.must_end_now:
+            await self._end(replica, wait.lower, fencing_advice.why_higher_ends(wait))
 
-        self._is_ending = state.ended is None and meeting is not None and meeting.is_lost
+        self._is_ending = state.ended is None and wait is not None and wait.is_ending
         self.has_evaluated = True
-        may_serve = may_serve and not (meeting or winner or self._restored_members)
+        may_serve = may_serve and not (wait or winner or self._restored_members)
         self._set_serves(replica, serves=state.ended is not None or may_serve)
 
         if state.ended is None and winner is None and replica.is_settled:
@@ -346,34 +348,34 @@ class TimelineGuard:
         own = replica.manifest.history
         addresses_by_node = self._addresses_to_probe(replica)
         leaders = set()
-        for other in fencing.led_beside(own, reports):
+        for other in fencing.timelines_with_leader(own, reports):
             if other.timeline > own.timeline and _verdict(replica, other.history) is not Verdict.INACTIVE:
                 _record_evidence(replica, other.history)
                 report = reports[other.node_id]
                 leaders.add(addresses_by_node.get(report.leader, report.leader_address))
-        await _notify(replica, leaders, fencing.BESIDE, [replica.identity.node_id, encode(own)])
+        await _notify(replica, leaders, fencing.STILL_RUNNING, [replica.identity.node_id, encode(own)])
 
     async def _notify_lower_timeline(self, replica: Replica, reports: Mapping[str, PeerReport]) -> None:
         """Send this history to the timeline that this one waits for. Its leader may be unable to probe."""
-        meeting = self._meeting
-        if meeting is None or meeting.is_lost or meeting.verdict is Verdict.ACTIVE:
+        wait = self._wait
+        if wait is None or wait.is_ending or wait.verdict is Verdict.ACTIVE:
             return
 
         addresses_by_node = self._addresses_to_probe(replica)
         addresses = {
             addresses_by_node.get(node_id, "")
             for node_id, report in reports.items()
-            if report.history == meeting.lower.history and report.activity  # Earlier releases lack the RPC.
+            if report.history == wait.lower.history and report.activity  # Earlier releases lack the RPC.
         }
 
         # A copy stops naming itself. Otherwise it would take over as soon as its original restarts.
         own_id = replica.identity.node_id
-        leader_id = "" if self._timeline_of_original == meeting.lower.timeline else own_id
+        leader_id = "" if self._timeline_of_original == wait.lower.timeline else own_id
         params: list[object] = [own_id, encode(replica.manifest.history), leader_id]
-        if any(await _notify(replica, addresses, fencing.ABOVE, params)):
-            self._timeline_of_original = meeting.lower.timeline
+        if any(await _notify(replica, addresses, fencing.SEND_HISTORY, params)):
+            self._timeline_of_original = wait.lower.timeline
 
-    async def on_above(self, replica: Replica, node_id: str, data: bytes) -> bool:
+    async def on_higher_history(self, replica: Replica, node_id: str, data: bytes) -> bool:
         """Accept the history of the higher timeline that `node_id` leads, or pass it on to the leader.
 
         Returns whether the sender is a copy: a member with its id has run here since the restore.
@@ -393,7 +395,9 @@ class TimelineGuard:
         if replica.raft.role != "leader":
             if address := replica.address_of(replica.raft.leader):
                 params: list[object] = [replica.identity.node_id, data, node_id]
-                return bool(await replica.env.net.call(address, fencing.ABOVE, params, _NOTIFY_TIMEOUT_S))
+                return bool(
+                    await replica.env.net.call(address, fencing.SEND_HISTORY, params, _NOTIFY_TIMEOUT_S)
+                )
             return False
 
         _record_evidence(replica, history)
@@ -435,13 +439,13 @@ class TimelineGuard:
         params: list[object] = [raft.node_id, encode(replica.manifest.history)]
         try:
             async with asyncio.timeout(limit_s):
-                index = await replica.env.net.call(address, fencing.BESIDE, params, limit_s)
+                index = await replica.env.net.call(address, fencing.STILL_RUNNING, params, limit_s)
                 if index is not None:  # release 0.3.0 returns None
                     await replica.wait_until(lambda: raft.durable_index >= index)
         except (NeumannError, TimeoutError) as error:
             log.info("stopping without a last entry from the leader: %r", error)
 
-    def on_beside(self, replica: Replica, node_id: str, data: bytes) -> int:
+    def on_still_running(self, replica: Replica, node_id: str, data: bytes) -> int:
         """Handle a node's call that its timeline still runs, and return the last index of the log.
 
         The caller is the leader of a lower timeline, or a follower of this one in `announce_stop`.

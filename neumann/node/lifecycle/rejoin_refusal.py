@@ -66,7 +66,7 @@ def refusal_when_fenced(
 ) -> RefusedByState:
     """Return the refusal for a fenced node, which names the missing step if its successor is unreachable."""
     steps = fencing_advice.to_reach_successor(formation.unreachable, formation.peers)
-    if not steps or on_disk.history is None or fencing.members_beside(on_disk.history, reports):
+    if not steps or on_disk.history is None or fencing.members_of_other_timelines(on_disk.history, reports):
         return refused
 
     causes = "; ".join(failure.cause for _, failure in sorted(formation.unreachable.items()))

@@ -13,7 +13,7 @@ from neumann.format.ids import Timeline
 from neumann.format.limits import TERM_GAPS_MAX
 from neumann.format.manifest import TermGap
 from neumann.node.discovery import fencing
-from neumann.node.discovery.fencing import LIMIT_ROUNDS, Meeting, Verdict
+from neumann.node.discovery.fencing import LIMIT_ROUNDS, Verdict, WaitForLower
 from neumann.node.discovery.states import Activity, PeerReport
 
 CLUSTER = b"c" * 16
@@ -46,12 +46,12 @@ class Leader:
         self.history = History(CLUSTER, (first,))
         self.activity = Activity(tuple(gaps), until_ns=at("23:00"))
         self.reports_activity = True
-        self.meeting: Meeting | None = None
+        self.wait: WaitForLower | None = None
         self.has_ended = False
         self.writes = 0
 
     def report(self) -> PeerReport:
-        ended = self.has_ended or (self.meeting is not None and self.meeting.is_lost)
+        ended = self.has_ended or (self.wait is not None and self.wait.is_ending)
         name = f"n{self.history.timeline.counter}"
         report = PeerReport(name, history=self.history, leader=name, serves=True, members=frozenset({name}))
         return report._replace(ended=ended, activity=self.activity if self.reports_activity else None)
@@ -59,11 +59,11 @@ class Leader:
     def hear(self, reports: dict[str, PeerReport]) -> None:
         if self.has_ended:
             return
-        self.meeting = fencing.meet(self.history, reports, self.meeting)
+        self.wait = fencing.next_wait(self.history, reports, self.wait)
         others = fencing.other_timelines(self.history, reports)
         self.has_ended = fencing.winner(self.history, self.activity, others) is not None
-        self.has_ended |= self.meeting is not None and self.meeting.is_over
-        self.writes += self.meeting is None
+        self.has_ended |= self.wait is not None and self.wait.must_end_now
+        self.writes += self.wait is None
 
 
 def remaining(leaders: Sequence[Leader], reaches: Callable[[int, int, int], bool] = always) -> list[int]:
@@ -220,17 +220,17 @@ REPORTS = {
 @pytest.mark.parametrize(("reports", "verdict"), REPORTS.values(), ids=REPORTS)
 def test_only_evidence_ends_the_higher_timeline(reports: list[PeerReport], verdict: Verdict) -> None:
     """Bug: ten rounds beside any older timeline with a leader fenced the restore."""
-    meeting = None
+    wait = None
     for _ in range(ROUNDS):
-        meeting = fencing.meet(NEW, {report.node_id: report for report in reports}, meeting)
+        wait = fencing.next_wait(NEW, {report.node_id: report for report in reports}, wait)
 
-    assert meeting is not None and meeting.verdict is verdict
-    assert meeting.is_over == (verdict in (Verdict.ACTIVE, Verdict.UNREPORTED))
+    assert wait is not None and wait.verdict is verdict
+    assert wait.must_end_now == (verdict in (Verdict.ACTIVE, Verdict.UNREPORTED))
 
 
 def test_a_gap_is_remembered_when_only_an_earlier_release_still_responds() -> None:
-    meeting = fencing.meet(NEW, {"n2": LEADER._replace(activity=WAS_DOWN)}, None)
+    wait = fencing.next_wait(NEW, {"n2": LEADER._replace(activity=WAS_DOWN)}, None)
     for _ in range(ROUNDS):
-        meeting = fencing.meet(NEW, {"n3": FOLLOWER}, meeting)
+        wait = fencing.next_wait(NEW, {"n3": FOLLOWER}, wait)
 
-    assert meeting is not None and not meeting.is_lost
+    assert wait is not None and not wait.is_ending

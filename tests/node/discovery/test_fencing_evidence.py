@@ -242,9 +242,9 @@ def test_only_the_history_of_a_node_that_the_leader_probes_fences_it(sender: str
         if sender == "other cluster":
             with pytest.raises(WrongHistory):
                 foreign = encode(history._replace(cluster_id=b"o" * 16))
-                await process.call(node.call(fencing.ABOVE, (name, foreign, name)))
+                await process.call(node.call(fencing.SEND_HISTORY, (name, foreign, name)))
         else:
-            await process.call(node.call(fencing.ABOVE, (name, encode(history), name)))
+            await process.call(node.call(fencing.SEND_HISTORY, (name, encode(history), name)))
 
         assert takes_writes(world, leader) == (sender != "silent member")
         await asyncio.sleep(4)

@@ -8,7 +8,7 @@ from neumann.errors import RefusedByState, Unauthorized
 from neumann.node.discovery import diagnosis
 from neumann.node.discovery.decision import Action
 from neumann.node.discovery.other_cluster import choose_a_cluster
-from neumann.node.discovery.quorum_loss import NodeState, begin
+from neumann.node.discovery.quorum_loss import NodeState, steps_to_start_over
 from neumann.node.discovery.remedies import remedy_without_leader
 from neumann.node.discovery.states import DiskState
 from neumann.node.discovery.stopped_node import remedy_elsewhere
@@ -69,7 +69,7 @@ def test_a_member_that_refuses_the_probe_is_not_to_be_started():
 
 
 def test_revised_steps_do_not_offer_to_join_another_cluster():
-    steps = begin({"n1": NodeState(1, (1, 5), member=True)}, "")
+    steps = steps_to_start_over({"n1": NodeState(1, (1, 5), member=True)}, "")
     reports = {"n2": leader(history=FOREIGN)._replace(serves=True)}
     _, remedy = diagnosis.revise("", steps, {}, reports, OLD)
     assert remedy == choose_a_cluster({"this node": CLUSTER, "n2": OTHER})

@@ -7,7 +7,7 @@ import shlex
 import pytest
 
 from neumann.node.discovery.decision import Action
-from neumann.node.discovery.quorum_loss import NodeState, begin, only_here, recovery_steps
+from neumann.node.discovery.quorum_loss import NodeState, only_here, recovery_steps, steps_to_start_over
 from neumann.node.discovery.remedies import remedy_elsewhere
 from neumann.node.discovery.states import DiskState, GivenUp, PeerReport
 from neumann.remedy import NodeFlags
@@ -87,7 +87,7 @@ def test_beside_a_corrupt_state_no_empty_cluster_is_advised() -> None:
 def test_each_command_has_the_options_of_the_node_that_runs_it() -> None:
     n1 = MEMBER._replace(end=(3, 50), flags=NodeFlags("/a", "n1", "h:1"))
     n2 = MEMBER._replace(flags=NodeFlags("/b", "n2", "h:2", "http://h:9"))
-    advice = begin({"n1": n1, "n2": n2, "n3": MEMBER, "n4": MEMBER}, "/backup")
+    advice = steps_to_start_over({"n1": n1, "n2": n2, "n3": MEMBER, "n4": MEMBER}, "/backup")
     _, restore, _, *rejoins = map(str, advice.first)
     assert restore.startswith("neumann-admin restore --data-dir /a --node-id n1 --advertise h:1 --repo ")
     assert rejoins == [

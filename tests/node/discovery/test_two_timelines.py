@@ -199,15 +199,15 @@ async def test_a_copy_of_a_running_member_does_not_fence_the_cluster_when_that_m
 ) -> None:
     """Bug: the copy took the cluster over during a restart of its original."""
     calls: list[str] = []
-    on_above = TimelineGuard.on_above
+    on_higher_history = TimelineGuard.on_higher_history
 
     async def count_calls(guard: TimelineGuard, replica: Replica, node_id: str, data: bytes) -> bool:
-        result = await on_above(guard, replica, node_id, data)
+        result = await on_higher_history(guard, replica, node_id, data)
         if replica.raft.role == "leader":
             calls.append(node_id)
         return result
 
-    monkeypatch.setattr(TimelineGuard, "on_above", count_calls)
+    monkeypatch.setattr(TimelineGuard, "on_higher_history", count_calls)
 
     # The copy is made while the cluster is down, and keeps the cluster's other nodes in `peers`.
     configs = configs_of(tmp_path, 3)
