@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.node.discovery import fencing
-from neumann.node.discovery.split_brain import TimelineGuard
+from neumann.node.discovery.higher_side import HigherSide
 from tests.sim import meeting
 from tests.sim.checkers.violation import Violation
 from tests.sim.keeping import form, keep_all_up
@@ -68,7 +68,7 @@ async def _send_nothing(*_: object) -> None:
 def test_a_restore_that_gives_up_after_ten_rounds(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     """Planted: the rule of 0.14.0, which takes every old timeline that has a leader for an active one."""
     monkeypatch.setattr(fencing, "_verdict_of_reports", lambda *_: fencing.Verdict.ACTIVE)
-    monkeypatch.setattr(TimelineGuard, "_notify_lower_timeline", _send_nothing)
+    monkeypatch.setattr(HigherSide, "notify_lower_timeline", _send_nothing)
 
     with pytest.raises(Violation, match="its timeline must win"):
         simulate(World(ARCHIVED_SEED), FAULTS[fault])
@@ -76,7 +76,7 @@ def test_a_restore_that_gives_up_after_ten_rounds(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.release("planted")
 def test_a_restore_that_waits_until_the_old_leader_reaches_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(TimelineGuard, "_notify_lower_timeline", _send_nothing)
+    monkeypatch.setattr(HigherSide, "notify_lower_timeline", _send_nothing)
 
     with pytest.raises(Violation, match=r"not within .* the loser is fenced"):
         simulate(World(ARCHIVED_SEED), FAULTS["old-side-cannot-dial"])

@@ -10,7 +10,11 @@ stopped_node.py    finds the other members for a command on a stopped node
 decision.py        what a starting node does: a pure decision table
 progress.py        counts the progress of a restore or a catch-up, which probes report
 
-split_brain.py     detects another timeline of the same cluster
+split_brain.py     decides whether a node serves while its cluster may have another timeline
+timeline_prober.py probes the nodes that may be on another timeline
+timeline_view.py   what those probes have shown, and why the node does not serve
+lower_side.py      what the old timeline does about a restored one
+higher_side.py     what a restored timeline does about the old one
 fencing.py         the rule that decides which timeline ends
 fencing_advice.py  the reasons and remedies that fencing prints
 
