@@ -462,7 +462,7 @@ class Host:
 
 
 def failure_of(error: BaseException) -> BaseException:
-    """Return an error of the disk as StorageFailed (R9 in architecture.md), and any other error as it is."""
+    """Return an error of the disk as StorageFailed, which is final, and any other error as it is."""
     if not isinstance(error, OSError):
         return error
     return StorageFailed(f"the node stops: {error}", remedy="check the disk, then restart the node")

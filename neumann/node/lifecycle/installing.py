@@ -13,7 +13,7 @@ from neumann.env.files import is_full
 from neumann.errors import FormatTooNew, NeumannError, Unavailable
 from neumann.format.message import SnapshotOffer
 from neumann.node.lifecycle.host import Host
-from neumann.node.lifecycle.starter import Starter
+from neumann.node.lifecycle.starter import Attempt, Starter
 from neumann.node.replica.replica import Replica
 from neumann.storage.snapshot import install
 
@@ -43,8 +43,8 @@ class Installer:
             fetched = await self._fetch(replica, leader, offer)
             point = fetched.manifest.point
 
-            # A failed replica stays as it is: one that has diverged must be neither replaced nor opened again
-            # (R5 in docs/internals/architecture.md). One whose log has reached the snapshot needs no install.
+            # A failed replica stays as it is: a diverged one must be neither replaced nor opened again.
+            # One whose log has reached the snapshot needs no install.
             if replica.failure is not None or replica.holds(point):
                 return
             await self._reopen_on(fetched, replica, leader)
@@ -80,8 +80,8 @@ class Installer:
             )
             log.info("installed snapshot %s of %s", fetched.manifest.snapshot_id, leader)
 
-        must_retry = await self._starter.open_replica()
-        if must_retry:
+        attempt = await self._starter.open_replica()
+        if attempt is Attempt.RETRY:
             self._starter.start_probing()
 
     async def _fetch(self, replica: Replica, leader: str, offer: SnapshotOffer) -> install.FetchedSnapshot:

@@ -4,7 +4,7 @@ Only an operator starts it, and nothing is destroyed: raft/ and store/ go to `as
 need the state of a voter. So the node first checks its peers' reports (rejoin_refusal.py), and then asks the
 leader for its consent (departure.py).
 
-**What must hold** (R1 in docs/internals/architecture.md). Once the state is set aside, every configuration
+**Acknowledged writes must survive** (R1 in architecture.md). Once the state is set aside, every configuration
 that is in force or may come into force has a majority of voters without this node, with every acknowledged
 frame. No vote is lost: the old storage id never votes again, and the node returns with a new one.
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from enum import Enum, auto
 from functools import partial
 
 from neumann.backup.archive.catalog import log_end
@@ -46,6 +47,13 @@ _RESTORES_AWAITED = 3  # a restore that fails each time must not keep `open` wai
 _OPEN_AGAIN_S = 1.5  # each attempt writes a new start number to the disk
 
 
+class Attempt(Enum):
+    """What follows an attempt to start."""
+
+    RETRY = auto()  # Probe the peers, and try again.
+    FINISHED = auto()  # A replica runs, or another attempt cannot help.
+
+
 class Starter:
     """Carries out the decisions of discovery/decision.py, on the node's event loop.
 
@@ -67,18 +75,18 @@ class Starter:
         self._is_probing = False
         self._failed_restores = 0
         self._join_error: Unavailable | None = None
-        self._retry_s = _PROBE_INTERVAL_S
+        self._retry_s = _PROBE_INTERVAL_S  # Each attempt resets this pause, and a costly failure extends it.
 
     async def begin(self) -> None:
         """Decide for the first time. Only if the node has to wait does it probe again, in the background."""
         peers = self._host.formation.peers
         reports = await self._host.formation.probe() if peers else {}
         try:
-            again = await self._try_start(reports)
+            attempt = await self._try_start(reports)
         except (Unavailable, OutcomeUnknown) as error:
             log.info("not a member yet: %s", error)
-            again = True
-        if again:
+            attempt = Attempt.RETRY
+        if attempt is Attempt.RETRY:
             self.start_probing()
 
     def start_probing(self) -> None:
@@ -101,14 +109,16 @@ class Starter:
     async def _probe_until_running(self) -> None:
         """Probe the peers and act on their reports, until a replica runs or probing can't help."""
         host = self._host
-        again = True
+        attempt = Attempt.RETRY
         try:
-            while again and not host.is_stopped:
+            while attempt is Attempt.RETRY and not host.is_stopped:
                 await asyncio.sleep(self._retry_s)
                 try:
                     reports = await host.formation.probe()
                     async with host.transition:
-                        again = host.replica is None and await self._try_start(reports)
+                        if host.replica is not None:
+                            return
+                        attempt = await self._try_start(reports)
                 except (Unavailable, OutcomeUnknown) as error:
                     host.record_decision(host.decision._replace(reason=error.message, advice=error.remedy))
                     log.debug("not a member yet: %s", error)
@@ -119,8 +129,8 @@ class Starter:
         finally:
             self._is_probing = False
 
-    async def _try_start(self, reports: dict[str, PeerReport]) -> bool:
-        """Try to start, and return whether to try again. A full disk makes the node wait."""
+    async def _try_start(self, reports: dict[str, PeerReport]) -> Attempt:
+        """Try to start once. A full disk makes the node wait."""
         self._retry_s = _PROBE_INTERVAL_S
         try:
             if self.was_full:
@@ -131,7 +141,7 @@ class Starter:
             if not is_full(error):
                 raise
             self.wait_for_space(error)
-            return True
+            return Attempt.RETRY
 
     def wait_for_space(self, error: Exception) -> None:
         """Record that the node waits for disk space.
@@ -148,14 +158,15 @@ class Starter:
             log.error("%s; %s", decision.reason, decision.remedy)
         host.record_decision(decision)
 
-    async def _decide_and_act(self, reports: dict[str, PeerReport]) -> bool:
-        """Decide, carry the decision out, and return whether the peers have to be probed again."""
+    async def _decide_and_act(self, reports: dict[str, PeerReport]) -> Attempt:
+        """Decide what the node has to do, and carry that out."""
         host = self._host
         on_disk = host.on_disk
         self.reports = reports
         self._state_check.update(is_led=any(report.leader for report in reports.values()))
 
         # `planned` follows from the disk and the peers alone, so a second probe can confirm it.
+        # `decision` also takes the repository into account, and is what the node carries out.
         planned = decision = self.decide(reports, on_disk)
         if restoring.depends_on_repository(host.config, planned):
             decision = await host.io_thread.run(
@@ -169,14 +180,14 @@ class Starter:
             case Action.REFUSE:
                 raise RefusedByState(decision.reason, remedy=decision.remedy)
             case Action.WAIT:
-                return True
+                return Attempt.RETRY
             case Action.RUN:
                 return await self.open_replica()
             case Action.RESTORE:
                 # The start must not wait for a long restore, because the ports are not open yet. So the
                 # background task does it. A restore that replaces FORM has no data, and is short.
                 if planned.action is Action.RESTORE and not self._is_probing:
-                    return True
+                    return Attempt.RETRY
                 await self._restore(planned)
             case Action.FORM:
                 if await self._is_confirmed(planned):
@@ -192,16 +203,18 @@ class Starter:
                 raise AssertionError("finished when the directory was taken")
 
         await host.read_disk()
-        return await self.open_replica() if host.on_disk.has_member_state else True
+        return await self.open_replica() if host.on_disk.has_member_state else Attempt.RETRY
 
     async def _join(self, decision: Decision, on_disk: DiskState) -> None:
         """Join the leader that `decision` names."""
         assert decision.leader is not None
 
         # The last error stays in the reason, because this attempt may take long to fail the same way.
-        reason, remedy = f"joining: {decision.reason}", ""
+        reason = f"joining: {decision.reason}"
+        remedy = ""
         if (last := self._join_error) is not None:
-            reason, remedy = f"joining again, because {last.message}", last.remedy
+            reason = f"joining again, because {last.message}"
+            remedy = last.remedy
         self._host.record_decision(decision._replace(reason=reason, advice=remedy))
 
         try:
@@ -259,8 +272,8 @@ class Starter:
         host = self._host
         if not host.formation.peers:
             return True
-        again = self.decide(await host.formation.probe(), host.on_disk)
-        return again.action is decision.action
+        repeated = self.decide(await host.formation.probe(), host.on_disk)
+        return repeated.action is decision.action
 
     def decide(self, reports: dict[str, PeerReport], on_disk: DiskState) -> Decision:
         """Return what a node with this state has to do, given the reports of its peers."""
@@ -281,8 +294,8 @@ class Starter:
         )
         return decision._replace(reason=reason, advice=remedy)
 
-    async def open_replica(self) -> bool:
-        """Open the replica, and return whether that has to be tried again.
+    async def open_replica(self) -> Attempt:
+        """Open the replica, and run it.
 
         A retry is needed, for example, for a corrupt table file that no peer can supply yet. If an operator
         has put other state here, the node stays up but serves nothing.
@@ -300,13 +313,13 @@ class Starter:
         except (RefusedByState, NotFound) as error:
             host.wait_because(error.message, host.config.node_flags.add_to(error.remedy))
             log.error("%s", error)
-            return False
+            return Attempt.FINISHED
         except Corrupt as error:
             await self._wait_with_corruption(error)
-            return True
+            return Attempt.RETRY
 
         await host.run_replica(opened)
-        return False
+        return Attempt.FINISHED
 
     async def _wait_with_corruption(self, error: Corrupt) -> None:
         """Record the corruption that keeps the replica from opening, or raise it if no peer can help."""

@@ -15,6 +15,7 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.format.message import SnapshotOffer
 from neumann.node.lifecycle import installing
+from neumann.node.lifecycle.starter import Attempt
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.storage.snapshot import transfer
@@ -210,9 +211,9 @@ async def test_only_one_loop_opens_the_replica_after_an_install(
         starter = node.life_cycle.starter
         run = starter.open_replica
 
-        async def not_yet() -> bool:
+        async def not_yet() -> Attempt:
             monkeypatch.setattr(starter, "open_replica", run)
-            return True
+            return Attempt.RETRY
 
         monkeypatch.setattr(starter, "open_replica", not_yet)
         monkeypatch.setattr(replica, "holds", lambda _: False)
