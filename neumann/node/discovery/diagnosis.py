@@ -21,8 +21,11 @@ from neumann.node.discovery.states import PeerReport
 from neumann.remedy import NO_FLAGS, NodeFlags, admin_command
 
 # Values of `Problem.step`. With SILENT or UNRESOLVED, the peer may be down; see `is_running`.
-SILENT, UNRESOLVED = "silent", "unresolved"
-BUSY, REFUSED, WRONG_RESPONSE = "busy", "refused", "response"
+SILENT = "silent"
+UNRESOLVED = "unresolved"
+BUSY = "busy"
+REFUSED = "refused"
+WRONG_RESPONSE = "response"
 LEADER_PORT = "leader-port"
 
 # A step of the remedy for a node that gets no report from any of its peers.

@@ -56,7 +56,8 @@ def look(disk: Disk, paths: Paths, node_id: str = "", address: str = "") -> Disk
         has_aside = any(disk.list(f"{paths.aside}/{name}") for name in disk.list(paths.aside))
         return state._replace(is_empty=not (journal or foreign or log_alone or has_aside))
 
-    history, point = manifest.history, manifest.point
+    history = manifest.history
+    point = manifest.point
     data = Data(history.timeline, point.index, layout_digest(manifest), manifest.time_ns)
     end = point.term, point.index
     return DiskState(journal, foreign, history=history, data=data, end=end, data_dir=paths.root)

@@ -50,6 +50,11 @@ class NodeState(NamedTuple):
     data_dir: str = ""
     flags: NodeFlags = NO_FLAGS
 
+    @property
+    def has_entries(self) -> bool:
+        """Whether the node has any state. An UNKNOWN end counts."""
+        return self.end > (0, 0)
+
 
 @dataclass(frozen=True)
 class Command:
@@ -118,12 +123,14 @@ def only_here(own: History, end_index: int, other: History) -> str:
     shared = sum(ours == theirs for ours, theirs in zip(own.records, other.records, strict=False))
     if not shared:
         return ""
+    own_later = own.records[shared:]
+    other_later = other.records[shared:]
 
     # There is a range of entries for the last shared timeline, from where `other` leaves it, and one for each
     # later timeline of `own`. Each range ends at the next fork of `own`, or at the end of the log.
-    ends = [*(record.fork_index for record in own.records[shared:]), end_index]
-    begins = [record.base_index for record in own.records[shared:]]
-    begins.insert(0, other.records[shared].fork_index if len(other.records) > shared else ends[0])
+    ends = [*(record.fork_index for record in own_later), end_index]
+    last_shared_index = other_later[0].fork_index if other_later else ends[0]
+    begins = [last_shared_index, *(record.base_index for record in own_later)]
 
     lost = [(begin, end - begin) for begin, end in zip(begins, ends, strict=True) if end > begin]
     return " and ".join(f"{n} {'entries' if n > 1 else 'entry'} after index {begin}" for begin, n in lost)
@@ -145,7 +152,7 @@ def recovery_steps(states: Mapping[str, NodeState], silent: Mapping[str, str], r
         return steps_to_start_over(states, repo)
 
     if_lost = steps_to_start_over(states, repo).first
-    if not repo and not any(state.end > (0, 0) for state in states.values()):
+    if not repo and not any(state.has_entries for state in states.values()):
         # An empty cluster would replace what the silent nodes may have.
         if_lost = (_FROM_A_BACKUP,)
     return Advice((start_silent(silent),), starts_over=True, silent=tuple(silent), if_lost=if_lost)
@@ -163,20 +170,21 @@ def steps_to_start_over(states: Mapping[str, NodeState], repo: str) -> Advice:
     `rejoin`.
     """
     corrupt = [n for n, state in states.items() if not state.intact]
-    intact = [n for n, state in states.items() if state.intact and state.end > (0, 0)]
-    if corrupt and not intact and not repo:
+    intact = [n for n, state in states.items() if state.intact and state.has_entries]
+    must_skip_corrupt = bool(corrupt) and not repo
+    if must_skip_corrupt and not intact:
         step = f"the state of {_listed(corrupt)} is corrupt, so restore a backup: {_FROM_A_BACKUP}"
         return Advice((step,), starts_over=True)
 
     # Among equal states, every node chooses the one with the smallest node id.
-    candidates = sorted(states if repo or not corrupt else intact)
+    candidates = sorted(intact if must_skip_corrupt else states)
     newest_id = max(candidates, key=lambda node_id: states[node_id])
     newest = states[newest_id]
     if newest.aside:
         return Advice(run_stopped(newest_id, newest.flags, "aside-return", newest.aside), starts_over=True)
 
     words = _recovery_command(newest, repo)
-    remark = "" if repo or newest.end > (0, 0) else ", which creates an empty cluster"
+    remark = "" if repo or newest.has_entries else ", which creates an empty cluster"
     steps = run_stopped(newest_id, newest.flags, *words, remark=remark)
     if newest.can_vote:
         steps += _rejoin_each(

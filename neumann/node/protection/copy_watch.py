@@ -134,7 +134,8 @@ class CopyWatch:
 
     def _problem(self, every_s: float) -> Problem | None:
         """Return the problem to report, or None if neither the job nor a write is known to be late."""
-        reading, uncopied = self._reading, self._uncopied
+        reading = self._reading
+        uncopied = self._uncopied
         is_on_time = reading is not None and self._age_s(reading.since_ns) < 2 * every_s
         if is_on_time and uncopied is not None and self._is_overdue(uncopied):
             return self._uncopied_write_problem(uncopied)
@@ -176,7 +177,8 @@ class CopyWatch:
 
     async def _update(self, leadership: Leadership) -> None:
         """Read the records, and search the log if a write may be overdue."""
-        reading, uncopied = self._reading, self._uncopied
+        reading = self._reading
+        uncopied = self._uncopied
         failure = None
         try:
             copied_before_ns = reading.copied_ns if reading is not None else 0

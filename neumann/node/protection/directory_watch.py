@@ -24,13 +24,15 @@ from neumann.node.replica.replica import Replica
 
 _log = logging.getLogger("neumann.protection")
 _TICK_S = 1.0
-_INTERVAL_S_MIN, _INTERVAL_S_MAX = 10.0, 30.0
+_INTERVAL_S_MIN = 10.0
+_INTERVAL_S_MAX = 30.0
 _KILL_S = 60.0
 """The shell is killed after this long."""
 _EXIT_S = 0.5
 """How long a cancelled check waits for its shell to exit."""
 
 # A command may name several files, such as a temporary one that it renames. Any of them counts.
+# The exit status is 10 if one exists, and 11 if none does. An unwritable directory adds 2.
 _SCRIPT = """
 result=11
 for file in {files}; do
@@ -58,7 +60,8 @@ class DirectoryWatch:
 
     async def run(self) -> None:
         """Work until cancelled."""
-        node, loop = self._node, asyncio.get_running_loop()
+        node = self._node
+        loop = asyncio.get_running_loop()
         while True:
             config = node.config
             name = _newest_archived(node.replica)
@@ -72,6 +75,8 @@ class DirectoryWatch:
 
             if self.obstacles != before:
                 continue  # Confirm a new result soon: the file may have been about to arrive, or to leave.
+
+            # Sleep until the next check is due, the configuration is reloaded, or a newer file is archived.
             due_s = started_s + _INTERVAL_S_MAX
             while node.config is config and _newest_archived(node.replica) == name and loop.time() < due_s:
                 await asyncio.sleep(_TICK_S)
@@ -89,9 +94,10 @@ class DirectoryWatch:
                 self.obstacles = (UNRESPONSIVE,)
             end = await asyncio.shield(shell)
         finally:
-            if shell.cancel():
+            was_running = shell.cancel()
+            if was_running:
                 await asyncio.wait([shell], timeout=_EXIT_S)
-                shell.cancel()  # on a hung mount, even a killed process may not end
+                shell.cancel()  # Stop waiting: on a hung mount, even a killed process may not end.
 
         if end.status in _RESULTS:
             self.obstacles = _RESULTS[end.status]
@@ -108,7 +114,8 @@ def _newest_archived(replica: Replica | None) -> str:
     if replica is None or replica.has_ended or replica.raft.is_alone or not replica.state.archiving.on:
         return ""
 
-    history, through = replica.manifest.history, replica.state.archiving.through
+    history = replica.manifest.history
+    through = replica.state.archiving.through
     if through <= history.base.index:
         return names.history_name(history.timeline)
     first_index = replica.wal.segment_at(through).first_index

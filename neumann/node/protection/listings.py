@@ -25,8 +25,10 @@ _log = logging.getLogger("neumann.protection")
 _FRESH_S = 5.0
 """How long a result is reused."""
 _PATIENCE_S = 10.0
-_STORED_S, _STORED_WITH_PROBLEMS_S = 3600.0, 60.0
-"""The ages at which a stored listing is renewed."""
+
+# The ages at which a stored listing is renewed.
+_STORED_S = 3600.0
+_STORED_WITH_PROBLEMS_S = 60.0
 
 
 class Listings:
@@ -58,7 +60,8 @@ class Listings:
 
     async def _read(self) -> dict[str, Any]:
         """Return the stored listing if it is valid, or else build a new one."""
-        env, config = self._node.env, self._node.config.backup
+        env = self._node.env
+        config = self._node.config.backup
         params = helper_jobs.listing_params(self._node)
         try:
             read_stored = partial(helper_jobs.stored_listing, env, config, params["timeline"])

@@ -47,6 +47,13 @@ class LogEnd(NamedTuple):
     open_part: str
 
 
+class PartEnd(NamedTuple):
+    """The last intact frame of a part, and whether the file ends with it."""
+
+    last: FrameHeader
+    is_at_end_of_file: bool
+
+
 class Sealed(NamedTuple):
     """A stored segment: its last frame, its entry in a listing, and its size without compression."""
 
@@ -72,8 +79,8 @@ def read_seal(backend: Backend, name: str, entry: Entry) -> Sealed | None:
         return None
 
 
-def read_part(backend: Backend, name: str) -> tuple[FrameHeader, bool] | None:
-    """Return a part's last intact frame and whether the file ends with it, or None without such a frame."""
+def read_part(backend: Backend, name: str) -> PartEnd | None:
+    """Return how a part ends, or None if it has no intact frame."""
     try:
         if (stored := backend.read(key_of(name))) is None:
             raise missing(backend.path(key_of(name)))
@@ -82,7 +89,7 @@ def read_part(backend: Backend, name: str) -> tuple[FrameHeader, bool] | None:
         return None
 
     frames = headers_of(stored.data[:size], name)
-    return (frames[-1], size == len(stored.data)) if frames else None
+    return PartEnd(frames[-1], is_at_end_of_file=size == len(stored.data)) if frames else None
 
 
 def find_end(backend: Backend, history: History, archived_index: int) -> LogEnd:

@@ -26,7 +26,8 @@ from neumann.node.protection.rivals import Rivals
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
 
-_LOCAL_INTERVAL_S, _REMOTE_INTERVAL_S = 15.0, 60.0
+_LOCAL_INTERVAL_S = 15.0
+_REMOTE_INTERVAL_S = 60.0
 _PATIENCE_S = 10.0
 _UPLOAD_WAIT_S = 0.25
 
@@ -172,11 +173,13 @@ class Monitor:
 
     async def probe(self) -> None:
         """Probe once. If the findings are complete, look for rivals and update `view`."""
-        replica, stream = self._replica, self._stream
+        replica = self._replica
+        stream = self._stream
 
         # Uploads continue during the probe, so its findings are compared with the state at its start.
         previous = self._findings
-        started_s, started_ns = self.now_s, replica.env.clock.wall_ns()
+        started_s = self.now_s
+        started_ns = replica.env.clock.wall_ns()
         commit_index = replica.raft.commit_index
         archived = replica.state.archiving.through
         mark = stream.mark()

@@ -337,14 +337,17 @@ class _Probe:
 
     def _read_losses(self, checks: list[tuple[str, str]], base: str) -> None:
         """Read the record of losses if it may have changed, and otherwise keep the previous result."""
-        before, findings = self._before, self.findings
-        findings.losses, findings.check_names = before.losses, before.check_names
+        before = self._before
+        findings = self.findings
+        findings.losses = before.losses
+        findings.check_names = before.check_names
 
         # A new loss comes with the record of a check, unless there was no backup to record it with.
         if checks != before.check_names or before.losses != Losses() or not base:
             # A failed probe would stop the backup that repairs this, and every check reports the record.
             with contextlib.suppress(Corrupt):
-                findings.losses, findings.check_names = read_losses(self._repository), checks
+                findings.losses = read_losses(self._repository)
+                findings.check_names = checks
 
     # --- the log -----------------------------------------------------------------------------------
 
@@ -419,7 +422,7 @@ class _Probe:
         try:
             if name.endswith(names.PART):
                 part = log_files.read_part(self.backend, name)
-                return FileEnd.of(entry, part[0] if part else None)
+                return FileEnd.of(entry, part.last if part else None)
             # A cached segment gets here only if it has changed or was reported, so verify all of it.
             is_suspect = name in self._before.cache.ends or name in self._suspects
             if is_suspect and not log_files.is_intact(self.backend, name):

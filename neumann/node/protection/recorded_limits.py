@@ -64,7 +64,8 @@ class RecordedLimits:
 
     async def update(self) -> None:
         """Compare and rewrite the record if that is due. No restore needs it, so a failure is a warning."""
-        monitor, config = self._monitor, self._node.config
+        monitor = self._monitor
+        config = self._node.config
         view = monitor.view
         if view is None or view.fault is not None or monitor.conflict is not None:
             return  # the repository may belong to another instance
@@ -85,7 +86,8 @@ class RecordedLimits:
             self._retry_at_s = monitor.now_s + _RETRY_S
             _log.warning("the retention limits in the repository may be outdated until a retry: %s", error)
         else:
-            self._compared, self._compared_voters = current, voters
+            self._compared = current
+            self._compared_voters = voters
 
     def _reported_limits(self) -> limits.VoterLimits | None:
         """Return the limits of the nodes that can hold a limit back, or None until the voters were polled."""

@@ -89,7 +89,8 @@ class Report:
 
     def status(self) -> ProtectionStatus:
         """Build the status that every interface shows."""
-        stream, view = self._stream, self._monitor.view
+        stream = self._stream
+        view = self._monitor.view
         limit_s = LAG_S_MAX + self._node.config.backup.upload_interval
         problems = tuple(self._problems(view, limit_s))
         if not problems and (obstacle := self.obstacle()) is not None:

@@ -41,9 +41,11 @@ from neumann.node.protection.log_files import PAGE
 from neumann.node.protection.stream import Stream
 from neumann.node.replica.replica import Replica
 
-_NAMES_PER_ANCESTOR, _NAMES_MIN = 10, 2
-"""The size of a page that may run into old log. A versioned bucket has to pass hundreds of delete markers for
-each old segment that it lists."""
+# The size of a page that may run into old log. A versioned bucket has to pass hundreds of delete markers for
+# each old segment that it lists.
+_NAMES_PER_ANCESTOR = 10
+_NAMES_MIN = 2
+
 _LAST_NAME = chr(0x10FFFF)
 """Sorts after every file name."""
 _PATIENCE_S = 3.0

@@ -239,7 +239,8 @@ class Schedule:
 
     def _segments_to_repair(self, view: View) -> list[SegmentInfo]:
         """Return the missing and corrupt segments, if this node has them all and has not tried in vain."""
-        wal, findings = self._replica.wal, view.findings
+        wal = self._replica.wal
+        findings = view.findings
         if not view.hole or findings.base is None or view.hole <= wal.base.index:
             return []
 
@@ -264,7 +265,8 @@ class Schedule:
         config = self._node.config.backup
         if not config.backup_every:
             return False
-        ages, replay = self._verified_ages_s(view), self._replay(view)
+        ages = self._verified_ages_s(view)
+        replay = self._replay(view)
         return (
             min(ages, default=config.backup_every) >= config.backup_every
             or replay.is_too_long(config.backup_log_bytes)
@@ -280,7 +282,8 @@ class Schedule:
 
         A new store with little log needs neither.
         """
-        config, findings = self._node.config.backup, view.findings
+        config = self._node.config.backup
+        findings = view.findings
         return self.is_backup_due(view) and (
             bool(findings.base and findings.base.backup)
             or config.backup_every <= self.backup_age_s(view)
@@ -428,7 +431,8 @@ class Schedule:
 
     def _update_metrics(self, view: View) -> None:
         """Update the metrics that a node keeps after it has stopped leading."""
-        metrics, base = self._replica.metrics.protected, view.findings.base
+        metrics = self._replica.metrics.protected
+        base = view.findings.base
         metrics.backup_ns = base.time_ns if base is not None else 0
         good = next((check for check in view.findings.checks.values() if not check.error), None)
         metrics.proven_ns, metrics.proven_by = (good.ended_ns, good.kind) if good else (0, "")

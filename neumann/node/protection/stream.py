@@ -45,8 +45,11 @@ _PATIENCE_S = 3.0
 _SEGMENT_PATIENCE_S = 10.0
 _LAGGING_S = 1.0
 _BACKLOG_BYTES = 256 * 1024
-_BYTES_MAX, _FRAMES_MAX = 4 * 1024 * 1024, 8192
-"""The limits of one write to a part."""
+
+# The limits of one write to a part.
+_BYTES_MAX = 4 * 1024 * 1024
+_FRAMES_MAX = 8192
+
 _PARTS_MAX = 900
 """More parts would not fit in one page of a listing, so the segment is sealed."""
 _FINISH_ATTEMPTS = 3
@@ -339,7 +342,8 @@ class Stream:
         A stopping node passes `enough`. If the log reaches that index, the node is done and compares nothing,
         because its successor may have continued the log.
         """
-        replica, archived = self._replica, self._replica.state.archiving.through
+        replica = self._replica
+        archived = self._replica.state.archiving.through
 
         def find() -> tuple[Backend, log_files.LogEnd]:
             backend = self.backend()
@@ -393,12 +397,14 @@ class Stream:
                 n for n in self._part_sizes if first_index <= first_index_of(n) <= seal.last_index
             }
             if first_index - 1 <= self.index < seal.last_index:
-                self.index, self.time_ns = seal.last_index, seal.time_ns
+                self.index = seal.last_index
+                self.time_ns = seal.time_ns
         self._segments_to_skip.clear()
 
         archived = self._replica.state.archiving.through
         if archived > self.index:
-            self.index, self.time_ns = archived, self._replica.applier.lag.archived_time_ns
+            self.index = archived
+            self.time_ns = self._replica.applier.lag.archived_time_ns
         if self._part_sizes and (self._garbage or first_index_of(min(self._part_sizes)) <= archived):
             self._part_sizes = {
                 name: size
@@ -408,7 +414,8 @@ class Stream:
 
     async def _write(self, reached: int) -> None:
         """Write the next frames to a part: at most through `reached`, and within one segment."""
-        replica, history = self._replica, self._history
+        replica = self._replica
+        history = self._history
         after = replica.wal.end_at(self.index)
         assert after is not None
         segment = replica.wal.segment_at(after.index + 1)
@@ -417,9 +424,11 @@ class Stream:
         size = replica.raft.log.bytes_between(after.index, last)
 
         # Append to the open part, unless there is none or it belongs to an earlier segment.
-        name, offset = self._open_part, self._part_sizes.get(self._open_part, 0)
+        name = self._open_part
+        offset = self._part_sizes.get(self._open_part, 0)
         if not offset or first_index_of(name) < segment.first_index:
-            name, offset = names.segment_name(history.timeline, after.index + 1) + names.PART, 0
+            name = names.segment_name(history.timeline, after.index + 1) + names.PART
+            offset = 0
 
         def write() -> tuple[Backend, int, int]:
             backend = self.backend()
@@ -493,7 +502,8 @@ class Stream:
         It would hide another writer's parts, so this waits until the stream has shown that it is the only
         writer.
         """
-        replica, first_index = self._replica, first_index_of(name)
+        replica = self._replica
+        first_index = first_index_of(name)
         segment_end = replica.wal.sealed_end(first_index)
 
         def is_only_writer() -> bool:
