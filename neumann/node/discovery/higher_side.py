@@ -42,7 +42,7 @@ class HigherSide:
         self._callers = {}
 
     def accepts_caller(self, replica: Replica, node_id: str, history: History) -> bool:
-        """Return whether this node's call, that it still runs, counts as a report of a lower timeline.
+        """Return whether a call of STILL_RUNNING from `node_id` counts as a report of a lower timeline.
 
         The caller must be a configured peer, or lead a timeline from which this one was restored. It must not
         be a member here, because a copy of a member's old disk may call too.

@@ -96,7 +96,7 @@ def require_higher(own: History, history: History, node_id: str) -> None:
 
 
 async def forward_history(replica: Replica, node_id: str, data: bytes) -> bool:
-    """Pass the history from `node_id` on to the leader, if any. Return whether it takes that for a copy."""
+    """Pass the history on to the leader, if any, and return whether it finds `node_id` to be a copy."""
     address = replica.address_of(replica.raft.leader)
     if not address:
         return False

@@ -10,11 +10,14 @@ such *round*, the first row that applies decides. fencing.py has the exact rule 
     ------------------------------------------------------------------  ----------------
     a higher timeline, created while its own was inactive               is fenced
     for over ten rounds, a lower one that was active at the restore     is fenced
-    any other lower timeline that has a leader and is not fenced        does not serve
+    any other lower timeline                                            does not serve
     a member that serves a higher timeline, but refuses to be probed    does not serve
     none of these                                                       serves
 
-A follower relies on its leader, and serves as soon as it knows one.
+Only timelines that have a leader and are not fenced count. A lower one that cannot report its log (releases
+up to 0.14.0) may count as active. The rows that withhold service last for some rounds without a response.
+
+A follower relies on its leader, and serves once it knows one.
 
 The leaders also call each other, so that a link which works in one direction suffices. The higher timeline
 sends its history (`on_higher_history`), and the lower one reports that it still runs (`on_still_running`).
@@ -261,7 +264,8 @@ class TimelineGuard:
         """Accept the history of the higher timeline that `node_id` leads, or pass it on to the leader.
 
         Returns whether the sender is a *copy*: a member with its id has run here since the restore.
-        Raises WrongHistory unless the history is of a higher timeline of this cluster.
+        Raises WrongHistory unless the history is of a higher timeline of this cluster (R11 in
+        docs/internals/architecture.md).
         """
         history = decode(data, f"the history that {node_id} sent")
         lower_side.require_higher(replica.manifest.history, history, node_id)

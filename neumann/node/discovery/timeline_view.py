@@ -1,7 +1,8 @@
 """Remembers which other timelines a node has seen, and explains why they keep it from serving.
 
-split_brain.py decides whether the node serves. This module chooses the reason and the remedy that an operator
-sees, and fencing_advice.py words most of them.
+split_brain.py decides whether the node serves, and looks among `TimelineView.others` for a timeline that has
+won. This module chooses the reason and the remedy that an operator sees, and fencing_advice.py words most of
+them.
 """
 
 from __future__ import annotations

@@ -462,7 +462,10 @@ class Host:
 
 
 def failure_of(error: BaseException) -> BaseException:
-    """Return an error of the disk as StorageFailed, which is final, and any other error as it is."""
+    """Return an error of the disk as StorageFailed, and any other error as it is.
+
+    StorageFailed is final: the node stops, and does not retry (R9 in docs/internals/architecture.md).
+    """
     if not isinstance(error, OSError):
         return error
     return StorageFailed(f"the node stops: {error}", remedy="check the disk, then restart the node")

@@ -43,8 +43,8 @@ class Installer:
             fetched = await self._fetch(replica, leader, offer)
             point = fetched.manifest.point
 
-            # A failed replica stays as it is: a diverged one must be neither replaced nor opened again.
-            # One whose log has reached the snapshot needs no install.
+            # A failed replica stays as it is: a diverged one must be neither replaced nor opened again
+            # (R5 in docs/internals/architecture.md). One whose log has reached the snapshot needs no install.
             if replica.failure is not None or replica.holds(point):
                 return
             await self._reopen_on(fetched, replica, leader)
