@@ -61,8 +61,8 @@ def roster_of(node_id: str, address: str, peers: Mapping[str, str], recorded: Re
     refusal = None
     if lists_removed_node and 2 * len(unlisted_voters) > len(configuration.voters):
         refusal = InUse(
-            f"{difference}; {', '.join(unlisted_voters)} could elect a leader, "
-            "and accept writes beside this node",
+            f"{difference}; {', '.join(unlisted_voters)} "
+            "could elect a leader, and accept writes beside this node",
             remedy=f"{step}, and run this command again",
             detail={"reason": "outdated_peers", "peers": expected},
         )
