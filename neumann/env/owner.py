@@ -17,6 +17,7 @@ import shlex
 from collections.abc import Iterator
 
 from neumann.env import local
+from neumann.env.disk import link_out_of, raise_unless_gone
 from neumann.errors import BadInput, RefusedByState
 from neumann.format import names
 
@@ -61,35 +62,8 @@ def check_links(
 
     Of its direct entries, those that do not match `only` are skipped.
     """
-    if link := _link_out_of(root, only):
+    if link := link_out_of(root, only):
         raise RefusedByState(f"{link} is a link that leads out of {root}", remedy=remedy)
-
-
-def _link_out_of(root: str, only: re.Pattern[str]) -> str:
-    """Return a symbolic link below `root` that leads out of it, or "" if there is none.
-
-    `root` itself may be reached through a link. `check_links` explains `only`.
-    """
-    inside = os.path.realpath(root)
-    for directory, subdirectories, files in os.walk(inside, onerror=_raise_unless_gone):
-        if directory == inside:
-            subdirectories[:] = filter(only.fullmatch, subdirectories)
-            files[:] = filter(only.fullmatch, files)
-        for name in (*subdirectories, *files):
-            path = os.path.join(directory, name)
-            if os.path.islink(path) and not os.path.realpath(path).startswith(f"{inside}/"):
-                return path
-    return ""
-
-
-def _raise_unless_gone(error: OSError) -> None:
-    """Raise an error of `os.walk`, which ignores all by default, unless the path is gone or access is denied.
-
-    A denial is harmless: the walks protect against what root does, and root is denied nothing. Other users
-    are denied lost+found.
-    """
-    if not isinstance(error, FileNotFoundError | NotADirectoryError | PermissionError):
-        raise error
 
 
 def give_to_owner(root: str) -> None:
@@ -101,7 +75,7 @@ def give_to_owner(root: str) -> None:
         return
 
     owner = os.stat(root)
-    for directory, subdirectories, files in os.walk(root, onerror=_raise_unless_gone):
+    for directory, subdirectories, files in os.walk(root, onerror=raise_unless_gone):
         if directory == root:
             subdirectories[:] = [name for name in subdirectories if name in names.OURS]
             files[:] = [name for name in files if name.removesuffix(names.TEMPORARY) in names.OURS]
