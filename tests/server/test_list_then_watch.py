@@ -26,8 +26,8 @@ async def test_the_index_is_not_newer_than_the_rows(node_config, monkeypatch, pa
         owner, name = {"/kv": (view, "tables"), "/kv/t": (view, "scan")}.get(path, (type(store), "get_some"))
         read = getattr(owner, name)
 
-        def read_and_then_write(*arguments):
-            rows = read(*arguments)  # On the event loop, this raises because it needs the disk.
+        def read_and_then_write(*arguments, **options):
+            rows = read(*arguments, **options)  # On the event loop, this raises because it needs the disk.
             monkeypatch.undo()
             ops = [{"put": {"table": table, "key": "k", "value": 2}} for table in "tu"]
             writing = asyncio.run_coroutine_threadsafe(web.request("POST", "/kv", {"ops": ops}), loop)
