@@ -4,9 +4,10 @@ import pytest
 
 from tests.support.releases import check_out, run_in
 
+pytestmark = pytest.mark.integration
+
 MODULES = "aging", "indexed_sql", "large_puts", "random_puts", "select_star", "short_run", "uuid_index"
 
 
-@pytest.mark.integration
 def test_they_import_nothing_that_the_release_lacks(tmp_path):
     run_in(check_out(tmp_path, "0.14.0"), f"from bench.harness import {', '.join(MODULES)}")
