@@ -1,4 +1,9 @@
-"""The options of the tests, and the fixtures for all of them: directories, ports, a host and a bucket."""
+"""pytest's options and hooks, and the fixtures that all tests share.
+
+Importing this file isolates the run from the user's shell. The hooks select the tests by tier (default,
+integration or release; see support/tiers.py). The fixtures provide directories, ports, an SSH host and a
+bucket.
+"""
 
 from __future__ import annotations
 
@@ -45,16 +50,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def _shuffle(items: list[pytest.Item], seed: int) -> None:
-    """The tests of a file stay together, so that they still share its fixtures."""
+    """Shuffle the tests, but keep those of a file together, so that they still share its fixtures."""
     random.Random(seed).shuffle(items)
     position = {item.path: number for number, item in enumerate(items)}
     items.sort(key=lambda item: position[item.path])
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """The default tier imports no file that is wholly in another one. None leaves the decision to pytest.
+    """Keep a run of the default tier from importing a file that is wholly in another tier.
 
-    The gate imports every file, and so notices when a change breaks the imports of the release tier.
+    None leaves the decision to pytest. The gate (.ci/run) imports every file, and so notices when a change
+    breaks the imports of the release tier.
     """
     if collection_path.match("test_*.py") and "integration" in tiers.omitted_tiers(config):
         return None if tiers.is_needed_by_default(collection_path) else True
@@ -89,7 +95,7 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def cached_s3_model() -> Iterator[None]:
-    """botocore parses megabytes of JSON for each new client. In this process, once is enough."""
+    """Make botocore parse its megabytes of JSON once in this process, and not for each new client."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(JSONFileLoader, "load_file", staticmethod(functools.cache(JSONFileLoader().load_file)))
         yield
@@ -97,7 +103,10 @@ def cached_s3_model() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def integration() -> None:
-    """pytest has no marks for fixtures. One that requests this moves its tests to the integration tier."""
+    """Move the tests that use the requesting fixture to the integration tier.
+
+    This stands in for a mark, which pytest does not offer for fixtures.
+    """
 
 
 @pytest.fixture(scope="session")
@@ -108,7 +117,7 @@ def free_ports() -> Callable[[int], list[int]]:
 
 @pytest.fixture(scope="session")
 def ipv6() -> None:
-    """Skips the test where loopback has no IPv6 address, as in many containers."""
+    """Skip the test if loopback has no IPv6 address, as in many containers."""
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError as error:
@@ -117,8 +126,11 @@ def ipv6() -> None:
 
 @pytest.fixture
 def tmp_path(tmp_path: Path) -> Path:
-    """A path that no earlier test had. pytest deletes the directory of a passed test and reuses its name,
-    which a cache, a bucket or a process that is still stopping may know."""
+    """Provide a directory whose path no earlier test had.
+
+    pytest deletes the directory of a passed test and reuses its name. A cache, a bucket or a process that is
+    still stopping may still refer to that name.
+    """
     path = tmp_path / str(next(_directory_numbers))
     path.mkdir(mode=0o700)
     return path
@@ -126,7 +138,7 @@ def tmp_path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def program_dir() -> Iterator[Path]:
-    """A directory for the programs that a test creates. They may not be able to run from `tmp_path`."""
+    """Provide a directory for the programs that a test creates, which may not run from `tmp_path`."""
     with programs.directory() as path:
         yield path
 
@@ -139,13 +151,13 @@ def data_dirs(tmp_path: Path) -> Callable[[int], list[Path]]:
 
 @pytest.fixture(scope="session")
 def host(integration: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[remotes.SshHost]:
-    """`backup:`, which is this machine through an sshd."""
+    """Provide the SSH host `backup:`, which is this machine through an sshd."""
     with remotes.ssh_host(tmp_path_factory.mktemp("sshd")) as found:
         yield found
 
 
 @pytest.fixture(scope="session")
 def bucket(integration: None) -> Iterator[remotes.Store]:
-    """s3://backups."""
+    """Provide a local S3 server with the bucket s3://backups."""
     with remotes.store() as found:
         yield found

@@ -1,4 +1,8 @@
-"""Writes the repository of a cluster that ran for days, in seconds: a segment a minute, a backup a day."""
+"""Writes the repository of a cluster that ran for days, in seconds: a segment a minute, a backup a day.
+
+Backup tests and benchmarks use it to see how commands behave on a large repository. No node runs: the files
+are encoded directly.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ _BLOCK_BYTES, _ROWS_A_SEGMENT, _KEYS = 32 * 1024, 20, 10_000
 
 
 def time_of(number: int) -> int:
-    """The time of the writes in the segment with this number, counted from 0."""
+    """Return the time of the writes in the segment with this number, counted from 0."""
     return _START_NS + (number + 1) * _MINUTE_NS
 
 
@@ -38,16 +42,21 @@ def write_aged(
     rows_a_segment: int = _ROWS_A_SEGMENT,
     old_key_in: Collection[int] = (),
 ) -> int:
-    """Returns the number of rows. The newest `per_backup` segments follow the last backup, and no cache knows
-    them: it is the worst hour of the day. The last one has the restore point LAST_POINT. Only the segments
-    with the numbers `old_key_in` write the row OLD_KEY."""
+    """Write a repository with a verified backup every `per_backup` segments. Return the number of rows.
+
+    The newest `per_backup` segments follow the last backup, and are not in the header cache, as in the worst
+    hour of a day. The last segment has the restore point LAST_POINT. Only the segments with the numbers
+    `old_key_in` write the row OLD_KEY.
+    """
     disk, rng = RealDisk(), random.Random(1)
     for name in (names.WAL, names.TABLES):
         (root / name).mkdir(parents=True)
     repository = RepositoryFiles(Backends(disk), str(root), b"aged")
+
     base = empty_base("n1", "h1:7878", b"s" * 16, _START_NS, b"c" * 16, 7, _BLOCK_BYTES)
     timeline, last, rows = base.history.timeline, base.point, dict[str, Version]()
     (root / names.WAL / names.history_name(timeline)).write_bytes(history.encode(base.history))
+
     for number in range(segments):
         first, time_ns, puts = last.index + 1, time_of(number), []
         for index in range(first, first + rows_a_segment):
@@ -56,6 +65,8 @@ def write_aged(
                 key = OLD_KEY
             rows[command.row_key(TABLE, key)] = value, index, time_ns
             puts.append(command.encode_put(TABLE, key, value))
+
+        # A segment has two frames: the puts and the seal.
         data = frame.encode(frame.Kind.DATA, first, 1, time_ns, last.chain, puts)
         kind, body = special.encode(special.Marker(seal=True, name=LAST_POINT * (number == segments - 1)))
         seal = frame.encode(kind, data.header.last_index + 1, 1, time_ns + 1, data.header.end.chain, [body])
@@ -63,6 +74,8 @@ def write_aged(
         path = root / names.WAL / names.segment_name(timeline, first)
         path.write_bytes(segment.encode_header(head) + data.data + seal.data)
         last = seal.header.end
+
+        # Backups are spaced from the end of the log, and the last segment gets none.
         if (remaining := segments - number - 1) and not remaining % per_backup:
             table = write_table(disk, str(root / names.TABLES), sorted(rows.items()), _BLOCK_BYTES)
             assert table is not None
@@ -86,23 +99,29 @@ def add_part(root: Path) -> Path:
     data = newest.read_bytes()
     cluster_id, timeline, *_ = segment.decode_header(data, str(newest))
     last = frame.decode_run(data[segment.SEGMENT_HEADER_BYTES :])[-1].header
+
     head = segment.SegmentHeader(cluster_id, timeline, last.last_index + 1, last.term, last.chain)
     put = command.encode_put(TABLE, PART_KEY, command.pack_value(1))
     write = frame.encode(frame.Kind.DATA, head.first_index, last.term, last.time_ns + 1, last.chain, [put])
     path = newest.with_name(names.segment_name(timeline, head.first_index) + names.PART)
     path.write_bytes(segment.encode_header(head) + write.data)
+
     (root / names.CLAIM).mkdir(exist_ok=True)
     (root / names.CLAIM / names.CLAIM_USED).write_bytes(b"used")
     return path
 
 
 def add_records(root: Path, keep: Keep) -> None:
-    """Add the records that a running store leaves: of its backups, its log's extent, and a recent expiry with
-    these limits. Without the last, a `close` waits for an expiry that a real store would not run."""
+    """Add the records that a running store leaves in its repository.
+
+    They describe its backups, its log's extent, and a recent expiry with the limits `keep`. Without the
+    record of the expiry, a `close` waits for an expiry that a real store would not run.
+    """
     repository = RepositoryFiles(Backends(RealDisk()), str(root), b"aged")
     [path] = (root / names.WAL).glob("*.history")
     own = history.decode(path.read_bytes(), str(path))
     owner = {"cluster_id": own.cluster_id.hex(), "timeline": str(own.timeline)}
+
     for backup in repository.published():
         repository.write_record(BACKUP, backup.id, {"name": "", "created_ns": backup.time_ns, **owner})
     note_log(repository)
@@ -110,8 +129,11 @@ def add_records(root: Path, keep: Keep) -> None:
 
 
 def write_month(root: Path, segments_a_day: int, rows_a_segment: int) -> int:
-    """30 daily backups, each followed by a day of log. The log before the first one has expired. The row
-    OLD_KEY is older than that, and changes on the tenth day. Returns the number of log entries of a day."""
+    """Write 30 daily backups, each followed by a day of log. Return the number of log entries of a day.
+
+    The log before the first backup has expired. The row OLD_KEY is older than that backup, and changes on the
+    tenth day.
+    """
     changes = 0, 10 * segments_a_day + segments_a_day // 2
     write_aged(root, 31 * segments_a_day, segments_a_day, rows_a_segment, changes)
     for expired in sorted((root / names.WAL).glob(f"*{names.SEGMENT}"))[:segments_a_day]:

@@ -1,4 +1,8 @@
-"""Applications that embed a store, as real processes."""
+"""Applications that embed a store, as real processes that a test can drive, freeze and kill.
+
+A test enters `with App(directory) as app`, waits with `app.opened()`, and then calls `app("db.count('t')")`.
+Each expression goes to the process as a line on stdin, and each reply comes back as a line of JSON.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,11 @@ for line in sys.stdin:
 
 
 class App:
-    """A program with an open store `db`, which evaluates expressions. It never closes the store itself."""
+    """A program with an open store `db`, which evaluates expressions. It never closes the store itself.
+
+    `before` is source code that runs first, and `settings` go to `neumann.sync.open`. Leaving the `with`
+    block kills the process.
+    """
 
     def __init__(self, data, *, before="", **settings):
         command = [sys.executable, "-c", before + _APP, str(data), json.dumps(settings, default=str)]
@@ -59,17 +67,21 @@ class App:
         os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
 
     def reply(self):
+        """Wait for the next reply, which has a `result`, or else an `error` code and its `text`."""
         return json.loads(self.process.stdout.readline())
 
     def opened(self):
+        """Wait until the store is open, and return this app."""
         assert self.reply() == {"result": None}
         return self
 
     def send(self, expression):
+        """Send an expression without waiting for its reply."""
         self.process.stdin.write(f"{expression}\n")
         self.process.stdin.flush()
 
     def __call__(self, expression):
+        """Evaluate an expression that must succeed, and return its value."""
         self.send(expression)
         reply = self.reply()
         assert "error" not in reply, reply
@@ -77,19 +89,20 @@ class App:
 
 
 def cluster_settings(*names):
-    """Node id -> the settings of that member."""
+    """Return the settings of each member of a cluster on loopback, by node id."""
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
     return {name: {"node_id": name, "listen": peers[name], "peers": peers} for name in names}
 
 
 def run_example_cluster(python, root, repository):
-    """Run the embedding guide's cluster three times at once, on loopback. Returns what each one printed."""
+    """Run the three members of the embedding guide's cluster on loopback. Return each one's first line."""
     page = DOCS / "guides/embedding.md"
     [program] = [block.text for block in blocks(page) if block.section == "A cluster"]
     program = program.replace("s3://backups/app", str(repository))
     for number, port in enumerate(free_ports(3), 1):
         program = program.replace(f"10.0.0.{number}:7878", f"127.0.0.1:{port}")
     assert "10.0.0" not in program
+
     with contextlib.ExitStack() as stack:
         processes = []
         for name in "abc":
@@ -97,6 +110,7 @@ def run_example_cluster(python, root, repository):
             command = [python, "-I", "-c", program.replace('ME = "a"', f'ME = "{name}"')]
             options = {"cwd": root / name, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
             processes.append(stack.enter_context(subprocess.Popen(command, text=True, **options)))
+
         printed = [process.stdout.readline() for process in processes]
         for process in processes:
             process.communicate("\n")
@@ -105,12 +119,12 @@ def run_example_cluster(python, root, repository):
 
 
 def node_pid(data):
-    """The process that last locked the directory; 0 while it is writing its id."""
+    """Return the id of the process that last locked the directory, or 0 while it is writing its id."""
     return int((Path(data) / "lock").read_text() or 0)
 
 
 def is_running(data):
-    """Whether a node process exists for this directory."""
+    """Return whether a node process exists for this directory."""
     with contextlib.suppress(FileNotFoundError), open(Path(data) / ".run/node.lock") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -46,7 +46,10 @@ _SIOCSIFFLAGS, _IFF_UP = 0x8914, 0x1
 
 
 def allows_namespaces() -> bool:
-    """Try them in a child process, because a process cannot return from a half-finished attempt."""
+    """Return whether the machine allows new network and mount namespaces.
+
+    A child process tries them, because a process cannot return from a half-finished attempt.
+    """
     as_user = "--map-root-user" if os.geteuid() else ""
     return (
         subprocess.run(f"unshare {as_user} --net --mount true", shell=True, capture_output=True).returncode
@@ -55,6 +58,7 @@ def allows_namespaces() -> bool:
 
 
 def _libc(function: str, *arguments: object) -> None:
+    """Call a function of the C library, and raise OSError unless it returns 0."""
     if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
         raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
 
@@ -69,6 +73,8 @@ def enter_namespaces() -> None:
     _libc("unshare", _CLONE_NEWNET | _CLONE_NEWNS | (_CLONE_NEWUSER if user else 0))
     if outer & _namespaces():
         sys.exit("awkward: this process still shares the machine's network or mounts; nothing was changed")
+
+    # A user other than root is in a new user namespace too, and maps its ids to themselves.
     if user:
         Path("/proc/self/setgroups").write_text("deny")
         Path("/proc/self/uid_map").write_text(f"{user} {user} 1")
@@ -77,7 +83,7 @@ def enter_namespaces() -> None:
 
 
 def bind_mount(source: Path, target: Path) -> None:
-    """Only for a process that has called `enter_namespaces`."""
+    """Mount `source` over `target`. The process must have called `enter_namespaces`."""
     _libc("mount", bytes(source), bytes(target), None, _MS_BIND, None)
 
 
@@ -90,6 +96,7 @@ def _disable_ipv6() -> None:
 
 
 def start_loopback() -> None:
+    """Bring up the loopback interface, which is down in a new network namespace."""
     with socket.socket() as control:
         fcntl.ioctl(control, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
 
@@ -113,11 +120,13 @@ def _occupy(port: int, problems: list[str]) -> None:
 
 @contextmanager
 def _private_machine(temporary: Path, problems: list[str]) -> Iterator[None]:
+    """Enter new namespaces, disable IPv6, occupy the default ports, and mount `temporary` with noexec."""
     enter_namespaces()
     _disable_ipv6()
     start_loopback()
     for port in DEFAULT_PORTS:
         _occupy(port, problems)
+
     _libc("mount", b"awkward", bytes(temporary), b"tmpfs", _MS_NOEXEC, None)
     try:
         yield
@@ -126,7 +135,10 @@ def _private_machine(temporary: Path, problems: list[str]) -> Iterator[None]:
 
 
 def _run(command: list[str], temporary: Path) -> int:
-    """Wait for the command even after a signal, so that it can stop its servers and print its summary."""
+    """Run the command, and return its exit code as a shell would report it.
+
+    Wait for the command even after a signal, so that it can stop its servers and print its summary.
+    """
     environ = os.environ | _VARIABLES | {"TMPDIR": str(temporary)}
     with subprocess.Popen(command, env=environ, umask=0o077) as process:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # The terminal sends it to the command too.
@@ -135,7 +147,7 @@ def _run(command: list[str], temporary: Path) -> int:
 
 
 def _leftovers(temporary: Path) -> list[Path]:
-    """pytest keeps one empty directory for each user."""
+    """Return what the command left behind, apart from the empty directory that pytest keeps per user."""
     others = [path for path in temporary.iterdir() if not path.match("pytest-of-*")]
     return sorted([*others, *(path for path in temporary.glob("pytest-of-*/*") if not path.is_symlink())])
 
@@ -147,6 +159,7 @@ def main(command: list[str]) -> int:
     if shutil.which(command[0]) is None:
         print(f"awkward: {command[0]}: command not found", file=sys.stderr)
         return 127
+
     problems: list[str] = []
     with ExitStack() as stack:
         temporary = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -157,6 +170,7 @@ def main(command: list[str]) -> int:
         code = _run(command, temporary)
         if code == 0:
             problems += [f"{path} was left in the temporary directory" for path in _leftovers(temporary)]
+
     for problem in problems:
         print(f"awkward: {problem}", file=sys.stderr)
     return code or int(bool(problems))

@@ -1,5 +1,9 @@
-"""An S3 server that serves a directory, delays each request, and counts. Moto is too slow for thousands of
-objects. It has no multipart uploads, so a backup must have small table files."""
+"""An S3 server that serves a directory, delays each request, and counts requests and bytes.
+
+Tests and benchmarks start it with `serving`, to measure what an operation costs on an object store. Moto
+(remotes.py) is too slow for thousands of objects. This server has no multipart uploads, so a backup must have
+small table files.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +30,17 @@ _PACKET_BYTES = 64 * 1024
 
 
 class Bucket(ThreadingHTTPServer):
-    """`downloads` counts the GET requests of each key, `peak` the most requests that were open at once.
-    `pages` counts those `requests` that are listings, and `sent_bytes` the bodies of all responses. These
-    share a link of `bytes_per_s`, unless that is 0. `table_bytes` counts those of table files."""
+    """The server, with the faults that a test can set and the counters that it can read.
+
+    Attributes:
+        cold: The keys that are in the storage class `cold_class`, and cannot be downloaded.
+        bytes_per_s: The bandwidth of the link that all response bodies share, or 0 for no limit.
+        downloads: The number of GET requests for each key.
+        pages: How many of the `requests` were listings.
+        peak: The most requests that were `open` at once.
+        sent_bytes: The size of all response bodies.
+        table_bytes: The size of the response bodies for table files.
+    """
 
     daemon_threads, request_queue_size = True, 64
 
@@ -36,6 +48,7 @@ class Bucket(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.root, self.latency_s = root, latency_s
         self.environ = Store(self.server_port).environ
+
         self.cold: set[str] = set()
         self.cold_class = "GLACIER"
         self.is_failing: Callable[[], bool] = lambda: False
@@ -50,9 +63,12 @@ class Bucket(ThreadingHTTPServer):
         """When each request arrived, by `time.monotonic`."""
         self.requests = self.pages = self.open = self.peak = self.sent_bytes = self.table_bytes = 0
         self.bytes_per_s = self._link_free_s = 0.0
+
+        # By directory: its modification time, and its sorted keys at that time.
         self._listed: dict[str, tuple[int, list[str]]] = {}
 
     def reset(self) -> None:
+        """Reset the counters, and keep the objects and the faults."""
         self.downloads.clear()
         self.listed.clear()
         self.methods.clear()
@@ -60,7 +76,7 @@ class Bucket(ThreadingHTTPServer):
         self.requests = self.pages = self.peak = self.sent_bytes = self.table_bytes = 0
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A client that is killed resets its connections, which is not an error of the server."""
+        """Ignore connection errors, because a client that is killed resets its connections."""
         if not isinstance(sys.exception(), ConnectionError):
             super().handle_error(request, client_address)
 
@@ -74,12 +90,15 @@ class Bucket(ThreadingHTTPServer):
         time.sleep(max(0.0, due_s - time.monotonic()))
 
     def listing(self, query: dict[str, str]) -> bytes:
-        """ListObjectsV2."""
+        """Return the response to ListObjectsV2: one page of keys, as XML."""
         prefix, limit = query.get("prefix", ""), min(_PAGE, int(query.get("max-keys", _PAGE)))
         after = query.get("continuation-token") or query.get("start-after", "")
         matching = self._matching(prefix, after, is_recursive="delimiter" not in query)
+
+        # One more key than fits shows whether another page follows.
         keys = list(islice((key for key in matching if key > after), limit + 1))
         self.listed.update(keys[:limit])
+
         parts = [self._describe(key) for key in keys[:limit]]
         parts.append(
             f"<KeyCount>{len(parts)}</KeyCount><IsTruncated>{str(len(keys) > limit).lower()}</IsTruncated>"
@@ -89,7 +108,10 @@ class Bucket(ThreadingHTTPServer):
         return f"<ListBucketResult>{''.join(parts)}</ListBucketResult>".encode()
 
     def _matching(self, prefix: str, after: str, *, is_recursive: bool) -> Iterator[str]:
-        """Begins one key before `after`, because that may be the directory which contains it."""
+        """Yield the keys with this prefix in order.
+
+        They begin one key before `after`, because that may be the directory which contains it.
+        """
         keys = self._keys(prefix[: prefix.rfind("/") + 1])
         for key in keys[max(0, bisect.bisect(keys, after) - 1) :]:
             if key.startswith(prefix):
@@ -100,9 +122,12 @@ class Bucket(ThreadingHTTPServer):
                 )
 
     def _keys(self, directory: str) -> list[str]:
+        """Return the sorted keys directly in a directory. Those of subdirectories end with a slash."""
         path = self.root / directory
         if not path.is_dir():
             return []
+
+        # File times are coarse, so the cache is not trusted within a second of a change.
         changed_ns = path.stat().st_mtime_ns
         if self._listed.get(directory, (0,))[0] != changed_ns or time.time_ns() - changed_ns < 10**9:
             names = (entry.name + "/" * entry.is_dir() for entry in os.scandir(path))
@@ -110,6 +135,7 @@ class Bucket(ThreadingHTTPServer):
         return self._listed[directory][1]
 
     def _describe(self, key: str) -> str:
+        """Return the XML element for one key of a listing."""
         if key.endswith("/"):
             return f"<CommonPrefixes><Prefix>{key}</Prefix></CommonPrefixes>"
         stat = os.stat(f"{self.root}/{key}")
@@ -126,16 +152,19 @@ class _Handler(BaseHTTPRequestHandler):
     server: Bucket
 
     def log_message(self, format: str, *args: object) -> None:
-        """Quiet."""
+        """Log nothing."""
 
     def _handle(self) -> None:
+        """Delay, count and execute one request, and send its response at the speed of the link."""
         bucket, url = self.server, urlsplit(self.path)
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+
         with bucket.lock:
             bucket.requests, bucket.open = bucket.requests + 1, bucket.open + 1
             bucket.arrivals_s.append(time.monotonic())
             bucket.peak = max(bucket.peak, bucket.open)
         time.sleep(bucket.latency_s)
+
         with bucket.lock:
             bucket.open -= 1
             bucket.methods[self.command] += 1
@@ -145,6 +174,7 @@ class _Handler(BaseHTTPRequestHandler):
             )
             if key.endswith(".table"):
                 bucket.table_bytes += len(data)
+
         self.send_response(status)
         for name, value in {"Content-Length": str(len(data)), **headers}.items():
             self.send_header(name, value)
@@ -157,9 +187,12 @@ class _Handler(BaseHTTPRequestHandler):
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _handle
 
     def _respond(self, key: str, query: dict[str, str], body: bytes) -> tuple[int, dict[str, str], bytes]:
+        """Execute a request, and return the status, the headers and the body. The caller holds the lock."""
         bucket, path = self.server, self.server.root / key
         if bucket.is_failing():
             return _error(503, "SlowDown")
+
+        # Requests to the bucket: list multipart uploads, delete several objects, or list objects.
         if "uploads" in query:
             return 200, {}, b"<ListMultipartUploadsResult/>"
         if "delete" in query:
@@ -171,6 +204,8 @@ class _Handler(BaseHTTPRequestHandler):
         if not key:
             bucket.pages += 1
             return 200, {}, bucket.listing(query)
+
+        # Changes to one object.
         if self.command == "DELETE":
             path.unlink(missing_ok=True)
             return 204, {}, b""
@@ -184,6 +219,8 @@ class _Handler(BaseHTTPRequestHandler):
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(body)
             return 200, {"ETag": _tag(path.stat())}, b""
+
+        # Reads of one object: HEAD or GET.
         if not path.is_file():
             return _error(404, "NoSuchKey")
         headers = {"ETag": _tag(path.stat()), "Last-Modified": self.date_time_string(path.stat().st_mtime)}
@@ -193,6 +230,7 @@ class _Handler(BaseHTTPRequestHandler):
                 cold["x-amz-archive-status"] = "ARCHIVE_ACCESS"
             headers["Content-Length"] = str(path.stat().st_size)
             return 200, headers | (cold if key in bucket.cold else {}), b""
+
         bucket.downloads[key] += 1
         if key in bucket.cold:
             return _error(403, "InvalidObjectState")
@@ -204,6 +242,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def _tag(stat: os.stat_result) -> str:
+    """Return an ETag made of a file's modification time and size."""
     return f'"{stat.st_mtime_ns:016x}{stat.st_size:016x}"'
 
 
@@ -213,7 +252,7 @@ def _error(status: int, code: str) -> tuple[int, dict[str, str], bytes]:
 
 @contextlib.contextmanager
 def serving(root: Path, latency_s: float = 0.0) -> Iterator[Bucket]:
-    """The directory as the bucket at LOCATION."""
+    """Serve `root` as the bucket at LOCATION for the duration of the block."""
     with Bucket(root, latency_s) as bucket:
         threading.Thread(target=bucket.serve_forever, args=(0.02,), daemon=True).start()
         try:

@@ -1,4 +1,8 @@
-"""A real server process, and a way to run `neumann-admin` without a process of its own."""
+"""Fixtures for tests of commands: a real server process, and `neumann-admin` inside the test process.
+
+`online` runs a command against the running `server`. `admin` runs one without a server, for example on `data`
+or `archive`, which are a test's own copies of the files of the `stopped` server.
+"""
 
 from __future__ import annotations
 
@@ -80,11 +84,13 @@ def run_admin(
             patch.delenv(name)
         for name, value in environ.items():
             patch.setenv(name, value)
-        patch.setattr("neumann.env.priority.lower", lambda: None)  # this process continues
+        patch.setattr("neumann.env.priority.lower", lambda: None)  # The test process keeps its priority.
         patch.setattr(sys, "argv", ["neumann-admin", *map(str, words)])
         patch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin)))
+
         with pytest.raises(SystemExit) as ended:
             admin_program.main()
+
     code = ended.value.code
     assert isinstance(code, int) and 0 <= code <= 125
     return Ended(code, out.getvalue(), err.getvalue())
@@ -98,7 +104,7 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> Admin:
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """One running server for the tests of a file."""
+    """Provide one running server for the tests of a file."""
     with Server(tmp_path_factory.mktemp("server")).running("--bootstrap") as server:
         yield server
 
@@ -111,7 +117,7 @@ def online(server: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
 
 @pytest.fixture(scope="session")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> Server:
-    """A stopped server. It has ten rows, two snapshots and a restore point, and has archived its log."""
+    """Provide a stopped server with ten rows, two snapshots, a restore point and an archived log."""
     server = Server(tmp_path_factory.mktemp("stopped"))
     with server.running("--bootstrap"), pytest.MonkeyPatch.context() as patch:
         environ = {"NEUMANN_ADMIN": server.admin_url}
@@ -127,21 +133,21 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Server:
 
 @pytest.fixture
 def data(stopped: Server, tmp_path: Path) -> Path:
-    """A copy of the stopped server's data directory, without shared hard links."""
+    """Provide a copy of the stopped server's data directory, without shared hard links."""
     return Path(shutil.copytree(stopped.data, tmp_path / "data", symlinks=True))
 
 
 @pytest.fixture
 def archive(stopped: Server, tmp_path: Path) -> Path:
-    """A copy of the stopped server's archive."""
+    """Provide a copy of the stopped server's archive."""
     return Path(shutil.copytree(stopped.archive, tmp_path / "archive"))
 
 
 def files(directory: Path) -> dict[str, bytes]:
-    """The content of every file below a directory."""
+    """Return the content of every file below a directory that has a dot in its name, by relative path."""
     return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*.*")}
 
 
 def find(data: Path, pattern: str) -> Path:
-    """The first file that matches, by name."""
+    """Return the first path below `data`, in sorted order, that matches the glob pattern."""
     return sorted(data.glob(pattern))[0]

@@ -4,6 +4,9 @@ Each member has its own directory, `<root>/<id>/`, with the layout of a machine:
 var/lib/neumann. Its output goes to `<root>/<id>/log`. Nothing here imports the product: the server and
 `neumann-admin` run as programs, and requests are plain HTTP. The drill, the procedure tests and the
 benchmarks use this.
+
+A `Member` controls one node, and a `Cluster` starts, waits for and stops several. StartFailed means that the
+nodes did not reach an expected state, and CommandFailed that a step which must succeed did not.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ Sections = Mapping[str, Mapping[str, object]]
 
 
 class Answer(NamedTuple):
-    """A node's answer over HTTP. `body` is decoded if it is JSON, else text."""
+    """A node's HTTP response. `body` is decoded if it is JSON, and is text otherwise."""
 
     status: int
     body: Any
@@ -46,7 +49,7 @@ class Answer(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """The result of a command."""
+    """The exit code, stdout and stderr of a finished command."""
 
     code: int
     out: str
@@ -69,7 +72,7 @@ ONE_LEADER: Sections = {"raft": {"election_timeout_ms": 3000}}
 
 
 class CommandFailed(Exception):
-    """A command of the procedure exited with another code than 0. The text is what it printed."""
+    """A command exited with a code other than 0, or a request failed. The message has the output."""
 
 
 def run(command: Command, environ: Environ | None = None, timeout_s: float = 120) -> Ended:
@@ -86,7 +89,7 @@ def run(command: Command, environ: Environ | None = None, timeout_s: float = 120
 
 
 def must(command: Command, environ: Environ | None = None, timeout_s: float = 120) -> str:
-    """The output of a command that must succeed."""
+    """Run a command, and return its stdout. Raises CommandFailed unless it exits with 0."""
     ended = run(command, environ, timeout_s)
     if ended.code:
         output = (ended.err or ended.out).strip()
@@ -104,7 +107,11 @@ def copy(source: Path, target: Path) -> None:
 
 
 class Member:
-    """One node: its directory, and its process while it runs. With `credentials` it is closed to others."""
+    """One node: its directory, and its process while it runs.
+
+    With `is_closed`, the node requires TLS and a token, which come from its `credentials`. `host` is an IP
+    address, or IP:PORT for a fixed RPC port.
+    """
 
     def __init__(self, node_id: str, root: Path, host: str = "127.0.0.1", is_closed: bool = CLOSED) -> None:
         self.id = node_id
@@ -112,28 +119,31 @@ class Member:
         self.data = self.directory / "var/lib/neumann"
         self.config = self.directory / "etc/neumann/config.toml"
         self.log = self.directory / "log"
+
         free_port, self.admin_port = free_ports(2)
         self.host, _, rpc_port = host.partition(":")
         self.address = f"{self.host}:{rpc_port or free_port}"
+
         self.credentials = Credentials(root) if is_closed else None
         self.process: Process | None = None
         """Set from its start until we stop it. If it ended by itself, it stays set, and that is an error."""
 
     @property
     def admin_url(self) -> str:
-        """Where it answers HTTP."""
+        """The URL of the node's HTTP port."""
         return f"{'https' if self.credentials else 'http'}://{self.host}:{self.admin_port}"
 
     @property
     def access(self) -> dict[str, Any]:
-        """What `neumann.connect` needs beside the address."""
+        """The keyword arguments that `neumann.connect` needs besides the address."""
         own = self.credentials
         return {"ca_file": str(own.ca_file), "token": own.token} if own else {}
 
     def write_config(self, peers: Mapping[str, str], sections: Sections) -> None:
-        """Write its config file. `peers` are id -> address of all members."""
+        """Write the node's config file. `peers` maps the id of every member to its address."""
         self.config.parent.mkdir(parents=True, exist_ok=True)
         self.data.mkdir(parents=True, exist_ok=True)
+
         node = {
             "id": self.id,
             "data_dir": str(self.data),
@@ -144,6 +154,7 @@ class Member:
         if self.credentials:
             closed = {"tls": "require", **self.credentials.install(self.id, self.host, self.config.parent)}
             sections = {**sections, "security": {**closed, **sections.get("security", {})}}
+
         lines = []
         for section, keys in {**sections, "node": {**sections.get("node", {}), **node}}.items():
             # JSON strings, numbers, booleans and lists of strings look the same in TOML.
@@ -151,12 +162,12 @@ class Member:
         self.config.write_text("\n".join(lines))
 
     def start(self, *flags: str, launcher: Command = (BIN / "neumann",)) -> None:
-        """Start the server. It may answer a little later (`wait_live`)."""
+        """Start the server without waiting for it to respond (see `wait_live`)."""
         assert not self.is_running(), f"{self.id} runs already"
         self.process = Process(self.id, [*launcher, "--config", self.config, *flags], self.log)
 
     def wait_live(self) -> None:
-        """Wait until it responds, whether it serves or not."""
+        """Wait until the node responds over HTTP, even if it does not serve data."""
         deadline = time.monotonic() + READY_TIMEOUT_S
         while True:
             try:
@@ -170,7 +181,7 @@ class Member:
         return self.process is not None and self.process.exit_code() is None
 
     def stop(self) -> int:
-        """Stop it in order; returns its exit code."""
+        """Stop the node cleanly, and return its exit code."""
         assert self.process is not None
         process, self.process = self.process, None
         return process.stop()
@@ -182,13 +193,14 @@ class Member:
         process.kill()
 
     def request(self, method: str, path: str, body: object = None, timeout_s: float = 70.0) -> Answer:
-        """One HTTP request; OSError if nothing answers."""
+        """Send one HTTP request, with `body` as JSON. Raises OSError if there is no response."""
         connection, headers = http.client.HTTPConnection(self.host, self.admin_port, timeout=timeout_s), {}
         if own := self.credentials:
             connection = http.client.HTTPSConnection(
                 self.host, self.admin_port, timeout=timeout_s, context=own.context
             )
             headers["Authorization"] = f"Bearer {own.token}"
+
         try:
             data = None if body is None else json.dumps(body).encode()
             connection.request(
@@ -196,16 +208,17 @@ class Member:
             )
             response = connection.getresponse()
             raw = response.read()
-        except http.client.HTTPException as error:  # it went away in the middle of an answer
+        except http.client.HTTPException as error:  # The node went away in the middle of a response.
             raise ConnectionError(f"{self.id}: {error!r}") from error
         finally:
             connection.close()
+
         is_json = response.headers.get_content_type() == "application/json"
         content = json.loads(raw) if is_json else raw.decode(errors="replace")
         return Answer(response.status, content, dict(response.headers))
 
     def must_request(self, method: str, path: str, body: object = None) -> Any:
-        """The body of an answer that must have status 200."""
+        """Send a request, and return the response's body. Raises CommandFailed unless its status is 200."""
         response = self.request(method, path, body)
         if response.status != 200:
             raise CommandFailed(f"{method} {path} was answered with {response.status}: {response.body}")
@@ -218,22 +231,22 @@ class Member:
         return {"NEUMANN_ADMIN": self.admin_url, "NEUMANN_CONFIG": str(self.config), **own}
 
     def admin(self, *words: str | Path, timeout_s: float = 120) -> Ended:
-        """Run a `neumann-admin` verb on this member."""
+        """Run a `neumann-admin` command on this member."""
         return run([BIN / "neumann-admin", *words], self.environ, timeout_s)
 
     def must_admin(self, *words: str | Path, timeout_s: float = 120) -> str:
-        """The output of a `neumann-admin` verb that must succeed."""
+        """Run a `neumann-admin` command that must succeed, and return its stdout."""
         return must([BIN / "neumann-admin", *words], self.environ, timeout_s)
 
     def serves(self, timeout_s: float = 5) -> bool:
-        """Whether it answers requests for data now."""
+        """Return whether the node serves requests for data now."""
         try:
             return self.request("GET", "/health", timeout_s=timeout_s).status == 200
         except OSError:
             return False
 
     def status(self, timeout_s: float = 5) -> dict[str, Any]:
-        """GET /admin/status, or {} while it doesn't answer."""
+        """Return the body of GET /admin/status, or {} if the request fails."""
         try:
             response = self.request("GET", "/admin/status", timeout_s=timeout_s)
         except OSError:
@@ -277,12 +290,12 @@ class Cluster:
 
     @property
     def contact(self) -> str:
-        """The argument for `neumann.connect`."""
+        """The members' addresses, as the first argument of `neumann.connect`."""
         return ",".join(member.address for member in self.members)
 
     @property
     def access(self) -> dict[str, Any]:
-        """The other arguments for it."""
+        """The keyword arguments that `neumann.connect` needs besides `contact`."""
         return self.members[0].access
 
     def start(self, *flags: str, launcher: Command = (BIN / "neumann",)) -> None:
@@ -293,7 +306,10 @@ class Cluster:
         self.wait_serving()
 
     def wait_serving(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Wait until every started member serves. Else StartFailed, with all logs."""
+        """Wait until every started member serves.
+
+        Raises StartFailed, with the end of each log, if a member exits or the time runs out.
+        """
         started = [member for member in self.members if member.process is not None]
         deadline = time.monotonic() + timeout_s
         while not all(member.serves() for member in started):
@@ -305,7 +321,7 @@ class Cluster:
             time.sleep(_POLL_S)
 
     def wait_for(self, holds: Holds, what: str, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Wait until a running member's status fulfils `holds`. Else StartFailed names `what`."""
+        """Wait until `holds` is true of any running member's status, or raise StartFailed with `what`."""
         deadline = time.monotonic() + timeout_s
         status: dict[str, Any] = {}
         while time.monotonic() < deadline:
@@ -325,7 +341,7 @@ class Cluster:
         self.wait_for(holds, f"{count} voters", timeout_s)
 
     def leader(self, timeout_s: float = READY_TIMEOUT_S) -> Member:
-        """The running member that a running member, perhaps itself, names as the leader."""
+        """Wait until any running member names a running member as the leader, and return that leader."""
         found: list[Member] = []
 
         def holds(status: dict[str, Any]) -> bool:

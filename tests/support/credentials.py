@@ -1,4 +1,4 @@
-"""Certificates and tokens for a closed cluster, made by `neumann-admin` as docs/guides/deploy.md says.
+"""Certificates and tokens for a closed cluster, which is one that requires TLS and authentication.
 
 `CLOSED=1` before `scripts/drill` or `scripts/test tests/procedures` runs each cluster with `tls = "require"`.
 """
@@ -20,13 +20,18 @@ _ADMIN = Path(sys.executable).parent / "neumann-admin"
 
 
 class Credentials:
-    """One authority and one operator for all machines under `root`."""
+    """One certificate authority and one operator's token for all machines under `root`.
+
+    `neumann-admin` creates them, as docs/guides/deploy.md describes. Each closed `cluster.Member` has an
+    instance, and those with the same `root` share the files.
+    """
 
     def __init__(self, root: Path) -> None:
         self.directory = root / "credentials"
         self.ca_file = self.directory / "ca.pem"
         self.token_file = self.directory / "token"
         self.tokens_file = self.directory / "tokens"
+
         if not self.token_file.exists():
             self.directory.mkdir(parents=True)
             self.token_file.touch(0o600)
@@ -35,14 +40,15 @@ class Credentials:
             (self.directory / ".curlrc").write_text(curlrc)
 
     def create_token(self, name: str, role: str) -> str:
-        """A new token."""
+        """Add a token to the tokens file, and return it."""
         made = _run("token-create", name, role, "--tokens-file", str(self.tokens_file), "--format", "json")
         return str(json.loads(made)["token"])
 
     def install(self, node_id: str, host: str, etc: Path) -> Mapping[str, str]:
-        """Copy to a node what it needs; returns the files by their configuration keys."""
+        """Copy a node's certificates, key and tokens file to `etc`. Return the paths by configuration key."""
         if not (self.directory / f"{node_id}.pem").exists():
             _run("cert-create", "--dir", str(self.directory), f"{node_id}={host}")
+
         names = {"tls_ca_file": "ca.pem", "tls_cert_file": f"{node_id}.pem", "tls_key_file": f"{node_id}.key"}
         names["tokens_file"] = "tokens"
         for name in names.values():
@@ -56,7 +62,7 @@ class Credentials:
 
     @cached_property
     def context(self) -> ssl.SSLContext:
-        """For an HTTP client."""
+        """The TLS context with which an HTTP client trusts the authority."""
         return ssl.create_default_context(cafile=str(self.ca_file))
 
 

@@ -1,4 +1,4 @@
-"""Puts distance between the members of a cluster. Clients still reach each member directly."""
+"""Adds delay and a bandwidth limit between the members of a cluster. Clients still reach them directly."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Links(ExitStack):
         self._relays: list[Relay] = []
 
     def add(self, port: int) -> str:
-        """The address at which the other members reach this port."""
+        """Start a relay to this port, and return the address at which the other members reach it."""
         self._relays.append(self.enter_context(Relay(port, port=free_ports(1)[0])))
         return self._relays[-1].address
 
@@ -29,6 +29,7 @@ class Links(ExitStack):
             member.write_config(peers, sections)
 
     def set(self, round_trip_s: float, bytes_per_s: float = math.inf) -> None:
+        """Give every relay this round-trip time, and this bandwidth in each direction."""
         for relay in self._relays:
             for direction in (relay.up, relay.down):
                 direction.delay_s, direction.bytes_per_s = round_trip_s / 2, bytes_per_s

@@ -9,7 +9,7 @@ import ssl
 from collections.abc import Iterator, Mapping
 
 _DOWNLOAD_SETTINGS = "TESTS_DOWNLOAD_SETTINGS"
-"""A variable, because the workers of pytest start from an environment that is already isolated."""
+"""Holds `download_settings` in the environment, because pytest's workers start already isolated."""
 
 
 def isolate() -> None:
@@ -38,21 +38,24 @@ def isolate() -> None:
 
 
 def hide_system_certificates() -> None:
-    """Call after `isolate`. No test needs a public authority, but every server would parse them all when
-    it imports aiohttp. The drill and the benchmarks keep that cost, because they report times."""
+    """Hide the system's certificate authorities, to save time. Call this after `isolate`.
+
+    No test needs a public authority, but every server would parse them all when it imports aiohttp. The drill
+    and the benchmarks keep that cost, because they report times.
+    """
     if bundle := ssl.get_default_verify_paths().cafile:
         os.environ[_DOWNLOAD_SETTINGS] = json.dumps(download_settings() | {"SSL_CERT_FILE": bundle})
         os.environ["SSL_CERT_FILE"] = os.devnull
 
 
 def download_settings() -> dict[str, str]:
-    """The user's variables for proxies and certificates. An installation needs them to reach its index."""
+    """Return the user's proxy and certificate variables, which an installer needs to reach its index."""
     return dict(json.loads(os.environ[_DOWNLOAD_SETTINGS]))
 
 
 @contextlib.contextmanager
 def environment(added: Mapping[str, str]) -> Iterator[None]:
-    """These variables, for all programs that are started meanwhile."""
+    """Set these variables during the block, for this process and all programs that it starts."""
     before = dict(os.environ)
     os.environ.update(added)
     try:

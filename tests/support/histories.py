@@ -1,8 +1,11 @@
-"""An archive with a known truth: a random workload, written to a real log, and the rows after each entry.
+"""Writes a random workload to a real log and archive, and remembers the expected rows after each entry.
 
-`Cluster` writes frames through wal.Log, copies sealed segments into an archive as archive_command would, and
-publishes snapshots. It keeps the rows as of each entry in plain dictionaries. A few lines here work them out,
-not the machine.
+Backup tests restore from that archive, and compare `rows_in` the restored directory with `Cluster.rows_at`.
+The expected rows are plain dictionaries. A small model here computes them, independently of the product's
+state machine.
+
+No node runs. `Cluster` writes frames through wal.Log, copies sealed segments into an archive as
+archive_command would, and publishes snapshots.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ SEGMENT_BYTES = 16 * 1024
 SKEWS_NS = (0, 0, 3600 * SECOND, -1800 * SECOND)
 """A new leader's clock may be an hour ahead of the one before it, or behind."""
 
+# (table, key) -> (packed value, revision)
 Rows = dict[tuple[str, str], tuple[bytes, int]]
 
 
@@ -63,7 +67,7 @@ class FixedClock:
 
 
 class Peers:
-    """The network of a recovery: peers that respond to `who`, if any."""
+    """A network for a restore, in which only the addresses in `replies` respond to the call `who`."""
 
     def __init__(self, replies: dict[str, dict[str, object]] | None = None) -> None:
         self.replies = replies or {}
@@ -85,7 +89,7 @@ class Peers:
 
 
 def make_env(disk: Disk | None = None, now_ns: int = T0 + 3600 * SECOND, peers: Peers | None = None) -> Env:
-    """The doors that a recovery uses. The others are missing."""
+    """Return an `Env` with the OS interfaces that a recovery uses. The others are None."""
     return Env(
         clock=FixedClock(now_ns),
         entropy=RealEntropy(),
@@ -100,8 +104,13 @@ def make_env(disk: Disk | None = None, now_ns: int = T0 + 3600 * SECOND, peers: 
 
 @dataclass
 class Frame:
-    """A written frame: its end, its time, the rows after each of its entries, and whether clients wrote
-    it."""
+    """The model's record of a written frame.
+
+    Attributes:
+        first, last: The indexes of its first and last entry.
+        states: The expected rows after each of its entries.
+        is_data: Whether it holds clients' commands, and not a special entry.
+    """
 
     first: int
     last: int
@@ -112,7 +121,19 @@ class Frame:
 
 @dataclass
 class Cluster:
-    """A cluster of one node. `frames` is the truth of its lineage up to now."""
+    """The files of a one-node cluster, and a model of what they contain. Create it with `fresh`.
+
+    Attributes:
+        root: The data directory.
+        now_ns: The time of the last frame.
+        wall_ns: The true time. The leader's clock is `skew_ns` ahead of it.
+        rows: The expected rows after the last entry.
+        frames: All frames so far, including those inherited from earlier timelines.
+        archived: The names of the segments that were copied to the archive.
+        session: The index of the entry that opened the one client session, or 0 before that.
+        replies: The serial number, log index and outcome of each command of the session.
+        sent: The encoded commands of the session, kept so that they can be resent.
+    """
 
     disk: Disk
     root: str
@@ -134,12 +155,13 @@ class Cluster:
 
     @classmethod
     def fresh(cls, disk: Disk, base: str, seed: int = 0, archive: str = "") -> Cluster:
-        """A new cluster in `<base>/n1`, which archives to `<base>/archive`."""
+        """Create a cluster in `<base>/n1`, which archives to `<base>/archive` by default."""
         rng = random.Random(seed)
         paths = Paths(f"{base}/n1")
         archive = archive or f"{base}/archive"
         disk.make_dirs(archive)
         disk.make_dirs(paths.root)
+
         manifest = adopt.empty_base(
             "n1", "h1:7878", b"s" * 16, T0, rng.randbytes(16), rng.getrandbits(64), BLOCK_BYTES
         )
@@ -149,10 +171,12 @@ class Cluster:
 
     @classmethod
     def restored(cls, old: Cluster, root: str, rows: Rows) -> Cluster:
-        """The cluster that continues in a restored directory, with the old one's truth up to the cut."""
+        """Return the cluster that continues in the restored directory `root`, which has these `rows`."""
         manifest = load_newest(old.disk, Paths(root).store)
         assert manifest is not None
         new = cls._opened(old.disk, root, old.archive, old.rng, manifest, manifest.time_ns, old.wall_ns)
+
+        # It inherits the old frames up to the last restored entry, which may be inside a frame.
         fork = manifest.history.records[-1].fork_index
         new.frames = [
             Frame(f.first, min(f.last, fork), f.time_ns, f.states[: fork - f.first + 1], f.is_data)
@@ -174,10 +198,12 @@ class Cluster:
         now_ns: int,
         wall_ns: int,
     ) -> Cluster:
+        """Start an empty log after `manifest`, archive the history file, and return the cluster."""
         paths, history = Paths(root), manifest.history
         disk.remove_tree(paths.wal)
         files = LogFiles(disk, paths.wal, history.cluster_id, history.timeline)
         log = Log.create(files, manifest.point, SEGMENT_BYTES)
+
         path = f"{archive}/{names.history_name(history.timeline)}"
         write_new(disk, path, history_format.encode(history))
         return cls(disk, root, archive, rng, manifest, log, now_ns, wall_ns)
@@ -189,15 +215,20 @@ class Cluster:
     # --- writing ---------------------------------------------------------------------------------
 
     def write(self, kind: Kind, entries: list[bytes], effect: list[Rows] | None = None) -> Frame:
-        """One durable frame. Its time is the leader's clock, and at least 1 ns after the last frame's."""
+        """Write one durable frame. `effect` has the expected rows after each of its entries.
+
+        The frame's time is the leader's clock, and at least 1 ns after the last frame's.
+        """
         self.wall_ns += self.rng.choice((1, 2, self.rng.randint(1, 3 * SECOND)))
         self.now_ns = max(self.now_ns + 1, self.wall_ns + self.skew_ns)
+
         last = self.log.last
         frame = frame_format.encode(kind, last.index + 1, self.term, self.now_ns, last.chain, entries)
         self.log.stage([frame])
         batch = self.log.take_batch()
         assert batch is not None
         batch.run()
+
         states = effect or [dict(self.rows)]
         header = frame.header
         written = Frame(header.first_index, header.last_index, self.now_ns, states, kind is Kind.DATA)
@@ -210,7 +241,7 @@ class Cluster:
         return self.write(kind, [body])
 
     def data(self, count: int = 0) -> Frame:
-        """Write a frame of random commands."""
+        """Write a frame of `count` random commands, or by default of one to six."""
         index = self.log.last.index
         entries, states = [], []
         for _ in range(count or self.rng.randint(1, 6)):
@@ -235,7 +266,7 @@ class Cluster:
         self.paused = False
 
     def seal(self, name: str = "") -> Frame:
-        """Seal the segment and archive it."""
+        """Seal the segment and archive it. With a `name`, the seal is also a restore point."""
         written = self.write_special(special.Marker(seal=True, name=name))
         self.copy_archive()
         return written
@@ -246,6 +277,8 @@ class Cluster:
             special.Marker(seal=True, snapshot=True, publish=special.Publish.REQUESTED)
         )
         self.copy_archive()
+
+        # The snapshot's table file is written from the model's rows.
         last = self.log.last
         rows = {
             command_format.row_key(*row): (value, revision, self.now_ns)
@@ -260,6 +293,7 @@ class Cluster:
         )
         if self.paused:
             self.manifest = self.manifest._replace(pause=special.Pause("test", self.now_ns, ""))
+
         write_manifest(self.disk, self.paths.store, self.manifest)
         publish(self.disk, self.paths, self.manifest)
         if backup:
@@ -278,7 +312,7 @@ class Cluster:
                 self.archived.add(segment.name)
 
     def work(self, frames: int, backup: str = "") -> None:
-        """A random sequence of everything."""
+        """Take `frames` random steps: writes, seals, pauses, configurations, failovers and snapshots."""
         for _ in range(frames):
             dice = self.rng.random()
             if dice < 0.75:
@@ -295,18 +329,21 @@ class Cluster:
                 self.snapshot(backup)
 
     def fail_over(self) -> None:
-        """Another leader with another clock."""
+        """Begin a new term, as a leader whose clock may have another skew."""
         self.term += 1
         self.skew_ns = self.rng.choice(SKEWS_NS)
         self.write_special(special.Noop())
 
     def sessions(self) -> tuple[SessionRecord, ...]:
-        """The one client session of this timeline, if it is open."""
+        """Return the one client session of this timeline, if it is open."""
         kept = tuple(self.replies[-SESSION_SERIALS_MAX:])
         return (SessionRecord(self.session, len(self.replies), kept),) if self.session else ()
 
     def _command(self, index: int) -> bytes:
-        """A random command, sometimes in a session, or a repeated one of the session that changes nothing."""
+        """Return a random command for the entry at `index`, and update the model.
+
+        The command may open the session, belong to it, or repeat one of its commands, which changes nothing.
+        """
         rng = self.rng
         if not self.session and not self.paused and rng.random() < 0.3:
             self.session = index
@@ -315,17 +352,23 @@ class Cluster:
             return self._random_command(index)
         if self.sent and rng.random() < 0.3:
             return rng.choice(self.sent[-100:])
+
+        # A new command in the session.
         serial, before = len(self.replies) + 1, dict(self.rows)
         plain = self._random_command(index)
+
+        # Field 3 is the command's condition. The outcomes are 0: applied, 1: condition failed, 3: paused.
         is_refused = command_format.decode(plain)[3] is not None and self.rows == before
         self.replies.append((serial, index, 3 if self.paused else int(is_refused)))
         self.sent.append(command_format.with_session(plain, self.session, serial))
         return self.sent[-1]
 
     def _random_command(self, index: int) -> bytes:
+        """Return a delete, a put-if-absent, a batch or a plain put, and apply it to the model."""
         rng = self.rng
         key, value = f"k{rng.randrange(40)}", rng.randbytes(rng.randint(0, 20))
         packed = command_format.pack_value(value)
+
         match rng.randrange(6):
             case 0:
                 self._set({key: None}, index)
@@ -344,6 +387,7 @@ class Cluster:
         return command_format.encode_put("t", key, packed)
 
     def _set(self, changes: dict[str, bytes | None], index: int) -> None:
+        """Apply changes to the expected rows, unless writes are paused. None deletes a row."""
         if self.paused:
             return
         for key, value in changes.items():
@@ -352,10 +396,10 @@ class Cluster:
             else:
                 self.rows["t", key] = (value, index)
 
-    # --- the truth -------------------------------------------------------------------------------
+    # --- expected results ------------------------------------------------------------------------
 
     def rows_at(self, index: int) -> Rows:
-        """The rows after that entry."""
+        """Return the expected rows after the entry at `index`."""
         before: Rows = {}
         for frame in self.frames:
             if frame.first > index:
@@ -364,7 +408,7 @@ class Cluster:
         return before
 
     def index_at(self, time_ns: int) -> int:
-        """The last entry whose frame is not after that time, 0 for none."""
+        """Return the index of the last entry whose frame is not after that time, or 0 if there is none."""
         return max((f.last for f in self.frames if f.time_ns <= time_ns), default=0)
 
     @property
@@ -375,10 +419,11 @@ class Cluster:
 
 
 def rows_in(disk: Disk, root: str) -> Rows:
-    """The rows in a data directory."""
+    """Return the rows of the newest manifest in a data directory. The log is not replayed."""
     paths = Paths(root)
     manifest = load_newest(disk, paths.store)
     assert manifest is not None
+
     rows: Rows = {}
     for row, (value, revision, _) in open_view(disk, paths.store, manifest).scan():
         assert value is not None
@@ -387,7 +432,7 @@ def rows_in(disk: Disk, root: str) -> Rows:
 
 
 def copy_tree(disk: Disk, source: str, target: str) -> None:
-    """A copy that shares nothing with its source."""
+    """Copy a directory so that the copy shares no hard links with its source."""
     disk.make_dirs(target)
     for name in disk.list(source):
         if disk.stat(f"{source}/{name}").is_directory:
@@ -397,5 +442,5 @@ def copy_tree(disk: Disk, source: str, target: str) -> None:
 
 
 def segment_files(archive: str) -> list[Path]:
-    """The archived segments in order."""
+    """Return the archived segments in order."""
     return sorted(Path(archive).glob("*.wal"))

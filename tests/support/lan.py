@@ -14,13 +14,15 @@ from tests.support.programs import require
 
 @contextmanager
 def lan(addresses: Mapping[str, str]) -> Iterator[dict[str, list[str]]]:
-    """Give each machine its IP address. Yields the words that run a command there, by machine."""
+    """Create a machine for each name and IP address. Yield, by name, the prefix that runs a command there."""
     require("unshare", "nsenter", "ip")
     if run(["unshare", "-rn", "true"]).code:
         pytest.skip("needs network namespaces")
+
     with ExitStack() as stack:
         hub = _inside(_hold(stack, ["unshare", "-rn"]))
         _configure(hub, "ip link add name hub type bridge; ip link set hub up")
+
         machines = {}
         for name, address in addresses.items():
             pid = _hold(stack, [*hub, "unshare", "-n"])
@@ -35,7 +37,7 @@ def lan(addresses: Mapping[str, str]) -> Iterator[dict[str, list[str]]]:
 
 
 def _hold(stack: ExitStack, unshare: list[str]) -> int:
-    """The id of a process that keeps new namespaces alive until its input is closed."""
+    """Start a process that keeps new namespaces alive until its input is closed, and return its id."""
     command = [*unshare, "sh", "-c", "echo; exec cat"]
     process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
     # Before this line arrives, the process may still be in the network of the real machine.
@@ -44,6 +46,7 @@ def _hold(stack: ExitStack, unshare: list[str]) -> int:
 
 
 def _inside(pid: int) -> list[str]:
+    """Return the prefix that runs a command in the namespaces of this process."""
     return ["nsenter", f"--target={pid}", "--user", "--net", "--preserve-credentials"]
 
 

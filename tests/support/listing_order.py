@@ -57,6 +57,8 @@ def main():
     reverse = parser.parse_args().order == "reversed"
     if sys.prefix == sys.base_prefix:
         parser.error(f"{sys.executable} is not in a virtual environment; run it with the Python of one")
+
+    # Python runs the import line of a .pth file at startup.
     packages = sysconfig.get_path("purelib")
     shutil.copy(__file__, packages)
     with open(f"{packages}/listing_order.pth", "w") as hook:

@@ -1,4 +1,8 @@
-"""Writes the repository of a job without a volume that has run many times, and runs that job once more."""
+"""Writes the repository of a job without a volume that has run many times, and runs that job once more.
+
+Such a job restores its store at each start, so every run has its own timeline. It counts its runs in one row.
+Backup tests and benchmarks use this to get many timelines quickly.
+"""
 
 from __future__ import annotations
 
@@ -49,12 +53,16 @@ def run_job(directory: Path, location: str, environ: Mapping[str, str]) -> int:
 def write_starts(
     root: Path, runs: int, interval_ns: int = _MINUTE_NS, *, expired: int = 0, segments: int = 2
 ) -> list[Manifest]:
-    """Write what each run leaves: a history file, its segments, a part, and a verified backup. Returns the
-    state at the end of each run. Of the `expired` runs before those, nothing is written: a start finds their
-    records in the later histories, and their own history files would take gigabytes."""
+    """Write the repository after `runs` runs, and return the state at the end of each.
+
+    Each run leaves a history file, its segments, a part, and a verified backup. Nothing is written for the
+    `expired` runs before those: a start finds their records in the later histories, and their own history
+    files would take gigabytes.
+    """
     for name in (names.WAL, names.TABLES):
         (root / name).mkdir(parents=True)
     repository = RepositoryFiles(Backends(RealDisk()), str(root), b"starts")
+
     start_ns = time.time_ns() - (expired + runs + 1) * interval_ns
     state = empty_base("embedded", "h1:7878", b"s" * 16, start_ns, b"c" * 16, 7, _BLOCK_BYTES)
     state = state._replace(time_ns=start_ns)
@@ -63,6 +71,7 @@ def write_starts(
         state = _restored(
             state._replace(point=state.point._replace(index=state.point.index + 1)), interval_ns
         )
+
     ends = []
     for run in range(1, runs + 1):
         history_file = root / names.WAL / names.history_name(state.history.timeline)
@@ -78,7 +87,7 @@ def write_starts(
 
 
 def put(count: int) -> tuple[frame.Kind, bytes]:
-    """The entry with which a run stores its count."""
+    """Return the entry with which a run stores its count."""
     return frame.Kind.DATA, command.encode_put(TABLE, KEY, command.pack_value(count))
 
 
@@ -90,20 +99,24 @@ def write_log(
     last = state.point
     head = segment.SegmentHeader(state.history.cluster_id, timeline, last.index + 1, last.term, last.chain)
     data = segment.encode_header(head)
+
     for time_ns, (kind, body) in enumerate(entries, state.time_ns + 1):
         added = frame.encode(kind, last.index + 1, state.history.base.term + 1, time_ns, last.chain, [body])
         data += added.data
         last = added.header.end
+
     (root / names.WAL / (names.segment_name(timeline, head.first_index) + suffix)).write_bytes(data)
     return state._replace(point=last, time_ns=state.time_ns + len(entries))
 
 
 def _write_backup(repository: RepositoryFiles, state: Manifest, run: int) -> None:
+    """Write a backup of `state` whose one row counts `run` runs, and record it as verified."""
     version = command.pack_value(run), state.history.base.index + 1, state.time_ns
     rows = [(command.row_key(TABLE, KEY), version)]
     table = write_table(RealDisk(), f"{repository.location}/{names.TABLES}", rows, _BLOCK_BYTES)
     assert table is not None
     state = state._replace(tables=(table,), archiving=Archiving(True, state.point.index))
+
     backup = state.snapshot_id
     timeline = str(state.history.timeline)
     repository.write(f"{names.SNAPSHOTS}/{backup}/{names.MANIFEST}", manifest.encode(state))
@@ -114,6 +127,7 @@ def _write_backup(repository: RepositoryFiles, state: Manifest, run: int) -> Non
 
 
 def _restored(state: Manifest, interval_ns: int) -> Manifest:
+    """Return the first state of the next run, which restores `state` onto a new timeline."""
     parent = state.history.timeline
     record = HistoryRecord(
         Timeline(parent.counter + 1, parent.random),

@@ -2,6 +2,9 @@
 
 It has no clock and no randomness of its own and never sleeps, so a simulation stays deterministic: `Storage`
 takes a seeded generator, and `on_request` can advance a virtual clock. Mount it with `Backends.mount`.
+
+`MemoryBackend` is what the product calls. It passes its requests to a `Storage`, through which a test
+inspects the objects and injects the faults.
 """
 
 from __future__ import annotations
@@ -46,18 +49,25 @@ _FORBIDDEN_BY_WINDOWS = re.compile(r'["*:<>?|\\]|[. ](/|$)')
 
 @dataclass
 class Storage:
-    """The objects by key, and the faults. Change any field to act from outside.
+    """The stored objects and the faults. A test may change any field to act from outside.
 
-    `is_down` is an outage. `is_mounted` False makes the location itself disappear. With `random`, each
-    request fails with the probability `fault_rate`. `on_request` is called before each request, and
-    `on_transfer` with the size of the data that goes "up" or "down".
-
-    Hard links are keys with the very same bytes object. `bad_sectors` has such objects, each with an offset
-    that gives EIO. Reads of the `garbled` keys have a wrong bit, although the stored bytes are right. A write
-    that would exceed `capacity_bytes` gives ENOSPC.
-
-    With `has_windows_names`, a write to a name that Windows forbids gives EINVAL. `foreign` has the keys of
-    other programs' files, and `foreign_deletes` every attempt to delete one of them, or its directory.
+    Attributes:
+        objects: The content by key. Hard links are keys with the very same bytes object.
+        is_down: Whether there is an outage, in which every request fails.
+        is_mounted: False makes the location itself disappear.
+        denied: The operations that raise AccessDenied.
+        unreadable: The keys whose reads give EIO, until they are written again.
+        bad_sectors: Bytes objects from `objects`, each with an offset that gives EIO.
+        garbled: The keys whose reads have a wrong bit, although the stored bytes are right.
+        capacity_bytes: A write that would exceed this gives ENOSPC.
+        cold: The keys in cold storage, which are listed but cannot be read.
+        has_windows_names: Whether a write to a name that Windows forbids gives EINVAL.
+        foreign: The keys of other programs' files.
+        foreign_deletes: Every attempt to delete one of those files, or its directory.
+        fault_rate: The probability with which each request fails, if `random` is set.
+        on_request: Called before each request.
+        on_transfer: Called with "up" or "down", and the size of the data.
+        late: The writes that timed out, and wait for `deliver_late`.
     """
 
     objects: dict[str, bytes] = field(default_factory=dict)
@@ -83,7 +93,7 @@ class Storage:
     _lock: threading.RLock = field(default_factory=threading.RLock)
 
     def fail(self, operation: Operation, keys: str = "*", fault: Fault = "error", times: int = 1) -> None:
-        """Let the next requests of this kind fail whose key matches the glob pattern."""
+        """Plan a fault for the next `times` requests of this kind whose key matches the glob `keys`."""
         self._planned += [(operation, keys, fault)] * times
 
     def corrupt(self, key: str, offset: int = -1) -> None:
@@ -91,12 +101,13 @@ class Storage:
         self.objects.update(dict.fromkeys(self.links(key), _flipped(self.objects[key], offset)))
 
     def links(self, key: str) -> list[str]:
-        """All names of an object. Only table files have more than one."""
+        """Return all names of an object. Only table files have more than one."""
         if not key.endswith(".table"):
             return [key]
         return [other for other, data in self.objects.items() if data is self.objects[key]]
 
     def used_bytes(self) -> int:
+        """Return the size of all objects, counting hard links once."""
         return sum({id(data): len(data) for data in self.objects.values()}.values())
 
     def deliver_late(self) -> None:
@@ -107,16 +118,19 @@ class Storage:
                     self.late.pop(0)()
 
     def request(self, operation: Operation, key: str, effect: Callable[[], T]) -> T:
-        """Count one request, and carry it out or fail."""
+        """Count one request, and return the result of `effect` unless a fault is due."""
         if self.on_request is not None:
             self.on_request(operation, key)
+
         with self._lock:
             self.requests[operation] += 1
             if operation in self.denied:
                 raise AccessDenied(f"{key}: {operation} is denied", detail={"permission": operation})
+
             fault = "error" if self.is_down else self._next_fault(operation, key)
             if fault is None:
                 return effect()
+
             if fault == "timeout" and operation in ("put", "delete"):
                 self.late.append(effect)
             if fault == "lost response":
@@ -125,6 +139,7 @@ class Storage:
             raise Unavailable(f"{operation} {key}: injected fault: {fault}", remedy="try again")
 
     def _next_fault(self, operation: Operation, key: str) -> Fault | None:
+        """Use up the first planned fault that matches, or else draw a random one. None means no fault."""
         for planned in self._planned:
             if planned[0] == operation and fnmatch.fnmatchcase(key, planned[1]):
                 self._planned.remove(planned)
@@ -135,7 +150,7 @@ class Storage:
 
 
 class MemoryBackend(Backend):
-    """Several instances may share one `storage`, as several nodes share a bucket."""
+    """A backend on a `Storage`. Several instances may share one, as several nodes share a bucket."""
 
     def __init__(
         self,
@@ -201,6 +216,8 @@ class MemoryBackend(Backend):
 
     def append(self, key: str, data: bytes, offset: int) -> None:
         assert self.capabilities.append or not offset
+
+        # At offset 0 the object must not exist yet. Otherwise, it must end at `offset`.
         size, error = offset or None, concurrent_writer(self.path(key))
         self._put(key, data, lambda held: (held or b"") + data if (held and len(held)) == size else error)
 
@@ -216,6 +233,7 @@ class MemoryBackend(Backend):
         self.write(key, self._linked(source))
 
     def _linked(self, source: str) -> bytes:
+        """Return the very bytes object of `source`, which is a hard link when stored under another key."""
         self.stat(source)
         return self.storage.objects[self._key(source)]
 
@@ -230,12 +248,15 @@ class MemoryBackend(Backend):
             self.storage.request("delete", doomed[0], lambda: [self._visible().pop(k, None) for k in doomed])
 
     def _key(self, key: str) -> str:
+        """Return the full key in `Storage.objects`, which is relative to the original location."""
         return self.path(key)[len(self._root) + 1 :]
 
     def _visible(self) -> dict[str, bytes]:
+        """Return the objects for a read, which finds none while the location is not mounted."""
         return self.storage.objects if self.storage.is_mounted else {}
 
     def _writable(self) -> dict[str, bytes]:
+        """Return the objects for a write. Raises NotFound while the location is not mounted."""
         if not self.storage.is_mounted:
             raise NotFound(f"{self._root} does not exist")
         return self.storage.objects
@@ -247,6 +268,7 @@ class MemoryBackend(Backend):
         return entry._replace(links=len(links), inode=id(data)) if len(links) > 1 else entry
 
     def _get(self, key: str, part: slice = slice(None)) -> bytes:
+        """Read an object, or a part of it, in one request."""
         full = self._key(key)
 
         def content() -> bytes:
@@ -255,6 +277,7 @@ class MemoryBackend(Backend):
                 raise missing(self.path(key))
             if full in self.storage.cold:
                 raise self.cold_error([key])
+
             data = self.storage.objects[full]
             is_bad = any(one is data and at in range(len(data))[part] for one, at in self.storage.bad_sectors)
             if is_bad or full in self.storage.unreadable:
@@ -267,17 +290,24 @@ class MemoryBackend(Backend):
         return received
 
     def _put(self, key: str, data: bytes, change: Callable[[bytes | None], bytes | Exception]) -> None:
+        """Write an object in one request that transfers `data`.
+
+        `change` is called when the write takes effect. It gets the current content, or None if there is no
+        object, and returns the new content or the error to raise.
+        """
         full = self._key(key)
 
         def put() -> None:
             if self.storage.has_windows_names and _FORBIDDEN_BY_WINDOWS.search(full):
                 raise OSError(errno.EINVAL, "Invalid argument", self.path(key))
+
             result = change(self._writable().get(full))
             if isinstance(result, Exception):
                 raise result
             capacity = self.storage.capacity_bytes
             if capacity is not None and self.storage.used_bytes() + len(result) > capacity:
                 raise OSError(errno.ENOSPC, "No space left on device", self.path(key))
+
             self.storage.objects[full] = bytes(result)
             self.storage.unreadable.discard(full)
             self.storage.cold.discard(full)
@@ -288,6 +318,8 @@ class MemoryBackend(Backend):
 
 
 class _Upload:
+    """An upload that buffers its data, and writes it in one request."""
+
     def __init__(self, backend: MemoryBackend, key: str) -> None:
         self._backend = backend
         self._key = key
@@ -297,6 +329,7 @@ class _Upload:
         self._held += data
 
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
+        """Store the data. A file system verifies it before it gets its name, and an object store after."""
         backend, data = self._backend, bytes(self._held)
         if backend.capabilities.directories:
             verify(MemoryBackend(storage=Storage({"temporary": data})).open("temporary"))

@@ -1,4 +1,8 @@
-"""A repository with the backups and the log of some months, and the truth about it."""
+"""Builds a repository with months of backups and log, for backup tests.
+
+The days pass on a simulated clock. `Months.cluster` writes the files, and knows the rows that a restore
+should give (see histories.py).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ class Months:
         self._backends = Backends(RealDisk())  # a client of an object store takes long to make
 
     def pass_days(self, days: int, every: int = 1) -> None:
-        """Some log each day, and a backup on some days."""
+        """Write and archive a row each day, and take a verified backup every `every` days."""
         for _ in range(days):
             self.day += 1
             self.cluster.wall_ns = T0 + self.day * DAY
@@ -71,26 +75,28 @@ class Months:
         )
         env = make_env(disk, old.wall_ns + SECOND)
         reached = asyncio.run(restore(env, plan_restore(env, wanted))).restored.reached_index
+
         self.cluster = Cluster.restored(old, old.root, old.rows_at(reached))
         base = self.cluster.manifest.snapshot_id
         copy_tree(disk, f"{self.cluster.paths.snapshots}/{base}", f"{self.path}/snapshots/{base}")
 
     def same_rows(self, old: str) -> upload.Source:
-        """A new snapshot on the node with the tables of an old one, as if nothing had been written since."""
+        """Return a new snapshot to upload, with the table files of `old`, as if no row had changed since."""
         cluster, files = self.cluster, RealDisk()
         cluster.seal()
+
         published = f"{cluster.paths.snapshots}/{old}"
         manifest = manifest_format.decode(read_file(files, f"{published}/manifest"), published)
         manifest = manifest._replace(point=LogPoint(*cluster.log.last), time_ns=cluster.now_ns)
         return upload.Source(manifest_format.encode(manifest), _In(published))
 
     def repository(self, location: Path | str = "") -> RepositoryFiles:
-        """The repository, or that at another location, as another process sees it."""
+        """Open the repository, or the one at `location`, as another process would."""
         return RepositoryFiles(self._backends, str(location or self.path), random.randbytes(8))
 
 
 class _In:
-    """The files of a directory by their names."""
+    """Opens the files of one directory by name, for an `upload.Source`."""
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
@@ -100,7 +106,7 @@ class _In:
 
 
 def in_memory(months, capabilities=OBJECT_STORE):
-    """A copy of the repository in a backend that counts requests."""
+    """Copy the repository to a backend that counts requests. Return its `Storage` and the copy."""
     storage, backends = Storage(), Backends(RealDisk())
     backends.mount(MemoryBackend("s3://memory/repo", storage, capabilities))
     repository = RepositoryFiles(backends, "s3://memory/repo", b"x")
@@ -109,6 +115,6 @@ def in_memory(months, capabilities=OBJECT_STORE):
 
 
 def files_in(path: Path) -> set[str]:
-    """All files of a repository that a restore may need."""
+    """Return all files of a repository that a restore may need."""
     files = (file.relative_to(path) for file in path.rglob("*") if file.is_file())
     return {str(file) for file in files if file.parts[0] != "records"}

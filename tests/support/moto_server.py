@@ -12,10 +12,11 @@ _FIXED_DATE = b"2010-11-10T20:48:33"
 
 class _Application(server.DomainDispatcherApplication):
     def get_backend_for_host(self, host):
-        """moto would list its package directory for each request, to find out which service is meant."""
+        """Choose S3. To find the service, moto would list its package directory for each request."""
         return "s3"
 
     def __call__(self, environ, start_response):
+        """Serve a request, and put the current time into a listing of multipart uploads."""
         body = super().__call__(environ, start_response)
         if environ["REQUEST_METHOD"] != "GET" or "uploads" not in environ["QUERY_STRING"].split("&"):
             return body

@@ -1,4 +1,8 @@
-"""Real nodes in this process, with real disks and sockets, in the directories of the test."""
+"""Real nodes in the test's own process and directories, with real disks and sockets.
+
+Async tests enter `one_node` or `cluster`, and can then reach into each `Node`. For nodes that are separate
+processes, see cluster.py.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ TIMEOUT_S = 20.0
 
 
 def config_of(root: Path, node_id: str = "n1", peers: dict[str, str] | None = None, **wal: Any) -> Config:
-    """The configuration of one node: short timeouts, and no minimum of free disk space."""
+    """Return the configuration of one node: short timeouts, and no minimum of free disk space."""
     return Config(
         node=NodeConfig(
             id=node_id,
@@ -50,7 +54,7 @@ def config_of(root: Path, node_id: str = "n1", peers: dict[str, str] | None = No
 
 
 def configs_of(root: Path, count: int) -> list[Config]:
-    """The configurations of nodes n1..nN, which are each other's peers."""
+    """Return the configurations of nodes n1..nN, which are each other's peers."""
     peers = {f"n{i}": f"127.0.0.1:{port}" for i, port in enumerate(free_ports(count), 1)}
     return [config_of(root, node_id, peers) for node_id in peers]
 
@@ -63,7 +67,7 @@ class Running:
         self.server = server
 
     async def stop(self) -> None:
-        """Stop as the program does."""
+        """Close the server and then stop the node, as the `neumann` program does."""
         await self.server.close()
         await self.node.stop()
 
@@ -80,7 +84,7 @@ async def start(config: Config, env: Env | None = None) -> Running:
 
 @asynccontextmanager
 async def one_node(config: Config, env: Env | None = None) -> AsyncIterator[Node]:
-    """A single node that leads."""
+    """Run a single node for the duration of the block, which begins once the node leads."""
     running = await start(config, env)
     try:
         await until(lambda: leads(running.node), "it leads")
@@ -91,7 +95,7 @@ async def one_node(config: Config, env: Env | None = None) -> AsyncIterator[Node
 
 @asynccontextmanager
 async def cluster(root: Path, count: int = 3) -> AsyncIterator[list[Running]]:
-    """A formed cluster. Nodes that still run at the end are stopped."""
+    """Run a cluster, and yield its nodes once all vote. Those that still run at the end are stopped."""
     running: list[Running] = []
     try:
         for config in configs_of(root, count):
@@ -115,18 +119,18 @@ def suspend_election_timeouts(running: list[Running]) -> None:
 
 
 def leads(node: Node) -> bool:
-    """Whether the node leads and takes writes."""
+    """Return whether the node leads and takes writes."""
     return node.replica is not None and node.replica.leads
 
 
 def is_formed(running: list[Running]) -> bool:
-    """Whether one node leads and all of them vote."""
+    """Return whether one node leads and all of them vote."""
     leading = [one.node.replica for one in running if leads(one.node)]
     return any(m is not None and len(m.raft.configuration.voters) == len(running) for m in leading)
 
 
 async def rounds(replica: Replica, count: int = 3) -> None:
-    """Wait until this leader has looked so many times for what is due, and did it."""
+    """Wait until this leader has checked for due duties, and done them, on `count` more ticks."""
     check, done = replica.duties.check, 0
 
     def counted(*, ticked: bool = False) -> None:
@@ -142,7 +146,7 @@ async def rounds(replica: Replica, count: int = 3) -> None:
 
 
 def put(key: str, value: object = 0, table: str = "t") -> bytes:
-    """The command that writes one row."""
+    """Return the command that writes one row."""
     return encode_put(table, key, pack_value(value))
 
 
@@ -152,7 +156,7 @@ async def write_rows(node: Node, keys: range, value: object = 0) -> None:
 
 
 async def keys_of(node: Node, table: str = "t") -> list[str]:
-    """All keys, read page by page."""
+    """Return all keys of a table, read page by page."""
     keys: list[str] = []
     start_at = ""
     while True:

@@ -11,7 +11,7 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 
 class Block(NamedTuple):
-    """Its heading, its language, its text, and its first line."""
+    """A fenced block. `section` is the last heading of level 1 or 2, and `line` is where `text` begins."""
 
     section: str
     language: str
@@ -20,7 +20,7 @@ class Block(NamedTuple):
 
 
 def blocks(page: Path) -> Iterator[Block]:
-    """Every fenced block of a page, from the top."""
+    """Yield every fenced block of a page that names a language, from the top."""
     section, fence, begun, lines = "", "", 0, list[str]()
     for number, line in enumerate(page.read_text().splitlines(), 1):
         if begun and line == "```":

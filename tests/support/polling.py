@@ -22,7 +22,7 @@ def wait_until(
 
 
 async def until(condition: Callable[[], T], what: str = "the condition", timeout_s: float = 20) -> T:
-    """The same on the clock of the running event loop, which may be a simulated one."""
+    """Wait like `wait_until`, on the clock of the running event loop, which may be a simulated one."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     while not (result := condition()):

@@ -1,7 +1,7 @@
-"""A program that we started: its output in a file, its CPU time, its end.
+"""Runs a program for a test or a benchmark, and inspects processes through Linux's /proc.
 
-It is only ever addressed by its own handle, never by a name. It stays in our process group, so that Ctrl-C
-reaches it, and the scheduler treats all nodes alike.
+A `Process` is only ever addressed by its own handle, never by a name. It stays in our process group, so that
+Ctrl-C reaches it, and the scheduler treats all nodes alike.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Process:
         return self._handle.pid
 
     def exit_code(self) -> int | None:
-        """None while it runs. A negative number is the signal that ended it."""
+        """Return the exit code, or None while the program runs. A negative code is the fatal signal."""
         return self._handle.poll()
 
     def send(self, number: signal.Signals) -> None:
@@ -68,20 +68,20 @@ class Process:
             return self.kill()
 
     def kill(self) -> int:
-        """SIGKILL and wait."""
+        """Send SIGKILL, wait, and return the exit code."""
         self.send(signal.SIGKILL)
         return self._handle.wait()
 
     def wait(self, timeout_s: float) -> int:
-        """Wait for it to end by itself, and return its exit code; else TimeoutExpired."""
+        """Wait for the program to exit, and return its code. Raises TimeoutExpired after `timeout_s`."""
         return self._handle.wait(timeout_s)
 
     def log_tail(self, lines: int = 12) -> str:
-        """The end of its output."""
+        """Return the last lines of the program's output."""
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-lines:])
 
     def wait_until(self, ready: Callable[[], bool], timeout_s: float, what: str) -> None:
-        """Poll `ready`. StartFailed if the program ends first, or if `timeout_s` passes."""
+        """Poll until `ready` is true. Raises StartFailed if the program ends first, or after `timeout_s`."""
         deadline = time.monotonic() + timeout_s
         while not ready():
             if self.exit_code() is not None:
@@ -91,32 +91,34 @@ class Process:
             time.sleep(_POLL_S)
 
     def cpu_seconds(self) -> float:
-        """User and system time of this process, and of its living and ended children."""
+        """Return the user and system time of this process, and of its living and ended children."""
         return cpu_seconds(self.pid)
 
 
 def cpu_seconds(root: int) -> float:
-    """User and system time of a process, and of its living and ended children."""
+    """Return the user and system time of a process, and of its living and ended children."""
     return sum(_own_seconds(pid) + _ended_seconds(pid) for pid in process_tree(root))
 
 
 def own_children() -> set[int]:
-    """The processes that this thread has started, and that nobody has reaped."""
+    """Return the ids of the processes that this thread has started, and that are not yet reaped."""
     return set(map(int, Path("/proc/thread-self/children").read_text().split()))
 
 
 def process_tree(pid: int) -> list[int]:
-    """A process and its descendants."""
+    """Return the ids of a process and its descendants."""
     pids = [pid]
+
+    # The list grows during the loop, which therefore visits every generation.
     for parent in pids:
-        with suppress(FileNotFoundError, ProcessLookupError):  # it ended meanwhile
+        with suppress(FileNotFoundError, ProcessLookupError):  # The process has ended.
             for thread in Path(f"/proc/{parent}/task").iterdir():
                 pids += [int(child) for child in _read(thread / "children").split()]
     return pids
 
 
 def open_files(pid: int) -> set[str]:
-    """The paths, sockets and pipes that a running process has open."""
+    """Return the paths, sockets and pipes that a running process has open."""
     targets = set()
     for descriptor in Path(f"/proc/{pid}/fd").iterdir():
         with suppress(FileNotFoundError):  # it was closed after the listing
@@ -125,19 +127,21 @@ def open_files(pid: int) -> set[str]:
 
 
 def command_line(pid: int) -> str:
-    """The arguments of a process, separated by NUL. It is empty once the process has ended."""
+    """Return the arguments of a process, separated by NUL, or "" once it has ended."""
     return _read(Path(f"/proc/{pid}/cmdline"))
 
 
 def _own_seconds(pid: int) -> float:
+    """Return the CPU time of a process without its children."""
     # The kernel's number for the CPU clock of a process: to the nanosecond, where /proc has hundredths.
     try:
         return time.clock_gettime(~pid << 3 | 2)
     except OSError:
-        return 0.0  # it ended meanwhile
+        return 0.0  # The process has ended.
 
 
 def _ended_seconds(pid: int) -> float:
+    """Return the CPU time of the children that a process has reaped: cutime plus cstime."""
     # After the name in parentheses, which may contain spaces, cutime is the 14th field.
     fields = _read(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split()
     return sum(int(field) for field in fields[13:15]) / _TICKS_PER_S
@@ -147,4 +151,4 @@ def _read(path: Path) -> str:
     try:
         return path.read_text()
     except OSError:
-        return ""  # it ended meanwhile
+        return ""  # The process has ended.

@@ -15,7 +15,7 @@ _CACHE = Path(__file__).resolve().parents[2] / ".cache"
 
 
 def require(*tools: str) -> None:
-    """Skip the test, or the user of the fixture, if one of them is not installed."""
+    """Skip the current test if one of the tools is not installed. A fixture may call this too."""
     path = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"  # a user's PATH often lacks these
     if missing := [tool for tool in tools if shutil.which(tool, path=path) is None]:
         pytest.skip(f"not installed: {', '.join(missing)}")
@@ -23,7 +23,7 @@ def require(*tools: str) -> None:
 
 @contextmanager
 def directory() -> Iterator[Path]:
-    """An empty directory from which programs can run. It is removed afterwards.
+    """Provide an empty directory from which programs can run. It is removed afterwards.
 
     The temporary directory may be mounted with noexec, so this one is in the checkout. The path of a checkout
     can have a space. This name always has one, so that missing quotes fail on every machine.

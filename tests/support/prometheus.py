@@ -1,4 +1,9 @@
-"""Lets promtool evaluate rules and queries on the metrics of real nodes, as if each state had lasted."""
+"""Lets promtool evaluate rules and queries on the metrics of real nodes, for the tests of alerts.
+
+An alert may fire only after a state has lasted for minutes, and a test cannot wait that long. So `scrape`
+extrapolates each series into a `Course`, a function of time. A `Phase` lets one scrape last some minutes, and
+`evaluate` gives a sequence of phases to promtool.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +43,12 @@ class Sample(NamedTuple):
 
 
 def program(name: str) -> str:
-    """A program of Prometheus: the system's, or else the one that scripts/_packages.sh unpacks."""
+    """Find a program of Prometheus: the system's, or else the one that scripts/_packages.sh unpacks."""
     return shutil.which(name, path=f"{os.environ['PATH']}:{_UNPACKED}") or name
 
 
 def scrape(members: Iterable[Member], textfile: Path | None = None) -> Scrape:
-    """The nodes' metrics, and those of `drill --textfile`. It reads them twice, to see which ages grow."""
+    """Read the nodes' metrics and those of `drill --textfile`, twice, to see which ages grow."""
 
     def read() -> dict[str, float]:
         values = {}
@@ -59,6 +64,7 @@ def scrape(members: Iterable[Member], textfile: Path | None = None) -> Scrape:
 
 
 def _page(member: Member) -> str:
+    """Return a member's /metrics, with the series `up` that Prometheus would add."""
     try:
         response = member.request("GET", "/metrics", timeout_s=10)
     except OSError:
@@ -67,6 +73,7 @@ def _page(member: Member) -> str:
 
 
 def _parse(page: str, target_labels: str) -> dict[str, float]:
+    """Return the values of a metrics page by series, with `target_labels` added to each series."""
     return {
         f"{name}{{{labels and labels + ','}{target_labels}}}": float(value)
         for name, labels, value in re.findall(r"(?m)^(\w+)(?:\{(.*)\})? (\S+)$", page)
@@ -74,6 +81,10 @@ def _parse(page: str, target_labels: str) -> dict[str, float]:
 
 
 def _course(series: str, before: float, value: float) -> Course:
+    """Extrapolate a series from two readings that are `_PAUSE_S` apart.
+
+    Timestamps move to promtool's clock, an age that grew keeps growing, and other values stay constant.
+    """
     name, age_s = series.partition("{")[0], time.time() - value
     if name == "process_start_time_seconds":
         return lambda began_s, _: began_s - age_s
@@ -85,14 +96,14 @@ def _course(series: str, before: float, value: float) -> Course:
 
 
 def in_cluster(name: str, original: Scrape) -> Scrape:
-    """The same series with the label `cluster`."""
+    """Return the same series with the label `cluster`."""
     return {f'{series[:-1]},cluster="{name}"}}': course for series, course in original.items()}
 
 
 def evaluate(
     queries: Mapping[str, str], phases: Sequence[Phase], rules: Path = RULES
 ) -> dict[str, list[Sample]]:
-    """The result of each query in the last minute of the phases."""
+    """Return the result of each query in the last minute of the phases."""
     union = " or ".join(f'label_replace({expr}, "query", "{name}", "", "")' for name, expr in queries.items())
     used = set(re.findall(r"\w+", union + rules.read_text()))
     inputs = sorted({series for phase in phases for series in phase.scrape if series.split("{")[0] in used})
@@ -103,6 +114,7 @@ def evaluate(
         # promtool prints a result only if it differs from the expected one.
         "promql_expr_test": [{"expr": union, "eval_time": f"{last_minute}m", "exp_samples": []}],
     }
+
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "test.json")
         path.write_text(json.dumps({"rule_files": [str(rules)], "tests": [test]}))
@@ -110,6 +122,8 @@ def evaluate(
         ended = run([program("promtool"), "test", "rules", path], {"GOMAXPROCS": "1", "GOGC": "400"})
     _, has_samples, samples = (ended.out + ended.err).partition("got:")
     assert ended.code == 0 or has_samples, ended
+
+    # The queries ran as one expression. The label `query` tells their samples apart.
     results: dict[str, list[Sample]] = {name: [] for name in queries}
     for pairs, value in re.findall(r"\{(.*?)\} ([^\s,]+)", samples):
         labels = dict(re.findall(r'(\w+)="([^"]*)"', pairs))
@@ -118,6 +132,7 @@ def evaluate(
 
 
 def _values(series: str, phases: Sequence[Phase]) -> str:
+    """Return a series in promtool's notation: one value per minute, and `_` for a missing one."""
     values = ["_"] * _FIRST_MINUTE
     for phase in phases:
         began_s, course = 60 * len(values), phase.scrape.get(series)

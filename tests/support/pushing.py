@@ -1,4 +1,4 @@
-"""A node's sealed segments and history file to push, on any disk, with the bytes of a real log."""
+"""Builds a node's real sealed segments and history file on any disk, for the tests of `wal-push`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ D = TypeVar("D", bound=Disk)
 
 @dataclass
 class Node(Generic[D]):
-    """`segments` and `history_path` are the files that its archiver would push, oldest first."""
+    """The files that a node's archiver would push: its history file, and its segments, oldest first."""
 
     disk: D
     cluster: Cluster
@@ -33,12 +33,13 @@ class Node(Generic[D]):
 
 
 def make_node(disk: D, base: str = "/node", seed: int = 1, segments: int = 2) -> Node[D]:
-    """A node of a new cluster in `base`. Each of its sealed segments has two entries and the seal."""
+    """Create a node of a new cluster in `base`. Each sealed segment has two entries and the seal."""
     cluster = Cluster.fresh(disk, base, seed)
     for number in range(segments):
         cluster.put(f"a{number}", number)
         cluster.put(f"b{number}", "x" * 50)
         cluster.seal()
+
     path = write_history(disk, cluster.paths.raft, cluster.manifest.history)
     sealed = [s.path for s in cluster.log.segments() if s.sealed]
     return Node(disk, cluster, path, sealed)
@@ -55,17 +56,17 @@ def write_history(disk: Disk, directory: str, history: History) -> str:
 def push_to(
     disk: Disk, path: str, directory: str = ARCHIVE, *, token: bytes = b"12345678", create: bool = False
 ) -> PushResult:
-    """wal-push on one disk."""
+    """Push a file to an archive directory on the same disk, as `wal-push` does."""
     target = DirectoryBackend(disk, directory, token)
     target.probe()
     return push(disk, path, target, create=create)
 
 
 def contents(disk: Disk, directory: str = ARCHIVE) -> dict[str, bytes]:
-    """Every file of a directory."""
+    """Return the content of every file in a directory, by name."""
     return {name: read_file(disk, f"{directory}/{name}") for name in disk.list(directory)}
 
 
 def expected(node: Node[D], count: int | None = None) -> dict[str, bytes]:
-    """The content of an archive that has the first `count` files."""
+    """Return the `contents` of an archive that has the node's first `count` files, or all by default."""
     return {path.rpartition("/")[2]: read_file(node.disk, path) for path in node.files[:count]}

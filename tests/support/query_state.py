@@ -1,4 +1,4 @@
-"""Rows, and a real store that has them everywhere that a row can be."""
+"""Builds a real store with rows in all its layers, and runs SQL on it, for the tests of queries."""
 
 from __future__ import annotations
 
@@ -34,19 +34,26 @@ class State:
         self.rows[row_key(table, key)] = pack_value(value), revision, revision * SECOND_NS
 
     def view(self, directory: Path, rng: random.Random | None = None) -> View:
-        """A view of two tables with rows in files, in a frozen and in an active memtable, with old versions
-        and deletes."""
+        """Spread the rows over two table files, a frozen and an active memtable, and return a view.
+
+        The layers also get old versions and deleted rows, which a query must not see.
+        """
         rng = rng or random.Random(1)
         old: list[Version] = [(None, 0, 0), (pack_value({"old": 1}), 0, 0)]
+
+        # The layers are oldest first. An older layer may get an outdated version of a row.
         places: list[Rows] = [{}, {}, {}, {}]
         for address, version in self.rows.items():
             place = rng.randrange(len(places))
             places[place][address] = version
             places[rng.randrange(place + 1)].setdefault(address, rng.choice(old))
+
+        # These rows exist in the oldest layer, and a newer one deletes them.
         for table in {address.partition("\0")[0] for address in self.rows}:
             for number in range(5):
                 places[0][row_key(table, f"deleted{number}")] = old[1]
                 places[rng.randrange(1, 4)][row_key(table, f"deleted{number}")] = old[0]
+
         disk = RealDisk()
         refs = [ref for rows in places[:2] if (ref := write_table(disk, str(directory), in_order(rows), 256))]
         store = LsmTree.open(disk, str(directory), manifest_of(*refs[::-1], index=1), 1 << 20)
@@ -57,7 +64,7 @@ class State:
 
 
 def nothing() -> None:
-    """A check that never ends a query."""
+    """Do nothing, as a `check` that never cancels a query."""
 
 
 def run_query(view: View, sql: str, params: Params = (), rows_max: int = 10_000) -> QueryResult:
@@ -66,7 +73,7 @@ def run_query(view: View, sql: str, params: Params = (), rows_max: int = 10_000)
 
 
 def index_of(view: View, table: str, *fields: Field | str) -> FieldIndex:
-    """The index that `find` builds for these fields."""
+    """Return the index that `find` builds for these fields."""
     entries = FieldIndex([plain_field(field) if isinstance(field, str) else field for field in fields])
     for rows in view.runs(row_key(table, ""), table_end(table)):
         entries.load([split_row_key(row)[1] for row in rows.keys], list(filter(None, rows.values)))

@@ -1,4 +1,7 @@
-"""Checks out an earlier release, and reads which release a node runs."""
+"""Installs other versions of neumann, for upgrade tests and benchmarks, and reads which one a node runs.
+
+`check_out` takes an earlier release from Git. `copy_this` and `copy_as_next` make one from the working tree.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ _SERVER = "import sys; from neumann.cli.server import main; sys.exit(main())"
 
 
 class Release(NamedTuple):
-    """An installed release."""
+    """An installed release: its version, its feature level, and the directory that contains its package."""
 
     version: str
     level: int
@@ -47,6 +50,7 @@ class Release(NamedTuple):
 
     @property
     def launcher(self) -> tuple[str, ...]:
+        """The command that starts this release's server, for `Member.start`."""
         return ("env", f"PYTHONPATH={self.directory}", sys.executable, "-P", "-c", _SERVER)
 
 
@@ -57,10 +61,11 @@ def check_out(root: Path, version: str) -> Release:
 
 
 def _compiled(version: str) -> Path:
-    """The directory of a release with its bytecode. Compiling takes seconds, so all tests share it."""
+    """Return the directory of a release with its bytecode. Compiling takes seconds, so tests share it."""
     commit, _ = RELEASED[version]
     directory = _CACHE / f"{version}-{commit}-{sys.implementation.cache_tag}"
     directory.mkdir(parents=True, exist_ok=True)
+
     with (directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (directory / "complete").exists():
@@ -73,7 +78,10 @@ def _compiled(version: str) -> Path:
 
 
 def _copy_package(source: Path, target: Path) -> None:
-    """The files keep their times, so the bytecode stays valid. `*.pyc.*` is still being written."""
+    """Copy the package `neumann` with its bytecode.
+
+    The files keep their times, so the bytecode stays valid. `*.pyc.*` is still being written.
+    """
     shutil.copytree(source / "neumann", target / "neumann", ignore=shutil.ignore_patterns("*.pyc.*"))
 
 
@@ -85,10 +93,15 @@ def copy_this(root: Path, version: str = neumann.__version__) -> Release:
 
 
 def copy_as_next(root: Path, renamed: dict[str, str]) -> Release:
-    """The same with a higher version, and with new names for some modules, which nothing forwards."""
+    """Copy this tree as a future version, in which some modules have new names that nothing forwards.
+
+    `renamed` maps old to new dotted names, without the leading `neumann.`.
+    """
     release, package = copy_this(root, "90.0"), root / "neumann"
     for old, new in renamed.items():
         (package / f"{old.replace('.', '/')}.py").rename(package / f"{new.replace('.', '/')}.py")
+
+        # Update the references to the module.
         parent, _, name = old.rpartition(".")
         from_parent = rf"(from neumann.{parent} import .*)\b{name}(?: as (\w+))?"
         for path in package.rglob("*.py"):
@@ -102,11 +115,12 @@ def copy_as_next(root: Path, renamed: dict[str, str]) -> Release:
 
 
 def _import_as(new_name: str, old_name: str, found: re.Match[str]) -> str:
+    """Rewrite a matched import so that it loads the renamed module under the same local name."""
     return f"{found[1]}{new_name} as {found[2] or old_name}"
 
 
 def run_in(release: Release, script: str) -> str:
-    """The output of a script that runs on that release, and may use tests/released/old_process.py."""
+    """Run a script on that release, and return its output. It may use tests/released/old_process.py."""
     script = f"from tests.released import old_process\n{script}"
     return must([sys.executable, "-P", "-c", script], {"PYTHONPATH": f"{release.directory}:{ROOT}"})
 
@@ -119,13 +133,14 @@ def create_at_level_3(data_dir: Path) -> None:
 
 
 def change(path: Path, pattern: str, text: str) -> None:
+    """Replace the match of a regular expression in a file, which must have exactly one."""
     changed, count = re.subn(pattern, text, path.read_text())
     assert count == 1, f"{path}: {pattern}"
     path.write_text(changed)
 
 
 def metric(member: Member, pattern: str) -> str:
-    """The group of the pattern in the one line of /metrics that it matches."""
+    """Return the group of the pattern in the one line of /metrics that it matches."""
     (found,) = re.findall(f"^{pattern}", member.request("GET", "/metrics").body, re.MULTILINE)
     return str(found)
 

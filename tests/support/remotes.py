@@ -1,5 +1,6 @@
-"""Other hosts and object stores for tests: a real sshd and a real S3 server, on loopback.
+"""Real servers on loopback that stand in for remote repositories in tests and benchmarks.
 
+`ssh_host` runs an sshd. `store` runs moto, an S3 emulator, and `minio` an S3 server that checks permissions.
 Each has its own keys, ports and directories, and ends with its context manager.
 """
 
@@ -43,7 +44,7 @@ class SshHost:
         return {"NEUMANN_SSH": f"ssh -F {self.config}"}
 
     def run(self, command: str) -> bool:
-        """Run a command there; returns whether it exits with 0. (It has its own mounts.)"""
+        """Run a command through the sshd, which may have its own mounts. Return whether it exits with 0."""
         return not subprocess.run(
             ["ssh", "-F", str(self.config), ALIAS, command], capture_output=True
         ).returncode
@@ -51,15 +52,18 @@ class SshHost:
 
 @contextlib.contextmanager
 def ssh_host(root: Path, program_dir: Path | None = None) -> Iterator[SshHost]:
-    """An sshd with its own keys; its files are in `root`. Logins prefer the programs in `program_dir`."""
+    """Run an sshd with its own keys and files in `root`. Logins prefer the programs in `program_dir`."""
     programs.require("ssh", "sshd", "ssh-keygen")
     search_path = f' "PATH={program_dir}:{os.defpath}"' if program_dir else ""
     (port,) = free_ports(1)
+
+    # Create the keys, and make the server and the client trust each other.
     for name in ("host", "user"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(root / name)], check=True)
     shutil.copy(root / "user.pub", root / "authorized_keys")
     public = " ".join((root / "host.pub").read_text().split()[:2])
     (root / "known_hosts").write_text(f"[127.0.0.1]:{port} {public}\n")
+
     (root / "sshd_config").write_text(
         f"Port {port}\nListenAddress 127.0.0.1\nHostKey {root}/host\n"
         f"AuthorizedKeysFile {root}/authorized_keys\n"
@@ -74,13 +78,15 @@ def ssh_host(root: Path, program_dir: Path | None = None) -> Iterator[SshHost]:
         f"  IdentityFile {root}/user\n  IdentitiesOnly yes\n  UserKnownHostsFile {root}/known_hosts\n"
         "  StrictHostKeyChecking yes\n  LogLevel ERROR\n"
     )
+
     sshd = shutil.which("sshd", path="/usr/sbin:/usr/bin:/sbin")
     command = f"exec {sshd} -D -e -f {root}/sshd_config"
-    if os.geteuid() == 0:  # it needs /run/sshd, which is made in its own mount namespace
+    if os.geteuid() == 0:  # As root, sshd needs /run/sshd. Create that in its own mount namespace.
         command = f"mount -t tmpfs none /run && mkdir -m 755 /run/sshd && {command}"
         arguments = ["unshare", "-m", "sh", "-c", command]
     else:
         arguments = ["sh", "-c", command]
+
     with open(root / "sshd.log", "wb") as log:
         process = subprocess.Popen(arguments, stderr=log)
     try:
@@ -110,14 +116,16 @@ class Store:
 
 
 def aws_command() -> list[str]:
-    """The start of an `aws` command for the store in the environment. The `aws` of Debian 12 ignores
-    AWS_ENDPOINT_URL, and would talk to Amazon."""
+    """Return the start of an `aws` command for the object store that the environment names.
+
+    The `aws` of Debian 12 ignores AWS_ENDPOINT_URL, and would talk to Amazon.
+    """
     return ["aws", "--endpoint-url", os.environ["AWS_ENDPOINT_URL"]]
 
 
 @contextlib.contextmanager
 def store() -> Iterator[Store]:
-    """A moto_server. Its content is lost when it ends."""
+    """Run moto's S3 server with the empty bucket BUCKET. Its content is lost when it ends."""
     (port,) = free_ports(1)
     server = Path(__file__).with_name("moto_server.py")
     process = subprocess.Popen(
@@ -125,6 +133,7 @@ def store() -> Iterator[Store]:
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
+
     try:
         _wait_for(port, process)
         request = urllib.request.Request(f"http://127.0.0.1:{port}/{BUCKET}", method="PUT")
@@ -146,7 +155,7 @@ class Minio(Store):
         return {**super().environ, "AWS_SECRET_ACCESS_KEY": self.secret}
 
     def client(self, service: str = "s3") -> Any:
-        """A botocore client with the server's root credentials."""
+        """Return a botocore client with the server's root credentials."""
         return botocore.session.Session().create_client(
             service,
             endpoint_url=self.environ["AWS_ENDPOINT_URL"],
@@ -156,7 +165,7 @@ class Minio(Store):
         )
 
     def limited_to(self, policy: str) -> dict[str, str]:
-        """An environment with temporary credentials that have only what an IAM policy allows."""
+        """Return an environment with temporary credentials that have only what an IAM policy allows."""
         role = {"RoleArn": "arn:aws:iam::000000000000:role/test", "RoleSessionName": "test"}
         given = self.client("sts").assume_role(**role, Policy=policy)["Credentials"]
         return self.environ | {
@@ -173,21 +182,23 @@ def minio_program() -> str:
 
 @contextlib.contextmanager
 def minio(root: Path, secret: str = "test-secret") -> Iterator[Minio]:
-    """A MinIO server with its files in `root`. .ci/run installs it."""
+    """Run a MinIO server with its files in `root`. .ci/run installs it."""
     program = minio_program()
     programs.require(program)
+
     server = Minio(free_ports(1)[0], secret)
     environ = {
         "HOME": str(root),
         "MINIO_ROOT_USER": server.environ["AWS_ACCESS_KEY_ID"],
         "MINIO_ROOT_PASSWORD": server.environ["AWS_SECRET_ACCESS_KEY"],
         "MINIO_BROWSER": "off",
-        "MINIO_UPDATE": "off",  # else it asks its maker for a newer release
+        "MINIO_UPDATE": "off",  # Otherwise, MinIO checks online for a newer release.
         "PATH": os.environ["PATH"],
     }
     with open(root / "minio.log", "wb") as log:
         command = [program, "server", "--address", f"127.0.0.1:{server.port}", str(root / "data")]
         process = subprocess.Popen(command, env=environ, stdout=log, stderr=log)
+
     try:
         _wait_for(server.port, process)
         deadline = time.monotonic() + _START_S
@@ -195,7 +206,7 @@ def minio(root: Path, secret: str = "test-secret") -> Iterator[Minio]:
             try:
                 server.client().create_bucket(Bucket=BUCKET, ObjectLockEnabledForBucket=True)
                 break
-            except botocore.exceptions.ClientError:  # it listens before it is initialized
+            except botocore.exceptions.ClientError:  # MinIO listens before it is initialized.
                 if time.monotonic() > deadline:
                     raise
         yield server
@@ -205,6 +216,7 @@ def minio(root: Path, secret: str = "test-secret") -> Iterator[Minio]:
 
 
 def _wait_for(port: int, process: subprocess.Popen[bytes]) -> None:
+    """Wait until the port accepts connections. Fail if the process exits first, or the time runs out."""
     deadline = time.monotonic() + _START_S
     while True:
         try:

@@ -9,18 +9,22 @@ from neumann.format.ids import Configuration, LogPoint, Timeline
 from neumann.format.manifest import Archiving, Manifest, TableRef
 from neumann.format.table import Columns, Version
 
+# By address, which joins a table's name and a key: (value, revision, time). A deleted row's value is None.
 Rows = dict[str, Version]
 HISTORY = History(b"c" * 16, (HistoryRecord(Timeline(1, 5), None, 0, 0, 0, 0, 0, "formed"),))
 
 
 def manifest_of(*tables: TableRef, index: int = 0, block_bytes: int = 256) -> Manifest:
-    """A manifest at an index; `tables` newest first."""
+    """Return a manifest at `index`, with these table files, newest first."""
     point = LogPoint(index, 1, index) if index else HISTORY.base
     return Manifest(HISTORY, point, index, Configuration(), None, Archiving(), tables, None, 1, block_bytes)
 
 
 def some_rows(rng: random.Random, count: int, revision: int = 1, deleted: float = 0.2) -> Rows:
-    """Up to `count` rows in two tables. Later calls use some of the same addresses."""
+    """Return up to `count` random rows in two tables. Later calls use some of the same addresses.
+
+    `deleted` is the probability that a row is a deletion.
+    """
     rows: Rows = {}
     for number in range(count):
         row = f"{rng.choice(['t', 'ü'])}\0{rng.randrange(3 * count):04d}"
@@ -30,7 +34,7 @@ def some_rows(rng: random.Random, count: int, revision: int = 1, deleted: float 
 
 
 def sorted_columns(rows: Rows) -> Columns:
-    """All rows as one run."""
+    """Return all rows as one run: sorted by address, and stored by column."""
     keys = sorted(rows)
     return Columns(keys, *(tuple(rows[key][field] for key in keys) for field in range(3)))
 
@@ -40,9 +44,10 @@ def in_order(rows: Rows) -> list[tuple[str, Version]]:
 
 
 def live(rows: Rows) -> list[tuple[str, Version]]:
-    """The result of a scan over everything."""
+    """Return the rows that are not deleted, in order, as a scan over everything does."""
     return [(row, version) for row, version in sorted(rows.items()) if version[0] is not None]
 
 
 def pairs(run: Columns) -> list[tuple[str, Version]]:
+    """Return the address and version of each row in a run."""
     return list(zip(run.keys, zip(run.values, run.revisions, run.times, strict=True), strict=True))

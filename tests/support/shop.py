@@ -36,13 +36,15 @@ _NOTES = [" ".join(_letters.choices(_WORDS, k=2 + number % 27)) for number in ra
 
 
 def key(name: object) -> str:
-    """A UUID that depends only on `name`, such as the number of an order."""
+    """Return a UUID that depends only on `name`, such as the number of an order."""
     return str(uuid.UUID(bytes=hashlib.blake2b(str(name).encode(), digest_size=16).digest()))
 
 
 def order(number: int) -> Order:
-    """A map of 200 to 400 bytes. The same number gives the same order, so that a result can be checked."""
+    """Return an order of 200 to 400 bytes. It depends only on `number`, so that a result can be checked."""
     bits = (number + 1) * 0x9E3779B97F4A7C15 % 2**64  # Seeding a generator would take most of the time.
+
+    # The fields take their pseudo-random values from slices of that hash.
     return {
         "number": number,
         "version": 0,
@@ -57,20 +59,20 @@ def order(number: int) -> Order:
 
 
 def advanced(old: Order) -> Order:
-    """The order in its next state."""
+    """Return the order in its next state."""
     state = _STATES[(_STATES.index(old["state"]) + 1) % len(_STATES)]
     return old | {"version": old["version"] + 1, "state": state}
 
 
 def batches(rows: int) -> Iterator[list[neumann.Put]]:
-    """The writes that load that many orders."""
+    """Yield the batches of writes that load `rows` orders."""
     for first in range(0, rows, _BATCH_ROWS):
         numbers = range(first, min(rows, first + _BATCH_ROWS))
         yield [neumann.Put(ORDERS, key(number), order(number)) for number in numbers]
 
 
 class Visit(NamedTuple):
-    """What a visit writes, as data, so that a peer can do the same."""
+    """What a visit writes, as data, so that a benchmark can do the same with another database."""
 
     updated: list[str]
     """The keys of the orders that advance. The first transaction also adds `job`."""
@@ -82,7 +84,7 @@ class Visit(NamedTuple):
 
 
 def visit(number: int, rows: int) -> Visit:
-    """The visit with this number, in a shop that was loaded with `rows` orders."""
+    """Return the visit with this number, in a shop that was loaded with `rows` orders."""
     rng = random.Random(number)
     updated = [key(rng.randrange(rows)) for _ in range(_UPDATES_PER_VISIT)]
     session = {"user": updated[0], "csrf": rng.randbytes(32).hex(), "agent": _NOTES[number % 64]}
@@ -124,6 +126,7 @@ async def _serve_visit(db: neumann.Store, one: Visit) -> None:
 
 
 async def _advance(order_key: str, job: object, tx: neumann.Transaction) -> None:
+    """Move an order to its next state, and enqueue `job`, if any, in the same transaction."""
     row = await tx.get(ORDERS, order_key)
     assert row is not None
     tx.put(ORDERS, order_key, advanced(row.value))

@@ -5,6 +5,9 @@ it. `systemctl` starts and stops the machine's process. bash runs everything els
 
 A console block has lines such as `n1 n2$ command`, each followed by its output. `...` matches any text, and
 a word with a digit matches any word. Where the output is an error message, the command must fail.
+
+The procedure tests and the runbook campaign use this. A failure means that a page and the product disagree.
+An unexpected exit code fails immediately, and other output than the page's is collected in `Site.problems`.
 """
 
 from __future__ import annotations
@@ -24,12 +27,16 @@ _ABSOLUTE = re.compile(r"(?<![\w/.%$*})-])/(?!/)[\w/.*-]*")  # a path from the r
 _PROMPT = re.compile(r"^((?:\w+ )*\w+)\$ ", re.MULTILINE)
 _SYSTEMCTL = re.compile(r"systemctl (start|stop|restart) neumann")
 _READER_ENDED = 141  # `tar -t ... | head`: tar gets SIGPIPE
+
+# A line of output that means failure, such as `code: text`. Three labels of normal output are exempt.
 _FAILS = re.compile(r"DOWN |PROBLEM |(?!cluster:|protection:|backups:)[\w-]+: |Unknown options")
+
+# A unit varies with its number, so it matches any word too.
 _UNITS = {"B", "KB", "MB", "GB", "s"}
 
 
 class Typed(NamedTuple):
-    """A command of a page, the machines it is typed on, and what the page says that it prints."""
+    """A command of a page, the machines that run it, and the output that the page shows for it."""
 
     machines: tuple[str, ...]
     command: str
@@ -37,11 +44,13 @@ class Typed(NamedTuple):
 
 
 def dialogue(block: Block) -> list[Typed]:
-    """The commands of a console block, in order."""
+    """Return the commands of a console block, in order."""
     before, *parts = _PROMPT.split(block.text)
     assert not before, f"line {block.line}: a console block begins with a command"
+
     found = []
     for machines, text in zip(parts[::2], parts[1::2], strict=True):
+        # A trailing backslash continues the command. The remaining lines are its output.
         command = re.match(r"(?:.*\\\n)*.*\n", text)
         assert command is not None
         found.append(Typed(tuple(machines.split()), command[0], text[command.end() :]))
@@ -49,15 +58,17 @@ def dialogue(block: Block) -> list[Typed]:
 
 
 def pattern(printed: str) -> re.Pattern[str]:
-    """What matches the output that a page prints."""
-    if printed.endswith(" ...\n"):  # and all lines behind it
+    """Compile the output that a page shows into a pattern for the real output."""
+    if printed.endswith(" ...\n"):  # A final ellipsis also matches all further lines.
         printed = f"{printed}...\n"
     return re.compile("".join(map(_line_pattern, printed.splitlines())))
 
 
 def _line_pattern(line: str) -> str:
+    """Return the regular expression for one line of a page's output, with flexible spacing."""
     if line == "...":
         return r"(?:.*\n)*"
+
     words = [
         ".*"
         if word == "..."
@@ -70,23 +81,29 @@ def _line_pattern(line: str) -> str:
 
 
 class Site:
-    """The machines of a page. Every node is configured with `sections`."""
+    """The machines of a page. Every node is configured with `sections`.
+
+    They are a `cluster` (n1 to n3), a `fourth` node that can join it (n4), a `new_cluster` (m1 to m3), and
+    two machines without a node: admin and backup.
+    """
 
     def __init__(self, root: Path, page: Path, sections: Sections) -> None:
         self.root, self.page = root, page
         self.replaced: dict[str, str] = {}
-        """Words of the page that are others here, such as the time of the accident."""
+        """Text of the page -> its replacement in this run, such as the time of the accident."""
         self.environ: dict[str, str] = {}
         self.program_dirs = [BIN]
         self.problems: list[str] = []
-        """What printed something else than the page says: all of it, because one run takes long."""
+        """The outputs that differed from the page. All are collected, because one run takes long."""
         self.repository = root / "backup/backups/neumann"
+
         own = {section: keys for section, keys in sections.items() if section != "node"}
         self.cluster = Cluster(root, NODES, own)
         self.new_cluster = Cluster(root, NEW_NODES, own)
         self.fourth = Member("n4", root)
         peers = {member.id: member.address for member in (*self.cluster.members, self.fourth)}
         self.fourth.write_config(peers, own)
+
         for machine in (*NODES, *NEW_NODES, "n4", "admin", BACKUP):
             (root / machine / "tmp").mkdir(parents=True, exist_ok=True)
 
@@ -97,15 +114,17 @@ class Site:
             self.fourth.stop()
 
     def member(self, machine: str) -> Member | None:
-        """The member of a machine; None if the machine is no node."""
+        """Return the member that a machine runs, or None if the machine is not a node."""
         if machine == "n4":
             return self.fourth
         cluster = self.cluster if machine in NODES else self.new_cluster
         return cluster[machine] if machine in NODES + NEW_NODES else None
 
     def adapted(self, text: str, machine: str) -> str:
-        """The text with this place's paths, addresses and owner. No path leads out of it."""
+        """Return the text with this site's paths, addresses and file owner. No path leads out of the site."""
         here, member = self.root / machine, self.member(machine)
+
+        # These directories are the same on every machine.
         shared = {
             "/mnt/backup": self.repository,
             "/backups/neumann": self.repository,
@@ -120,6 +139,7 @@ class Site:
             return f"{here}{path}"
 
         text = _ABSOLUTE.sub(relocate, text)
+
         replaced = {
             "http://127.0.0.1:9090": member.admin_url if member else "nowhere",
             "http://leader:9090": member.admin_url if member else "nowhere",
@@ -140,23 +160,30 @@ class Site:
         return "".join(self.type(typed, block.line) for block in found for typed in dialogue(block))
 
     def type(self, typed: Typed, line: int) -> str:
-        """Type a command on each of its machines, and compare."""
+        """Run a command on each of its machines, compare the result with the page, and return the output.
+
+        `line` is the position of the command's block in the page, for messages.
+        """
         outputs = []
         for machine in typed.machines:
             if match := _SYSTEMCTL.fullmatch(typed.command.strip()):
                 self.systemctl(machine, match[1])
                 continue
+
             fails = any(_FAILS.match(line) for line in typed.printed.splitlines())
             member = self.member(machine)
             environ = {**(member.environ if member else {}), **self.environ}
             environ["PATH"] = ":".join([*map(str, self.program_dirs), os.environ["PATH"]])
             command = f"cd {self.root / machine / 'tmp'}\n{self.adapted(typed.command, machine)}"
-            if fails or "neumann-admin" in command:  # others print their progress there
+            if fails or "neumann-admin" in command:  # Other programs print their progress to stderr.
                 command = f"exec 2>&1\n{command}"
             ended = run(["bash", "-o", "pipefail", "-c", command], environ)
+
             where = f"block at line {line}, {machine}$ {typed.command}"
             has_failed = ended.code not in (0, _READER_ENDED)
             assert has_failed == fails, f"{where}exited with {ended.code}\n{ended.out}{ended.err}"
+
+            # Compare the outputs without their empty lines.
             out = "".join(f"{line}\n" for line in ended.out.splitlines() if line)
             wanted = re.sub(r"(?m)^\n", "", self.adapted(typed.printed, machine))
             if not pattern(wanted).fullmatch(out):
@@ -165,7 +192,7 @@ class Site:
         return "".join(outputs)
 
     def systemctl(self, machine: str, action: str) -> None:
-        """As systemd does it. The unit has --bootstrap."""
+        """Start, stop or restart a machine's node as systemd would. The unit has --bootstrap."""
         member = self.member(machine)
         assert member is not None
         if action != "start" and member.is_running():
@@ -177,7 +204,7 @@ class Site:
         self.cluster["n1"].must_request("PUT", f"/kv/cities/{key}", value)
 
     def lose_disks(self, *machines: str) -> None:
-        """Their processes end, and new, empty disks are there."""
+        """Kill the nodes of these machines, and empty their data directories, as if the disks were new."""
         for machine in machines:
             member = self.member(machine)
             assert member is not None
@@ -187,7 +214,7 @@ class Site:
             member.data.mkdir()
 
     def rows(self, cluster: Cluster) -> dict[str, Any]:
-        """The rows of every member, which must agree."""
+        """Return the rows of the table `cities`, on which all three members must agree."""
         outputs: Sequence[Mapping[str, Any]] = [
             {row["key"]: row["value"] for row in member.must_request("GET", "/kv/cities")["rows"]}
             for member in cluster.members

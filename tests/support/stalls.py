@@ -23,6 +23,7 @@ _REAL_CHECK = Replica._has_missed_ticks
 
 
 def _tolerant_check(replica: Replica) -> bool:
+    """Replace `Replica._has_missed_ticks`: on a real clock, ignore a stall of under a minute."""
     clock = replica.env.clock
     if isinstance(clock, RealClock) and clock.elapsed_ns() - replica._ticked_ns < _TOLERATED_NS:
         return False
@@ -38,14 +39,16 @@ def leaders_outlast_stalls() -> Iterator[None]:
 
 @pytest.fixture
 def real_stall_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The product's limit, for the tests of that rule."""
+    """Restore the product's limit on stalls, for the tests of that rule."""
     monkeypatch.setattr(Replica, "_has_missed_ticks", _REAL_CHECK)
 
 
 @pytest.fixture
 async def clock_without_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loop's clock counts idle time, and 0.1 ms per iteration. If client and server share the loop,
-    a loaded machine then cannot use up a short timeout."""
+    """Make the event loop's clock count only idle time, and 0.1 ms per iteration.
+
+    If client and server share the loop, a loaded machine then cannot use up a short timeout.
+    """
     loop = asyncio.get_running_loop()
     select, now_s = loop._selector.select, loop.time()
 
@@ -54,6 +57,8 @@ async def clock_without_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
         now_s += 0.0001
         if (events := select(0)) or timeout_s == 0:
             return events
+
+        # The loop is idle. Count the wait, but no more of it than the loop asked for.
         started_s = time.monotonic()
         events = select(timeout_s)
         now_s += min(time.monotonic() - started_s, timeout_s or math.inf)

@@ -1,4 +1,7 @@
-"""The machines of a `Site`, with the tools of the original runbook. ssh, scp and aws are the real ones."""
+"""Runs the commands of the original runbook (`PAGE`) on the simulated machines of a `Site`.
+
+The procedure tests and the runbook campaign use this. ssh, scp and aws are the real programs.
+"""
 
 from __future__ import annotations
 
@@ -17,21 +20,25 @@ _ANSIBLE = re.compile(r'ansible "?([\w,]+)"? -m (systemd|shell) -a "(.*)"')
 
 
 class ByHand(Site):
-    """The same machines, with ansible and `ssh node1 systemctl`, which a test can't have as they are."""
+    """A site that also emulates ansible and `ssh node1 systemctl`, which a test cannot run as they are."""
 
     def type(self, typed: Typed, line: int) -> str:
+        """Run a command like `Site.type`, but run an emulated remote command directly on its targets."""
         if match := _ANSIBLE.fullmatch(typed.command.strip()):
+            # The groups are ansible's hosts, its module, and the module's arguments.
             names = NODES if match[1] == "all" else match[1].replace("node", "n").split(",")
             action = {"name=neumann state=stopped": "stop", "name=neumann state=started": "start"}.get(
                 match[3]
             )
             command = f"systemctl {action} neumann" if match[2] == "systemd" else match[3]
             return super().type(Typed(tuple(names), f"{command}\n", typed.printed), line)
+
         if match := re.fullmatch(r"ssh n(?:ode)?(\d) (systemctl .*)\n", typed.command):
             return super().type(Typed((f"n{match[1]}",), match[2], ""), line)
         return super().type(typed, line)
 
     def run(self, text: str) -> None:
+        """Run the text of a console block that the caller supplies."""
         for typed in dialogue(Block("", "console", text, 0)):
             self.type(typed, 0)
 
@@ -53,7 +60,10 @@ class ByHand(Site):
         assert ended.code == 0, f"{section}\n{ended.out}{ended.err}"
 
     def install_tools(self, host: SshHost, program_dir: Path) -> None:
-        """`backup` and `node1` lead to this sshd, and aws to the server in AWS_ENDPOINT_URL."""
+        """Put wrappers for the runbook's tools on the machines' PATH.
+
+        The hosts `backup` and `node1` then lead to this sshd, and aws to the server in AWS_ENDPOINT_URL.
+        """
 
         def program(name: str, script: str) -> None:
             (program_dir / name).write_text(f"#!/bin/bash\n{script}\n")
@@ -65,7 +75,9 @@ class ByHand(Site):
         program("scp", f'exec -a scp /usr/bin/scp -F {host.config} "$@"')
         aws = f"env -u PYTHONPATH {shutil.which('aws')}"
         program("aws", f'exec {aws} --endpoint-url "${{AWS_ENDPOINT_URL:?}}" "$@"')
-        program("watch", 'exec sh -c "$1"')  # once
+
+        # These would block the test.
+        program("watch", 'exec sh -c "$1"')  # Runs its command once.
         program("vim", "true")  # every machine is configured already
         program("sleep", "true")
         self.pack_paths_of_n1()

@@ -2,7 +2,10 @@
 
 
 def leader_status(**archive):
-    """The status of a healthy leader without an archive, with only the keys that every release has."""
+    """Return the status of a healthy leader without an archive, with the keys common to all releases.
+
+    The keyword arguments replace fields of its `archive` section.
+    """
     idle = {"on": False, "through": 0, "backlog_segments": 0, "lag_entries": 0, "lag_seconds": 0.0}
     idle |= dict.fromkeys(["command", "trouble", "last_file", "last_error"], "")
     idle |= dict.fromkeys(["recoverable_until", "recoverable_age_s", "last_success", "last_failure"])

@@ -29,25 +29,32 @@ _MARK_OF_A_FILE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(integration|re
 
 
 def in_integration(values: Iterable[object]) -> list[object]:
-    """These values of a parameter, in the integration tier."""
+    """Return these values of a parameter, in the integration tier."""
     return [pytest.param(value, marks=pytest.mark.integration) for value in values]
 
 
 def in_release(part: str, values: Iterable[object]) -> list[object]:
-    """These values of a parameter, in that part of the release tier."""
+    """Return these values of a parameter, in that part of the release tier."""
     return [pytest.param(value, marks=pytest.mark.release(part)) for value in values]
 
 
 def is_needed_by_default(path: Path) -> bool:
-    """False if its `pytestmark` begins with a tier. It reads the text, because imports are slow."""
+    """Return whether the default tier needs a test file: it does unless `pytestmark` begins with a tier.
+
+    This reads the file's text, because imports are slow.
+    """
     return not _MARK_OF_A_FILE.search(path.read_text(encoding="utf-8"))
 
 
 def omitted_tiers(config: pytest.Config) -> set[str]:
-    """A path or a keyword includes the integration tier. Node ids, `-m` and `--part` omit none."""
+    """Return the tiers that this run of pytest leaves out.
+
+    A path or a keyword includes the integration tier. Node ids, `-m` and `--part` omit none.
+    """
     has_only_node_ids = all("::" in argument for argument in config.args)
     if has_only_node_ids or config.option.all or config.option.markexpr or config.option.part:
         return set()
+
     has_paths = any(_TESTS in Path(path).resolve().parents for path in config.args)
     if config.option.full or config.option.keyword or has_paths:
         return {"release"}
@@ -55,10 +62,11 @@ def omitted_tiers(config: pytest.Config) -> set[str]:
 
 
 def part_of(item: pytest.Item) -> str | None:
-    """Its part of the release tier, or None if it is in another tier."""
+    """Return a test's part of the release tier, or None if the test is in another tier."""
     mark = item.get_closest_marker("release")
     if mark is None:
         return None
+
     part = mark.args[0] if mark.args else "long"
     if part not in PARTS:  # No run of .ci/release would include this test.
         raise pytest.UsageError(f"{item.nodeid}: unknown part {part!r}; use one of {', '.join(PARTS)}")
@@ -74,5 +82,6 @@ def select(config: pytest.Config, items: list[pytest.Item]) -> None:
         is_in_part = config.option.part in (None, part_of(item))
         is_in_tier = not any(mark.name in tiers for mark in item.iter_markers())
         (kept if is_in_part and is_in_tier else omitted).append(item)
+
     config.hook.pytest_deselected(items=omitted)
     items[:] = kept
