@@ -152,12 +152,12 @@ def data_dirs(tmp_path: Path) -> Callable[[int], list[Path]]:
 @pytest.fixture(scope="session")
 def host(integration: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[remotes.SshHost]:
     """Provide the SSH host `backup:`, which is this machine through an sshd."""
-    with remotes.ssh_host(tmp_path_factory.mktemp("sshd")) as found:
-        yield found
+    with remotes.ssh_host(tmp_path_factory.mktemp("sshd")) as ssh_host:
+        yield ssh_host
 
 
 @pytest.fixture(scope="session")
 def bucket(integration: None) -> Iterator[remotes.Store]:
     """Provide a local S3 server with the bucket s3://backups."""
-    with remotes.store() as found:
-        yield found
+    with remotes.store() as store:
+        yield store

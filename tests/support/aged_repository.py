@@ -119,13 +119,13 @@ def add_records(root: Path, keep: Keep) -> None:
     """
     repository = RepositoryFiles(Backends(RealDisk()), str(root), b"aged")
     [path] = (root / names.WAL).glob("*.history")
-    own = history.decode(path.read_bytes(), str(path))
-    owner = {"cluster_id": own.cluster_id.hex(), "timeline": str(own.timeline)}
+    lineage = history.decode(path.read_bytes(), str(path))
+    owner = {"cluster_id": lineage.cluster_id.hex(), "timeline": str(lineage.timeline)}
 
     for backup in repository.published():
         repository.write_record(BACKUP, backup.id, {"name": "", "created_ns": backup.time_ns, **owner})
     note_log(repository)
-    expiry_schedule.note_done(repository, keep, str(own.timeline), time.time_ns())
+    expiry_schedule.note_done(repository, keep, str(lineage.timeline), time.time_ns())
 
 
 def write_month(root: Path, segments_a_day: int, rows_a_segment: int) -> int:
@@ -134,8 +134,8 @@ def write_month(root: Path, segments_a_day: int, rows_a_segment: int) -> int:
     The log before the first backup has expired. The row OLD_KEY is older than that backup, and changes on the
     tenth day.
     """
-    changes = 0, 10 * segments_a_day + segments_a_day // 2
-    write_aged(root, 31 * segments_a_day, segments_a_day, rows_a_segment, changes)
+    old_key_in = 0, 10 * segments_a_day + segments_a_day // 2
+    write_aged(root, 31 * segments_a_day, segments_a_day, rows_a_segment, old_key_in)
     for expired in sorted((root / names.WAL).glob(f"*{names.SEGMENT}"))[:segments_a_day]:
         expired.unlink()
     return segments_a_day * (rows_a_segment + 1)

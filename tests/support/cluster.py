@@ -136,8 +136,8 @@ class Member:
     @property
     def access(self) -> dict[str, Any]:
         """The keyword arguments that `neumann.connect` needs besides the address."""
-        own = self.credentials
-        return {"ca_file": str(own.ca_file), "token": own.token} if own else {}
+        credentials = self.credentials
+        return {"ca_file": str(credentials.ca_file), "token": credentials.token} if credentials else {}
 
     def write_config(self, peers: Mapping[str, str], sections: Sections) -> None:
         """Write the node's config file. `peers` maps the id of every member to its address."""
@@ -152,8 +152,8 @@ class Member:
             "peers": [f"{peer}={address}" for peer, address in peers.items()],
         }
         if self.credentials:
-            closed = {"tls": "require", **self.credentials.install(self.id, self.host, self.config.parent)}
-            sections = {**sections, "security": {**closed, **sections.get("security", {})}}
+            security = {"tls": "require", **self.credentials.install(self.id, self.host, self.config.parent)}
+            sections = {**sections, "security": {**security, **sections.get("security", {})}}
 
         lines = []
         for section, keys in {**sections, "node": {**sections.get("node", {}), **node}}.items():
@@ -195,11 +195,11 @@ class Member:
     def request(self, method: str, path: str, body: object = None, timeout_s: float = 70.0) -> Answer:
         """Send one HTTP request, with `body` as JSON. Raises OSError if there is no response."""
         connection, headers = http.client.HTTPConnection(self.host, self.admin_port, timeout=timeout_s), {}
-        if own := self.credentials:
+        if credentials := self.credentials:
             connection = http.client.HTTPSConnection(
-                self.host, self.admin_port, timeout=timeout_s, context=own.context
+                self.host, self.admin_port, timeout=timeout_s, context=credentials.context
             )
-            headers["Authorization"] = f"Bearer {own.token}"
+            headers["Authorization"] = f"Bearer {credentials.token}"
 
         try:
             data = None if body is None else json.dumps(body).encode()
@@ -227,8 +227,8 @@ class Member:
     @property
     def environ(self) -> Environ:
         """The environment that points `neumann-admin` at this member."""
-        own = {"CURL_HOME": str(self.credentials.directory)} if self.credentials else {}
-        return {"NEUMANN_ADMIN": self.admin_url, "NEUMANN_CONFIG": str(self.config), **own}
+        for_curl = {"CURL_HOME": str(self.credentials.directory)} if self.credentials else {}
+        return {"NEUMANN_ADMIN": self.admin_url, "NEUMANN_CONFIG": str(self.config), **for_curl}
 
     def admin(self, *words: str | Path, timeout_s: float = 120) -> Ended:
         """Run a `neumann-admin` command on this member."""
@@ -342,14 +342,14 @@ class Cluster:
 
     def leader(self, timeout_s: float = READY_TIMEOUT_S) -> Member:
         """Wait until any running member names a running member as the leader, and return that leader."""
-        found: list[Member] = []
+        leaders: list[Member] = []
 
         def holds(status: dict[str, Any]) -> bool:
-            found[:] = [member for member in self.running() if member.id == status.get("leader")]
-            return bool(found)
+            leaders[:] = [member for member in self.running() if member.id == status.get("leader")]
+            return bool(leaders)
 
         self.wait_for(holds, "a leader", timeout_s)
-        return found[0]
+        return leaders[0]
 
     def running(self) -> list[Member]:
         return [member for member in self.members if member.is_running()]

@@ -41,8 +41,8 @@ class Credentials:
 
     def create_token(self, name: str, role: str) -> str:
         """Add a token to the tokens file, and return it."""
-        made = _run("token-create", name, role, "--tokens-file", str(self.tokens_file), "--format", "json")
-        return str(json.loads(made)["token"])
+        output = _run("token-create", name, role, "--tokens-file", str(self.tokens_file), "--format", "json")
+        return str(json.loads(output)["token"])
 
     def install(self, node_id: str, host: str, etc: Path) -> Mapping[str, str]:
         """Copy a node's certificates, key and tokens file to `etc`. Return the paths by configuration key."""

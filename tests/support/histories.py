@@ -354,13 +354,13 @@ class Cluster:
             return rng.choice(self.sent[-100:])
 
         # A new command in the session.
-        serial, before = len(self.replies) + 1, dict(self.rows)
-        plain = self._random_command(index)
+        serial, rows_before = len(self.replies) + 1, dict(self.rows)
+        command = self._random_command(index)
 
         # Field 3 is the command's condition. The outcomes are 0: applied, 1: condition failed, 3: paused.
-        is_refused = command_format.decode(plain)[3] is not None and self.rows == before
+        is_refused = command_format.decode(command)[3] is not None and self.rows == rows_before
         self.replies.append((serial, index, 3 if self.paused else int(is_refused)))
-        self.sent.append(command_format.with_session(plain, self.session, serial))
+        self.sent.append(command_format.with_session(command, self.session, serial))
         return self.sent[-1]
 
     def _random_command(self, index: int) -> bytes:

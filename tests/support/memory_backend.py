@@ -171,12 +171,12 @@ class MemoryBackend(Backend):
         prefix = f"{self._key(key)}/".lstrip("/")
 
         def names() -> dict[str, Entry]:
-            found = {}
-            for full in self._visible():
-                name, slash, _ = full[len(prefix) :].partition("/")
-                if full.startswith(prefix) and name > after:
-                    found[name] = DIRECTORY if slash else self._entry(full)
-            return {name: found[name] for name in sorted(found)[:limit]}
+            entries = {}
+            for full_key in self._visible():
+                name, slash, _ = full_key[len(prefix) :].partition("/")
+                if full_key.startswith(prefix) and name > after:
+                    entries[name] = DIRECTORY if slash else self._entry(full_key)
+            return {name: entries[name] for name in sorted(entries)[:limit]}
 
         return self.storage.request("list", prefix, names)
 
@@ -186,7 +186,7 @@ class MemoryBackend(Backend):
         def entry() -> Entry:
             if full in self._visible():
                 return self._entry(full)
-            if any(one.startswith(f"{full}/") for one in self._visible()):
+            if any(other.startswith(f"{full}/") for other in self._visible()):
                 return DIRECTORY
             if not full and self.storage.is_mounted:
                 return DIRECTORY
@@ -241,11 +241,13 @@ class MemoryBackend(Backend):
         self.remove_all([key])
 
     def remove_all(self, keys: Iterable[str]) -> None:
-        if doomed := [self._key(key) for key in keys]:
-            prefixes = tuple(f"{key}/" for key in doomed)
+        if targets := [self._key(key) for key in keys]:
+            prefixes = tuple(f"{key}/" for key in targets)
             foreign = [key for key in self.storage.foreign if f"{key}/".startswith(prefixes)]
             self.storage.foreign_deletes += foreign
-            self.storage.request("delete", doomed[0], lambda: [self._visible().pop(k, None) for k in doomed])
+            self.storage.request(
+                "delete", targets[0], lambda: [self._visible().pop(k, None) for k in targets]
+            )
 
     def _key(self, key: str) -> str:
         """Return the full key in `Storage.objects`, which is relative to the original location."""

@@ -64,7 +64,7 @@ class Months:
     def restore(self, index: int, timeline: str = "") -> None:
         """Go back to this index, on a new timeline. Its first state is a backup too, and is not verified."""
         disk, old = RealDisk(), self.cluster
-        wanted = RestoreOptions(
+        options = RestoreOptions(
             parse_target(until_index=index),
             old.root,
             "n1",
@@ -74,7 +74,7 @@ class Months:
             segment_bytes=SEGMENT_BYTES,
         )
         env = make_env(disk, old.wall_ns + SECOND)
-        reached = asyncio.run(restore(env, plan_restore(env, wanted))).restored.reached_index
+        reached = asyncio.run(restore(env, plan_restore(env, options))).restored.reached_index
 
         self.cluster = Cluster.restored(old, old.root, old.rows_at(reached))
         base = self.cluster.manifest.snapshot_id
@@ -82,11 +82,11 @@ class Months:
 
     def same_rows(self, old: str) -> upload.Source:
         """Return a new snapshot to upload, with the table files of `old`, as if no row had changed since."""
-        cluster, files = self.cluster, RealDisk()
+        cluster, disk = self.cluster, RealDisk()
         cluster.seal()
 
         published = f"{cluster.paths.snapshots}/{old}"
-        manifest = manifest_format.decode(read_file(files, f"{published}/manifest"), published)
+        manifest = manifest_format.decode(read_file(disk, f"{published}/manifest"), published)
         manifest = manifest._replace(point=LogPoint(*cluster.log.last), time_ns=cluster.now_ns)
         return upload.Source(manifest_format.encode(manifest), _In(published))
 

@@ -110,8 +110,8 @@ def suspend_election_timeouts(running: list[Running]) -> None:
     """From now on, no election timeout ends on these nodes, and no leader steps down for a slow disk.
 
     A leader abandons a transfer after one timeout, and a slow sync of the next leader can take longer."""
-    for one in running:
-        replica = one.node.replica
+    for member in running:
+        replica = member.node.replica
         replica._stalls._timeout_ms = 10**9
         raft = replica.raft
         raft._state.config = replace(raft._state.config, election_ticks=10**6)
@@ -125,8 +125,10 @@ def leads(node: Node) -> bool:
 
 def is_formed(running: list[Running]) -> bool:
     """Return whether one node leads and all of them vote."""
-    leading = [one.node.replica for one in running if leads(one.node)]
-    return any(m is not None and len(m.raft.configuration.voters) == len(running) for m in leading)
+    leading = [member.node.replica for member in running if leads(member.node)]
+    return any(
+        replica is not None and len(replica.raft.configuration.voters) == len(running) for replica in leading
+    )
 
 
 async def rounds(replica: Replica, count: int = 3) -> None:

@@ -21,15 +21,15 @@ class Block(NamedTuple):
 
 def blocks(page: Path) -> Iterator[Block]:
     """Yield every fenced block of a page that names a language, from the top."""
-    section, fence, begun, lines = "", "", 0, list[str]()
+    section, language, fence_line, lines = "", "", 0, list[str]()
     for number, line in enumerate(page.read_text().splitlines(), 1):
-        if begun and line == "```":
-            yield Block(section, fence, "\n".join(lines) + "\n", begun + 1)
-            begun = 0
-        elif begun:
+        if fence_line and line == "```":
+            yield Block(section, language, "\n".join(lines) + "\n", fence_line + 1)
+            fence_line = 0
+        elif fence_line:
             lines.append(line)
         elif match := re.fullmatch(r"```(.+)", line):
-            fence, begun, lines = match[1], number, []
+            language, fence_line, lines = match[1], number, []
         elif match := re.fullmatch(r"##? (.+)", line):
             section = match[1]
-    assert not begun, f"{page}, line {begun}: this block has no end"
+    assert not fence_line, f"{page}, line {fence_line}: this block has no end"

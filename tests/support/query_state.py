@@ -42,24 +42,24 @@ class State:
         old: list[Version] = [(None, 0, 0), (pack_value({"old": 1}), 0, 0)]
 
         # The layers are oldest first. An older layer may get an outdated version of a row.
-        places: list[Rows] = [{}, {}, {}, {}]
+        layers: list[Rows] = [{}, {}, {}, {}]
         for address, version in self.rows.items():
-            place = rng.randrange(len(places))
-            places[place][address] = version
-            places[rng.randrange(place + 1)].setdefault(address, rng.choice(old))
+            layer = rng.randrange(len(layers))
+            layers[layer][address] = version
+            layers[rng.randrange(layer + 1)].setdefault(address, rng.choice(old))
 
         # These rows exist in the oldest layer, and a newer one deletes them.
         for table in {address.partition("\0")[0] for address in self.rows}:
             for number in range(5):
-                places[0][row_key(table, f"deleted{number}")] = old[1]
-                places[rng.randrange(1, 4)][row_key(table, f"deleted{number}")] = old[0]
+                layers[0][row_key(table, f"deleted{number}")] = old[1]
+                layers[rng.randrange(1, 4)][row_key(table, f"deleted{number}")] = old[0]
 
         disk = RealDisk()
-        refs = [ref for rows in places[:2] if (ref := write_table(disk, str(directory), in_order(rows), 256))]
+        refs = [ref for rows in layers[:2] if (ref := write_table(disk, str(directory), in_order(rows), 256))]
         store = LsmTree.open(disk, str(directory), manifest_of(*refs[::-1], index=1), 1 << 20)
-        store.active.rows.update(places[2])
+        store.active.rows.update(layers[2])
         store.freeze(LogPoint(2, 1, 2), 0)
-        store.active.rows.update(places[3])
+        store.active.rows.update(layers[3])
         return store.view()
 
 

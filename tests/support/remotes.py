@@ -167,11 +167,11 @@ class Minio(Store):
     def limited_to(self, policy: str) -> dict[str, str]:
         """Return an environment with temporary credentials that have only what an IAM policy allows."""
         role = {"RoleArn": "arn:aws:iam::000000000000:role/test", "RoleSessionName": "test"}
-        given = self.client("sts").assume_role(**role, Policy=policy)["Credentials"]
+        credentials = self.client("sts").assume_role(**role, Policy=policy)["Credentials"]
         return self.environ | {
-            "AWS_ACCESS_KEY_ID": given["AccessKeyId"],
-            "AWS_SECRET_ACCESS_KEY": given["SecretAccessKey"],
-            "AWS_SESSION_TOKEN": given["SessionToken"],
+            "AWS_ACCESS_KEY_ID": credentials["AccessKeyId"],
+            "AWS_SECRET_ACCESS_KEY": credentials["SecretAccessKey"],
+            "AWS_SESSION_TOKEN": credentials["SessionToken"],
         }
 
 

@@ -48,13 +48,13 @@ def dialogue(block: Block) -> list[Typed]:
     before, *parts = _PROMPT.split(block.text)
     assert not before, f"line {block.line}: a console block begins with a command"
 
-    found = []
+    commands = []
     for machines, text in zip(parts[::2], parts[1::2], strict=True):
         # A trailing backslash continues the command. The remaining lines are its output.
         command = re.match(r"(?:.*\\\n)*.*\n", text)
         assert command is not None
-        found.append(Typed(tuple(machines.split()), command[0], text[command.end() :]))
-    return found
+        commands.append(Typed(tuple(machines.split()), command[0], text[command.end() :]))
+    return commands
 
 
 def pattern(printed: str) -> re.Pattern[str]:
@@ -97,12 +97,12 @@ class Site:
         """The outputs that differed from the page. All are collected, because one run takes long."""
         self.repository = root / "backup/backups/neumann"
 
-        own = {section: keys for section, keys in sections.items() if section != "node"}
-        self.cluster = Cluster(root, NODES, own)
-        self.new_cluster = Cluster(root, NEW_NODES, own)
+        shared_sections = {section: keys for section, keys in sections.items() if section != "node"}
+        self.cluster = Cluster(root, NODES, shared_sections)
+        self.new_cluster = Cluster(root, NEW_NODES, shared_sections)
         self.fourth = Member("n4", root)
         peers = {member.id: member.address for member in (*self.cluster.members, self.fourth)}
-        self.fourth.write_config(peers, own)
+        self.fourth.write_config(peers, shared_sections)
 
         for machine in (*NODES, *NEW_NODES, "n4", "admin", BACKUP):
             (root / machine / "tmp").mkdir(parents=True, exist_ok=True)
@@ -122,7 +122,7 @@ class Site:
 
     def adapted(self, text: str, machine: str) -> str:
         """Return the text with this site's paths, addresses and file owner. No path leads out of the site."""
-        here, member = self.root / machine, self.member(machine)
+        machine_root, member = self.root / machine, self.member(machine)
 
         # These directories are the same on every machine.
         shared = {
@@ -133,10 +133,10 @@ class Site:
 
         def relocate(match: re.Match[str]) -> str:
             path = match[0]
-            for printed, own in shared.items():
+            for printed, actual in shared.items():
                 if path == printed or path.startswith(f"{printed}/"):
-                    return f"{own}{path.removeprefix(printed)}"
-            return f"{here}{path}"
+                    return f"{actual}{path.removeprefix(printed)}"
+            return f"{machine_root}{path}"
 
         text = _ABSOLUTE.sub(relocate, text)
 
@@ -148,16 +148,16 @@ class Site:
             "-o neumann -g neumann": f"-o {os.getuid()} -g {os.getgid()}",
             **self.replaced,
         }
-        for printed, own in replaced.items():
-            text = text.replace(printed, own)
+        for printed, actual in replaced.items():
+            text = text.replace(printed, actual)
         return text
 
     def section(self, name: str, page: Path | None = None) -> str:
         """Run the console blocks of a section of the site's page, or of another. Returns their output."""
         page = page or self.page
-        found = [block for block in blocks(page) if block.section == name and block.language == "console"]
-        assert found, f"{page.name} has no commands in {name!r}"
-        return "".join(self.type(typed, block.line) for block in found for typed in dialogue(block))
+        consoles = [block for block in blocks(page) if block.section == name and block.language == "console"]
+        assert consoles, f"{page.name} has no commands in {name!r}"
+        return "".join(self.type(typed, block.line) for block in consoles for typed in dialogue(block))
 
     def type(self, typed: Typed, line: int) -> str:
         """Run a command on each of its machines, compare the result with the page, and return the output.
@@ -170,24 +170,24 @@ class Site:
                 self.systemctl(machine, match[1])
                 continue
 
-            fails = any(_FAILS.match(line) for line in typed.printed.splitlines())
+            must_fail = any(_FAILS.match(line) for line in typed.printed.splitlines())
             member = self.member(machine)
             environ = {**(member.environ if member else {}), **self.environ}
             environ["PATH"] = ":".join([*map(str, self.program_dirs), os.environ["PATH"]])
             command = f"cd {self.root / machine / 'tmp'}\n{self.adapted(typed.command, machine)}"
-            if fails or "neumann-admin" in command:  # Other programs print their progress to stderr.
+            if must_fail or "neumann-admin" in command:  # Other programs print their progress to stderr.
                 command = f"exec 2>&1\n{command}"
             ended = run(["bash", "-o", "pipefail", "-c", command], environ)
 
             where = f"block at line {line}, {machine}$ {typed.command}"
             has_failed = ended.code not in (0, _READER_ENDED)
-            assert has_failed == fails, f"{where}exited with {ended.code}\n{ended.out}{ended.err}"
+            assert has_failed == must_fail, f"{where}exited with {ended.code}\n{ended.out}{ended.err}"
 
             # Compare the outputs without their empty lines.
             out = "".join(f"{line}\n" for line in ended.out.splitlines() if line)
-            wanted = re.sub(r"(?m)^\n", "", self.adapted(typed.printed, machine))
-            if not pattern(wanted).fullmatch(out):
-                self.problems.append(f"{where}printed\n{out}\nand not\n{wanted}")
+            expected = re.sub(r"(?m)^\n", "", self.adapted(typed.printed, machine))
+            if not pattern(expected).fullmatch(out):
+                self.problems.append(f"{where}printed\n{out}\nand not\n{expected}")
             outputs.append(out)
         return "".join(outputs)
 
