@@ -138,7 +138,7 @@ def tmp_path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def program_dir() -> Iterator[Path]:
-    """Provide a directory for the programs that a test creates, which may not run from `tmp_path`."""
+    """Provide a directory for the programs that a test creates, because `tmp_path` may be noexec."""
     with programs.directory() as path:
         yield path
 

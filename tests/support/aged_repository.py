@@ -1,7 +1,7 @@
 """Writes the repository of a cluster that ran for days, in seconds: a segment a minute, a backup a day.
 
-Backup tests and benchmarks use it to see how commands behave on a large repository. No node runs: the files
-are encoded directly.
+Tests and benchmarks use it to see how commands behave on a large repository. No node runs: the files are
+encoded directly.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Writes a random workload to a real log and archive, and remembers the expected rows after each entry.
 
-Backup tests restore from that archive, and compare `rows_in` the restored directory with `Cluster.rows_at`.
-The expected rows are plain dictionaries. A small model here computes them, independently of the product's
-state machine.
+Tests and campaigns restore from that archive, and compare `rows_in` the restored directory with
+`Cluster.rows_at`. The expected rows are plain dictionaries. A small model here computes them, independently
+of the product's state machine.
 
 No node runs. `Cluster` writes frames through wal.Log, copies sealed segments into an archive as
 archive_command would, and publishes snapshots.

@@ -6,8 +6,9 @@ it. `systemctl` starts and stops the machine's process. bash runs everything els
 A console block has lines such as `n1 n2$ command`, each followed by its output. `...` matches any text, and
 a word with a digit matches any word. Where the output is an error message, the command must fail.
 
-The procedure tests and the runbook campaign use this. A failure means that a page and the product disagree.
-An unexpected exit code fails immediately, and other output than the page's is collected in `Site.problems`.
+The procedure tests and the runbook campaign use this, and the hosts campaign uses `dialogue`. A failure means
+that a page and the product disagree. An unexpected exit code fails immediately, and other output than the
+page's is collected in `Site.problems`.
 """
 
 from __future__ import annotations
