@@ -1,8 +1,14 @@
-"""Hands each single read or write to a node in one of the ways that the product has.
+"""Passes each single read or write to a simulated node through a randomly chosen entry point.
 
-A request comes on a connection of its own, on one that many share, or from an application in the node's
-process (node/direct.py). Without peers, a read may also go through a row cache. The clients' checker does not
-know which, so all must be linearizable together.
+machine.py creates one `Callers` for each node process. A request then arrives in one of these *ways*:
+
+- By RPC. A write uses either its "own" connection, or one that is "shared" with other writes.
+- Directly, as from a "task" or a "thread" of an application in the node's process (node/direct.py).
+
+If the node has no peers, a read may also go through a row cache.
+
+checkers/clients.py does not know which way a request took, so all ways must be linearizable together. A
+violation that it reports may therefore come from one of these fast paths.
 """
 
 from __future__ import annotations
@@ -33,24 +39,35 @@ SHORT_PATHS = (
     "cached reads",
     "stamped writes",
 )
-"""What is counted. "At once" means that the response came before the event loop turned."""
+"""The fast paths that a run counts. "At once" means answered within the same event loop iteration."""
+
 _SWITCH_SHARE = 0.2
-"""Writes keep their way for a while, because only a caller that writes twice in a row counts as alone."""
+"""The probability that a write draws its way again.
+
+Writes keep their way for a while, because the node takes its fast path for a lone writer only if the same
+caller writes twice in a row.
+"""
+
+# The share of reads that try the row cache, and the cache's size.
 _CACHE_SHARE, _CACHE_BYTES = 0.5, 1 << 20
 
 
 class _Page:
-    """Its cache ends with the simulated process, so it is always connected."""
+    """Replaces the shared memory through which a node invalidates cached rows (format/change_page.py)."""
 
     def __init__(self) -> None:
         self.words = memoryview(bytearray(PAGE_BYTES)).cast("Q")
 
     def is_connected(self) -> bool:
+        """Return True, because the cache ends together with the simulated node process."""
         return True
 
 
 class Callers:
-    """The callers of one process. It is the Sink of the shared connection."""
+    """Submits requests to one node process, and counts the `SHORT_PATHS` that they take.
+
+    It is also the `Sink` of the shared connection: the node responds through `wrote`, `failed` and `flush`.
+    """
 
     def __init__(self, node: Node, random: Random, counts: Counter[str]) -> None:
         self._node = node
@@ -58,8 +75,11 @@ class Callers:
         self._counts = counts
         self._direct: DirectWrites | None = None
         self._way = "own"
+
+        # The shared connection's last request id, and its unanswered writes by id.
         self._last_id = 0
         self._pending: dict[int, asyncio.Future[tuple[int, int]]] = {}
+
         self._cache: RowCache | None = None
         if not node.config.node.others:
             page = _Page()
@@ -67,9 +87,11 @@ class Callers:
             self._cache = RowCache(lambda: page, _CACHE_BYTES)
 
     async def write(self, raw: bytes) -> Any:
-        """(index, outcome)"""
+        """Submit an encoded command, and return its (index, outcome)."""
         if self._cache is None or (page := self._node.host.page) is None:
             return await self._write_to_node(raw)
+
+        # The cache can keep the written rows if the page has their stamp, which reveals later changes.
         keep = self._cache.expect_write()
         index, outcome, *stamp = page.stamped(*await self._write_to_node(raw))
         if stamp:
@@ -82,6 +104,7 @@ class Callers:
         if self._random.random() < _SWITCH_SHARE:
             self._way = self._random.choice(("own", "shared", "task", "thread"))
         future: asyncio.Future[tuple[int, int]] = asyncio.get_running_loop().create_future()
+
         if self._way in ("task", "thread") and replica is not None and replica.raft.role == "leader":
             direct = self._direct = self._direct or DirectWrites(REQUEST_TIMEOUT_S)
             before = replica.applier.applied_index
@@ -92,9 +115,12 @@ class Callers:
             self._counts["direct writes"] += 1
             self._counts["direct writes at once"] += replica.applier.applied_index > before
             return await result
+
         if self._way == "own":
             node.submit_writes(sink := FutureSink(), (0,), (raw,))
             return await sink.future
+
+        # The shared connection also takes the direct writes if the node is not the leader.
         self._last_id += 1
         self._pending[self._last_id] = future
         node.submit_writes(self, (self._last_id,), (raw,))
@@ -102,13 +128,15 @@ class Callers:
         return await future
 
     async def get(self, row: str, stale: bool) -> Any:
-        """The row's version, or None."""
+        """Return the row's version, or None if there is no such row."""
         if self._cache is None or self._random.random() >= _CACHE_SHARE:
             return await self._get_from_node(row, stale)
+
         table, key = split_row_key(row)
         if (version := self._cache.find(table, key, stale)) is not MISS:
             self._counts["cached reads"] += 1
             return version
+
         keep = self._cache.expect(table, key, stale)
         return keep(await self._get_from_node(row, stale))
 
@@ -120,6 +148,8 @@ class Callers:
         ):
             self._counts["direct reads"] += 1
             return version
+
+        # A direct read that found no immediate result (COLD) falls back to RPC.
         self._node.submit_gets(sink := FutureSink(), (0,), (row,), stale=stale)
         self._counts["RPC reads at once"] += not stale and sink.future.done() and not sink.future.exception()
         return await sink.future
@@ -135,4 +165,4 @@ class Callers:
             self._pending.pop(call_id).set_exception(error)
 
     def flush(self) -> None:
-        """Each response has its own future."""
+        """Do nothing: each response has its own future, so none is buffered."""

@@ -1,4 +1,4 @@
-"""The fault that cancels a caller at one of its awaits."""
+"""Cancels a coroutine at a chosen await, to test that locks, transactions and queues are safe to cancel."""
 
 from __future__ import annotations
 
@@ -11,10 +11,18 @@ from tests.sim.checkers.violation import require
 
 
 async def cancel_at(work: Coroutine[Any, Any, object], await_number: int, *, is_late: bool) -> bool:
-    """Run `work` in a task, and cancel it at its nth suspension, counted from 0. False if it ended earlier.
+    """Run `work` in a task, and cancel it when it suspends for the nth time.
 
-    The cancellation comes at once, or `is_late`: when the awaited result is there but the task has not seen
-    it.
+    Args:
+        work: The coroutine under test.
+        await_number: The suspension at which to cancel, counted from 0.
+        is_late: Cancel when the awaited result is ready but the task has not seen it, instead of immediately.
+
+    Returns:
+        Whether the task was cancelled. False means that it ended earlier.
+
+    Raises:
+        Violation: `work` swallowed the cancellation, or turned it into another exception.
     """
     was_cancelled = False
 
@@ -24,16 +32,20 @@ async def cancel_at(work: Coroutine[Any, Any, object], await_number: int, *, is_
 
     @types.coroutine
     def stepping() -> Generator[Any, None, None]:
+        """Drive `work` as `await work` would, but count its suspensions."""
         count, error = 0, None
         while True:
             try:
                 awaited = work.send(None) if error is None else work.throw(error)
             except StopIteration:
                 return
+
             if count == await_number and is_late and awaited is not None:
                 awaited.add_done_callback(cancel)  # runs before the callback that resumes the task
             elif count == await_number:
                 cancel()
+
+            # Suspend the task. An exception that it receives is thrown into `work` in the next round.
             count, error = count + 1, None
             try:
                 yield awaited
@@ -48,9 +60,10 @@ async def cancel_at(work: Coroutine[Any, Any, object], await_number: int, *, is_
         await asyncio.wait([task])
     finally:
         task.cancel()
+
     if was_cancelled:
         ended = task.cancelled() or task.exception()
         require(ended is True, f"a cancellation at await {await_number} ended as {ended!r}")
     else:
-        task.result()
+        task.result()  # raises the error of `work`, if it had one
     return was_cancelled

@@ -1,8 +1,12 @@
-"""Clients of the simulated cluster: unique writes, conditions, batches and reads, through any node.
+"""The basic clients of the simulation, which send random writes, batches, reads and scans to any node.
 
-Every command carries a unique serial, so the log can be searched for it. A client asks one node at a time,
-waits for the answer, and changes to another node after a failure. It never sends a command twice. Whatever it
-hears goes to checkers/clients.py at once.
+world.py creates them, and retrying.py and coordinating.py build on them. They use two tables: all clients
+compete for the few rows of `TABLE`, while a row of `JOURNAL` is written only once.
+
+Every command contains its client's name and a serial number, so the log can be searched for it. A client
+never sends a command twice. It talks to one node at a time, waits for the response, and picks a node again
+after a failure. Results go immediately to checkers/clients.py, which raises Violation if they contradict the
+committed log.
 """
 
 from __future__ import annotations
@@ -23,24 +27,32 @@ from tests.sim.trace import Trace
 TABLE = "registers"
 JOURNAL = "journal"
 KEY_COUNT = 24
+
 TIMEOUT_S = 3.0
-THINK_S = 0.01
+THINK_S = 0.01  # the mean pause between two requests
 AFTER_FAILURE_S = 0.05
+
+# The mix of requests (see `Client._choose`). A burst is several reads or writes that are sent together.
 READ_SHARE, SCAN_SHARE, STALE_SHARE = 0.2, 0.1, 0.1
 BURST_SHARE = 0.2
 WRITES_AT_ONCE_MAX = 30
 READS_AT_ONCE_MAX = 12
 
+# One operation of a batch: (op, table, key, condition, value).
 _Row = tuple[int, str, str, tuple[object, ...] | None, bytes | None]
 
+# The errors after which a write is certainly not applied, and those after which it may be.
 _NOT_DONE = (Unavailable, Paused)
 _UNKNOWN = (OutcomeUnknown, StorageFailed)
 NOT_READ = (*_UNKNOWN, *_NOT_DONE, Corrupt)
-"""Damage that no peer could repair yet is reported, and never served (R8)."""
+"""The errors with which a read may fail.
+
+Corruption that no peer could repair yet is reported, and never served (R8 in docs/internals/architecture.md).
+"""
 
 
 class Setting(NamedTuple):
-    """The world in which a client works, and who gets what it hears."""
+    """A client's environment: how it reaches the nodes, and where it reports their responses."""
 
     loop: SimLoop
     name: str
@@ -53,10 +65,10 @@ class Setting(NamedTuple):
 
 
 class Client:
-    """One client. All clients share the registers; a journal row is written only once.
+    """A client that generates its own requests in `run`, or sends a caller's with `commit` and `ask`.
 
-    A reader only reads, each time through another node. A write that waits for a leader whom nobody follows
-    any more would keep the reader from asking that leader for a stale row.
+    With `is_reader`, it only reads, and picks a node for each request. It must not write: while its write
+    waited for a deposed leader, it would miss the chance to get a stale row from that leader.
     """
 
     def __init__(self, setting: Setting) -> None:
@@ -68,12 +80,14 @@ class Client:
         self._checker = setting.checker
         self._trace = setting.trace
         self._is_reader = setting.is_reader
+
         self._serial = 0
         self._address = self._random.choice(self._addresses)
+        # The presumed revision of each key, for conditional writes. It may be wrong.
         self._revisions: dict[str, int] = {}
 
     async def run(self, is_over: Callable[[], bool], think_s: Callable[[], float] = lambda: THINK_S) -> None:
-        """Send one request after the other until then, with pauses of this mean length."""
+        """Send requests until `is_over()`, with random pauses that average `think_s()` seconds."""
         random = self._random
         while not is_over():
             if not await self._choose()():
@@ -84,6 +98,7 @@ class Client:
             await asyncio.sleep(random.expovariate(1 / think_s()))
 
     def _choose(self) -> Callable[[], Awaitable[bool]]:
+        """Draw the next kind of request. The returned method sends it, and returns whether it succeeded."""
         kind = self._random.random()
         if self._is_reader or kind < READ_SHARE:
             if self._random.random() < SCAN_SHARE:
@@ -109,6 +124,7 @@ class Client:
             for operation, _ in begun:
                 self._failed(operation, error)
             return False
+
         succeeded = True
         for (operation, key), (failure, result) in zip(begun, answers, strict=True):
             if failure is None:
@@ -118,6 +134,7 @@ class Client:
         return succeeded
 
     def _begin_write(self) -> tuple[Operation, str]:
+        """Register a new random write with the checker, and return it with the key that was drawn for it."""
         self._serial += 1
         text = f"write {self._name}/{self._serial} through {self._address}"
         key = f"k{self._random.randrange(KEY_COUNT)}"
@@ -129,11 +146,13 @@ class Client:
         self._revisions[key] = index
 
     def _command(self, key: str) -> bytes:
-        """A write of one of the kinds, with this serial in it."""
+        """Encode a random put or batch, whose value contains the current serial number."""
         random, name = self._random, f"{self._name}-{self._serial}"
         value = command.pack_value([self._name, self._serial, "x" * random.randrange(200)])
+        # The row must be absent (1), have this revision (2), or have this value (3).
         condition: tuple[object, ...] | None
         condition = random.choice(((1,), (2, self._revisions.get(key, 0)), (3, value)))
+
         match random.randrange(10):
             case 0 | 1:
                 return command.encode_put(JOURNAL, name, value)
@@ -163,6 +182,7 @@ class Client:
         except NOT_READ as error:
             self._note(text, type(error).__name__)
             return False
+
         row = (bytes(found[0]), int(found[1])) if found is not None else None
         self._note(text, row and row[1])
         self._checker.end_read(operation, (TABLE, key), row)
@@ -171,28 +191,32 @@ class Client:
         return True
 
     async def _scan(self) -> bool:
+        """Scan all of `TABLE` in a random direction, and check the order and the revisions of its rows."""
         is_reverse = self._random.random() < 0.5
         text = f"scan by {self._name} through {self._address}"
         operation = self._checker.begin_read(text, is_stale=False)
         try:
+            # Each row starts with (key, value, revision).
             rows, cursor = await self._call("scan", [TABLE, "", "", "", 1000, is_reverse, False])
         except NOT_READ as error:
             self._note(text, type(error).__name__)
             return False
+
         assert cursor == "", "one page holds them all"
         keys = [row[0] for row in rows]
         require(keys == sorted(keys, reverse=is_reverse), f"{text}: not in order")
+
         self._note(text, *(row[2] for row in rows))
         self._checker.end_scan(operation, TABLE, {row[0]: int(row[2]) for row in rows})
         return True
 
     def next_name(self) -> str:
-        """A text that no other write has."""
+        """Return a name that no other write has."""
         self._serial += 1
         return f"{self._name}-{self._serial}"
 
     async def commit(self, name: str, raw: bytes) -> tuple[int, int]:
-        """Send the write of that name once. Returns (index, outcome)."""
+        """Send the command once, and return its (index, outcome). `name` identifies it in messages."""
         operation = self._checker.begin_write(f"write {name} through {self._address}", raw)
         try:
             index, outcome = await self._call("write", [raw])
@@ -205,7 +229,7 @@ class Client:
         return index, outcome
 
     async def ask(self, method: str, params: list[object]) -> Any:
-        """Send a read once, and use another node after a failure."""
+        """Send a read once, without checking its result. After a failure, pick a node again."""
         try:
             return await self._call(method, params)
         except NeumannError as error:
@@ -217,6 +241,7 @@ class Client:
         return await self._net.call(self._address, method, params, TIMEOUT_S)
 
     def _failed(self, operation: Operation, error: NeumannError) -> bool:
+        """Report a failed write to the checker, and return False. An unexpected `error` is raised."""
         self._note(operation.text, type(error).__name__, error)
         if isinstance(error, _UNKNOWN):
             self._checker.end_unknown(operation)

@@ -1,7 +1,8 @@
-"""Clients that coordinate: they follow changes, let rows expire, and take turns by a lock.
+"""Simulated clients that watch tables, write expiring rows, and compete for a lock.
 
-They use the product's own code for that (neumann/client), on a store that sends its requests through the
-simulated network. What they hear goes to checkers/watching.py and checkers/expiry.py.
+They run the product's own client code (neumann/client) on a `SimStore`, which sends its requests through the
+simulated network. world.py creates them. checkers/watching.py checks the changes that a `Watcher` receives,
+and checkers/expiry.py checks what the `Worker`s leave in the log.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ from tests.sim.checkers.watching import Seen, check_watched
 from tests.sim.clients import AFTER_FAILURE_S, JOURNAL, NOT_READ, TABLE, Client, Setting
 from tests.sim.interfaces import SimEntropy
 
-EXPIRING = "expiring"
+EXPIRING = "expiring"  # the table of the rows that expire
 WATCHED = (TABLE, EXPIRING)
+
 _KEY_COUNT = 6
 _EXPIRES_S_MAX = 3.0
 _INCREMENTS = 5
@@ -37,18 +39,20 @@ _WAIT_S = 1.0
 _REWIND_MAX = 500
 """How far back a watcher may start, to reach history from before a node's restart."""
 _AWAITS_MAX = 12
+"""A turn is cancelled at one of this many first awaits."""
 _LATE_SHARE = 0.5
+"""The probability that a turn begins with a write under the worker's previous lock."""
 
 
 class SimStore(Store):
-    """A Store through any node of the simulation."""
+    """A Store that sends its requests to any node of the simulation."""
 
     def __init__(self, setting: Setting) -> None:
         super().__init__(SimTransport(setting))
 
 
 class SimTransport(Transport):
-    """Each write also puts a row into the journal, which makes it unique."""
+    """Connects a Store to the simulated network through a `Client`, with simulated time and randomness."""
 
     def __init__(self, setting: Setting) -> None:
         self.context = Context(_TURN_S)
@@ -64,6 +68,8 @@ class SimTransport(Transport):
     async def commit(self, plain: command.Command, scanned: Scanned | None = None) -> int:
         assert scanned is None, "tests/campaigns/transactions simulates those"
         await self.context.await_watches()
+
+        # The checker needs unique commands, so each write becomes a batch that also puts a new journal row.
         op, table, key, condition, _, _, value = plain
         operations = value if op == command.BATCH else [(op, table, key, condition, value)]
         name, packed = self._client.next_name(), command.pack_value(None)
@@ -88,18 +94,21 @@ class SimTransport(Transport):
 
 
 class Worker:
-    """Writes rows that expire, and takes turns with the other workers. Sometimes it goes on with a lock that
-    it does not have any more."""
+    """A client that writes expiring rows, and takes turns with the other workers.
+
+    In a *turn*, it acquires the shared lock, writes twice to the table `GUARDED`, and releases the lock.
+    Sometimes a turn is cancelled, or the worker writes under a lock that it no longer holds.
+    """
 
     def __init__(self, setting: Setting, counts: Counter[str]) -> None:
         self._store = SimStore(setting)
         self._counts = counts
         self._random = setting.random
         self._name = setting.name
-        self._old: Held | None = None
+        self._old: Held | None = None  # the lock that it acquired last
 
     async def run(self, is_over: Callable[[], bool], think_s: Callable[[], float]) -> None:
-        """Do one thing after the other until then."""
+        """Perform random actions until `is_over()`, with pauses that average `think_s()` seconds."""
         while not is_over():
             (work,) = self._random.choices(
                 (self._take_a_turn, self._be_cancelled, self._let_expire), (2, 1, 7)
@@ -113,9 +122,11 @@ class Worker:
         await self._store.close()
 
     async def _let_expire(self) -> None:
+        """Put an expiring row, then maybe make it permanent, change its expiry, or increment a counter."""
         random, key = self._random, f"k{self._random.randrange(_KEY_COUNT)}"
         seconds = random.uniform(0.01, _EXPIRES_S_MAX)
         revision = await self._store.put(EXPIRING, key, self._name, expires_in=seconds)
+
         match random.randrange(4):
             case 0:
                 await self._store.put(EXPIRING, key, "stays")
@@ -126,15 +137,18 @@ class Worker:
                     await self._store.increment(EXPIRING, "counter", expires_in=seconds)
 
     async def _be_cancelled(self) -> None:
+        """Take a turn, and cancel it at a random await."""
         await_number, is_late = self._random.randrange(_AWAITS_MAX), self._random.random() < 0.5
         self._counts["cancelled turns"] += await cancel_at(self._take_a_turn(), await_number, is_late=is_late)
 
     async def _take_a_turn(self) -> None:
+        # Act like a holder that has not noticed the loss of its lock. The rejections are counted.
         if self._old is not None and self._random.random() < _LATE_SHARE:
             try:
                 await self._write(self._old)
             except ConditionFailed:
                 self._counts["late writes"] += 1
+
         async with self._store.lock("turn", ttl=1.0) as held:
             self._old = held
             self._counts["turns"] += 1
@@ -143,11 +157,12 @@ class Worker:
             await self._write(held)
 
     async def _write(self, held: Held) -> None:
+        """Write the lock's number, on the condition that the lock is still held."""
         await self._store.batch([held.check, Put(GUARDED, "row", [held.number, self._name])])
 
 
 class Watcher:
-    """Follows a table through any node, and resumes after each failure."""
+    """A client that watches one table through any node, and resumes after each failure."""
 
     def __init__(self, setting: Setting, counts: Counter[str], committed: Committed) -> None:
         self._store = SimStore(setting)
@@ -156,26 +171,33 @@ class Watcher:
         self._random = setting.random
         self._table = setting.random.choice(WATCHED)
         self._text = f"{setting.name} watches {self._table}"
+
+        # The current watch began after revision `_begun`, has delivered `_seen`, and resumes after `_since`.
+        # If `_since` is 0, a new watch has to begin.
         self._begun = self._since = 0
         self._seen: list[Seen] = []
 
     async def run(self, is_over: Callable[[], bool], think_s: Callable[[], float]) -> None:
-        """Watch until then."""
+        """Watch until `is_over()`, and then check the changes that were received."""
         watching = asyncio.create_task(self._watch())
         while not is_over() and not watching.done():
             await asyncio.sleep(think_s())
+
         watching.cancel()
         with suppress(asyncio.CancelledError):
             await watching
         self._check()
 
     async def _watch(self) -> None:
+        """Collect changes until cancelled. If the history was compacted, check them and begin a new watch."""
         while True:
             try:
                 if not self._since:
                     rewind = self._random.choice((0, self._random.randrange(_REWIND_MAX)))
                     self._begun = self._since = max(1, await self._store.index() - rewind)
-                self._seen = [one for one in self._seen if one[0] <= self._since]  # the rest comes again
+
+                # Changes after the revision at which the watch resumes will be delivered again.
+                self._seen = [one for one in self._seen if one[0] <= self._since]
                 async with aclosing(self._store.watch(self._table, since=self._since)) as changes:
                     async for change in changes:
                         packed = None if change.is_delete else command.pack_value(change.value)
@@ -187,6 +209,7 @@ class Watcher:
                 await asyncio.sleep(AFTER_FAILURE_S)
 
     def _check(self) -> None:
+        """Compare the received changes with the committed log, and reset the state for a new watch."""
         check_watched(self._committed, self._text, self._table, self._begun, self._seen)
         self._counts["watched"] += len(self._seen)
         self._since, self._seen = 0, []

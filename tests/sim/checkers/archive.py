@@ -1,4 +1,9 @@
-"""R6: only committed entries leave the machine, and the archive continues the log without a gap."""
+"""Checks that the archive has only committed entries, and continues the log without a gap.
+
+This is rule R6 of docs/internals/architecture.md. After a violation, a restore could miss writes, or apply
+some that were never committed. tests/sim/world.py keeps an `Archive` for each timeline, and calls `look`
+periodically.
+"""
 
 from __future__ import annotations
 
@@ -14,68 +19,82 @@ from tests.sim.checkers.violation import require
 
 
 class Archive:
-    """One timeline's part of the archive. `look` gets the directory from time to time.
+    """Compares one timeline's archived segments with its committed log.
 
-    `is_closed`: the cluster was restored since. What the old nodes still archive, up to the end of their
-    timeline, is not checked.
+    Attributes:
+        last: The end of the archived log, as far as it has been checked.
+        segments: How many segments have been checked.
+        is_closed: Whether a restore has superseded this timeline. Segments that its nodes still archive,
+            until the timeline is fenced, are not checked.
     """
 
     def __init__(self, committed: Committed, timeline_counter: int = 1) -> None:
         self.last = committed.base
         self.segments = 0
         self.is_closed = False
+
         self._timeline_counter = timeline_counter
         self._committed = committed
         self._frames_seen = 0
-        self._through = 0
-        self._contents: dict[str, bytes] = {}
+        self._through = 0  # the highest index that the log declares archived
+        self._contents: dict[str, bytes] = {}  # the checked segments, by name
 
     def look(self, disk: Disk, directory: str) -> None:
-        """Check the files that came since the last look. The older ones must not have changed."""
+        """Check the segments that are new since the last call, and that the others have not changed."""
+        # Find out how far the archive must reach.
         for done in self._committed.frames[self._frames_seen :]:
             entry = special.decode(done) if done.header.kind is frame.Kind.ARCHIVED else None
             if isinstance(entry, Archived):
                 self._through = max(self._through, entry.through)
         self._frames_seen = len(self._committed.frames)
+
         found = disk.list(directory)
         for name in found:
+            # A segment's name gives its (timeline, first index).
             parsed = names.parse_segment(name)
             if parsed is None or parsed[0].counter != self._timeline_counter:
                 continue
             is_known = parsed[0].counter == 1 or names.history_name(parsed[0]) in found
             require(is_known, f"{name} is archived before the history of its timeline")
+
             data = read_file(disk, posixpath.join(directory, name))
             known = self._contents.get(name)
             if known is None and self.is_closed:
                 continue
             if known is None and parsed[1] > self._through and is_corrupt(data, name):
-                continue  # its source rotted while it was copied; it is copied again before it counts
+                # Its source was corrupted during the copy. It is copied again before it counts as archived.
+                continue
             if known is None:
                 self._check(name, data)
                 self._contents[name] = data
             require(known in (None, data), f"the archive's {name} has changed")
+
         require(
             self._through <= self.last.index,
             f"the log says archived through {self._through}; the archive ends at {self.last.index}",
         )
 
     def _check(self, name: str, data: bytes) -> None:
+        """Check that a new segment continues the archive with committed frames, and advance `last`."""
         header = segment.decode_header(data, name)
         run = frame.decode_run(data[segment.SEGMENT_HEADER_BYTES :])
         require(bool(run), f"{name} is archived without an entry")
+
         follows = header.first_index == self.last.index + 1
         require(follows, f"the archive ends at {self.last.index} and goes on with {name}")
         if self.segments:
             require(header.previous == self.last, f"{name} does not continue the archive's chain")
+
         for one in run:
             end = one.header.end
             require(self._committed.has(end), f"{name} holds {end}, which is not committed")
+
         self.last = run[-1].header.end
         self.segments += 1
 
 
 def is_corrupt(data: bytes, name: str) -> bool:
-    """Whether these bytes are not those of a sealed segment."""
+    """Return whether these bytes fail to decode as a sealed segment."""
     try:
         segment.decode_header(data, name)
         frame.decode_run(data[segment.SEGMENT_HEADER_BYTES :])

@@ -1,12 +1,18 @@
-"""What clients were told, compared with the one committed log: R1 and R2.
+"""Checks the responses to clients against the committed log: writes are durable, and reads linearizable.
 
-The log orders all writes, so checking linearizability needs no search. Each operation gets a *floor* when it
-begins: the highest position in the log that is proved by operations that had ended by then. An acknowledged
-write must lie above its floor. A read must fit somewhere between its floor and the end of what was committed
-when it was answered. Also, the log must not hold a command without a session twice, a command that nobody
-sent, or one whose client was told that it was not done.
+These are rules R1 and R2 of docs/internals/architecture.md. The log orders all writes, so checking
+linearizability needs no search. Each operation gets a *floor* when it begins: the highest log index that the
+operations completed by then have observed.
 
-After a restore, a stale read may still show the old timeline, because a node of it that reaches nobody can't
+- An acknowledged write must have an index above its floor.
+- A read must match the state at some index between its floor and the commit index when it was answered.
+- The log must not contain a command that no client sent, one that was refused, or a second copy of a command
+  without a session.
+
+For example, once a put is acknowledged at index 7, a new read has a floor of at least 7, and must not return
+the value that the put replaced.
+
+After a restore, a stale read may still show the old timeline, because an isolated node of that timeline can't
 know about the restore. No other read may.
 """
 
@@ -23,7 +29,7 @@ from tests.sim.model import Row
 
 @dataclass(slots=True, eq=False)
 class Operation:
-    """One request of a client, from its beginning. `text` names it in messages."""
+    """A request that a client has begun. `text` names it in messages, and `command` is empty for a read."""
 
     text: str
     floor: int
@@ -33,26 +39,33 @@ class Operation:
 
 
 class Clients:
-    """Each client calls this when its operations begin and end."""
+    """The checker that all clients of one timeline share.
+
+    A client calls a `begin_` method before it sends a request, and passes the returned Operation to an `end_`
+    method with the response. tests/sim/world.py calls `finish` when the replicas have converged.
+    """
 
     def __init__(self, committed: Committed) -> None:
+        # Counts of all operations begun, of writes by their result, and of answered reads.
         self.operations = 0
         self.acknowledged = 0
         self.unknown = 0
         self.refused = 0
         self.reads = 0
+
         self._committed = committed
-        self._floor = 0
-        self._left: Clients | None = None
-        self._sent: dict[bytes, Operation] = {}
-        self._not_done: dict[bytes, str] = {}
-        self._indexes: dict[int, Operation] = {}
+        self._floor = 0  # of the next operation
+        self._left: Clients | None = None  # the checker of the timeline before the last restore
+        self._sent: dict[bytes, Operation] = {}  # all writes, by command
+        self._not_done: dict[bytes, str] = {}  # the reason for each refusal, by command
+        self._indexes: dict[int, Operation] = {}  # the acknowledged writes, by log index
 
     def restored(self, committed: Committed, cut_index: int) -> Clients:
-        """The state for the timeline of a restore to `cut_index`: what was acknowledged up to there stays."""
+        """Return the checker for after a restore. Writes acknowledged up to `cut_index` must survive it."""
         other = Clients(committed)
         other.operations, other.acknowledged = self.operations, self.acknowledged
         other.unknown, other.refused, other.reads = self.unknown, self.refused, self.reads
+
         other._floor = cut_index
         other._left = self
         other._sent, other._not_done = self._sent, self._not_done
@@ -60,20 +73,22 @@ class Clients:
         return other
 
     def begin_write(self, text: str, command: bytes, *, may_repeat: bool = False) -> Operation:
-        """A write is about to be sent; its bytes are unique. `may_repeat`: it has a session, so the log may
-        have it more than once (checkers/sessions.py)."""
+        """Register a write that is about to be sent. Its `command` must be unique.
+
+        With `may_repeat`, it has a session, so the log may contain it more than once (see sessions.py).
+        """
         assert command not in self._sent, "every command is unique, so that the log can be searched for it"
         self.operations += 1
         operation = self._sent[command] = Operation(text, self._floor, command, may_repeat=may_repeat)
         return operation
 
     def begin_read(self, text: str, is_stale: bool) -> Operation:
-        """A read is about to be sent. A stale one may see any moment, but only a real one."""
+        """Register a read that is about to be sent. A stale read may see any state that has existed."""
         self.operations += 1
         return Operation(text, 0 if is_stale else self._floor, is_stale=is_stale)
 
     def end_write(self, operation: Operation, index: int, outcome: int) -> None:
-        """The write was acknowledged at `index`, with an Outcome."""
+        """Check a write that was acknowledged at `index`, with this `Outcome`."""
         model, text = self._committed.model, operation.text
         require(index <= self._committed.last.index, f"{text}: acknowledged at {index}, not committed")
         require(model.commands[index] == operation.command, f"{text}: {index} holds another command")
@@ -81,22 +96,23 @@ class Clients:
         require(reported == is_, f"{text}: told outcome {reported} of entry {index}, the log says {is_}")
         require(index > operation.floor, f"{text}: at {index}, below {operation.floor}, seen before it began")
         require(index not in self._indexes, f"{text}: {index} was acknowledged before, to another write")
+
         self._indexes[index] = operation
         self._floor = max(self._floor, index)
         self.acknowledged += 1
 
     def end_unknown(self, operation: Operation) -> None:
-        """The write may or may not take effect, now or later."""
+        """Count a write that may or may not take effect, now or later."""
         assert operation.command
         self.unknown += 1
 
     def end_refused(self, operation: Operation, why: str) -> None:
-        """The client was told that it was not done."""
+        """Record a write that was refused, and so must never be committed."""
         self._not_done[operation.command] = f"{operation.text}: {why}"
         self.refused += 1
 
     def end_read(self, operation: Operation, row: Row, found: tuple[bytes, int] | None) -> None:
-        """The read was answered with (value, revision), or None for no row."""
+        """Check the result of a read. `found` is (value, revision), or None if there was no row."""
         position, misfit = self._position(operation.floor, row, found)
         if misfit and operation.is_stale and self._left is not None:
             _, misfit = self._left._position(0, row, found)
@@ -104,11 +120,15 @@ class Clients:
         self._saw(operation, position)
 
     def _position(self, floor: int, row: Row, found: tuple[bytes, int] | None) -> tuple[int, str]:
-        """(the first position in the log, from `floor` on, where a read finds this; or why there is none)."""
+        """Find the first log index, from `floor` on, at which a read of `row` returns `found`.
+
+        Returns (index, ""), or (0, the reason) if there is no such index.
+        """
         committed = self._committed
         revision = found[1] if found is not None else None
         if found is not None and committed.model.value_at(row, found[1]) != found[0]:
             return 0, f"read a value that entry {revision} did not write"
+
         end = committed.last.index
         fits = [
             max(start, floor)
@@ -123,9 +143,11 @@ class Clients:
         )
 
     def end_scan(self, operation: Operation, table: str, found: dict[str, int]) -> None:
-        """The scan was answered with these keys and revisions: the whole table at one moment."""
+        """Check that a scan's result, as key -> revision, was the whole table at a single log index."""
         committed = self._committed
         end = committed.last.index
+
+        # Try the earliest index that the scan can have seen, and then each later change of the table.
         first = max([operation.floor, *found.values()])
         for index in (first, *committed.model.changes(table, first, end)):
             if committed.model.revisions_at(table, index) == found:
@@ -134,15 +156,16 @@ class Clients:
         require(False, f"{operation.text}: the table was never so between {first} and {end}: {found}")
 
     def _saw(self, operation: Operation, index: int) -> None:
-        """A read proves that the log has reached `index`."""
+        """Count a read that has observed `index`. Unless it is stale, that raises the floor."""
         if not operation.is_stale:
             self._floor = max(self._floor, index)
         self.reads += 1
 
     def finish(self) -> None:
-        """At the end: the log has nothing that it should not have, and everything that was acknowledged."""
+        """Check that the log has no unsent, duplicated or refused command, and every acknowledged write."""
         positions: dict[bytes, int] = {}
         for index, command in self._committed.model.commands.items():
+            # Commands that open a session or expire a row are not registered here.
             if command == OPEN or is_of_the_leader(command):
                 continue
             require(command in self._sent, f"entry {index} was sent by nobody")
@@ -151,6 +174,7 @@ class Clients:
             require(is_once, f"{self._sent[command].text} is in the log twice: {other} and {index}")
             why = self._not_done.get(command)
             require(why is None, f"entry {index} was done, and its client was told it was not: {why}")
+
         for index, operation in self._indexes.items():
             kept = self._committed.model.commands.get(index)
             require(kept == operation.command, f"{operation.text}: {index} was lost")

@@ -1,10 +1,12 @@
-"""State machine safety and leader completeness: what is committed stays, and is the same everywhere.
+"""Checks that committed entries are permanent, and the same on every node.
 
-The first node that commits a frame defines it. All others must have exactly that frame, and so must every
-leader of a term later than the one in which it was committed. Each frame follows the one before, also in
-time. The model applies the committed frames, so it knows what every answer must have been.
+These are Raft's state machine safety and leader completeness. tests/sim/world.py reports each node's progress
+to `Committed`, and the first node that commits a frame defines it. The rules are:
 
-No leader lets a write follow its own pause into the log, where that write would use up its serial.
+- Every other node must commit exactly that frame.
+- Every leader of a term later than the one in which it was committed must have it.
+- Each frame follows the previous one, also in time.
+- A leader logs no write during a pause that it began, because the write would use up its serial number.
 """
 
 from __future__ import annotations
@@ -19,23 +21,30 @@ from tests.sim.model import Model
 
 BEGINNING = LogPoint(0, 0, 0)
 ReadFrames = Callable[[int, int], Sequence[Frame]]
-"""(after index, last index) -> the whole frames between."""
+"""Reads a node's complete frames after the first index, up to and including the second."""
 
 
 class Committed:
-    """The one log of the cluster, as far as any node has committed it."""
+    """The cluster's log, as far as any node has committed it. Other checkers use it as their reference.
+
+    Attributes:
+        base: The point after which this timeline's log begins.
+        frames: The committed frames, in order.
+        model: The result of applying those frames, which shows what every response must have been.
+    """
 
     def __init__(self, base: LogPoint = BEGINNING, model: Model | None = None) -> None:
         self.base = base
         self.frames: list[Frame] = []
         self.model = model if model is not None else Model()
-        self._ends: dict[int, LogPoint] = {base.index: base}
-        self._seen: dict[str, int] = {}
-        self._ends_by_term: dict[int, LogPoint] = {}
-        self._pause_term: int | None = None
+
+        self._ends: dict[int, LogPoint] = {base.index: base}  # where the frames end, by index
+        self._seen: dict[str, int] = {}  # each node's last reported commit index
+        self._ends_by_term: dict[int, LogPoint] = {}  # how far the log was committed in each term
+        self._pause_term: int | None = None  # the term in which the current pause of writes began
 
     def restored(self, cut_index: int, base: LogPoint) -> Committed:
-        """The log of the timeline that begins at `base`, with everything up to `cut_index` of this one."""
+        """Return the log of a new timeline that begins at `base`, with this one's state at `cut_index`."""
         return Committed(base, self.model.restored(cut_index, base.index))
 
     @property
@@ -44,28 +53,29 @@ class Committed:
         return self.frames[-1].header.end if self.frames else self.base
 
     def has(self, point: LogPoint) -> bool:
-        """Whether exactly that frame end is committed."""
+        """Return whether a committed frame ends at exactly this point."""
         return self._ends.get(point.index) == point
 
     def started(self, node_id: str) -> None:
-        """The node starts again. Its commit index may be lower at first; its log must be complete."""
+        """Note a restart. The node's commit index may be lower at first; its log must be complete."""
         self._seen.pop(node_id, None)
 
     def saw(self, node_id: str, term: int, commit_index: int, log: FrameLog, read_frames: ReadFrames) -> None:
-        """A node's commit index in its term, after a step that changed one of them."""
+        """Check a node's commit index after a step, and record the frames that it is the first to commit."""
         before = self._seen.get(node_id, 0)
         require(commit_index >= before, f"{node_id}: commit index fell from {before} to {commit_index}")
         require(commit_index <= log.last.index, f"{node_id}: commits {commit_index} behind its log's end")
         self._seen[node_id] = commit_index
+
         if commit_index > self.last.index:
             self._extend(node_id, max(self.last.index, log.base.index), commit_index, read_frames)
             self._ends_by_term[term] = self.last
         self._compare(node_id, log.end_at(commit_index))
 
     def leads(self, node_id: str, term: int, log: FrameLog) -> None:
-        """Leader completeness (raft paper, figure 3): a leader has what was committed in earlier terms.
+        """Check that a new leader has everything that was committed in earlier terms (Raft paper, figure 3).
 
-        A node that hears late of its election need not have what a later leader has committed meanwhile.
+        A node that learns of its election late need not have what a later leader has committed since.
         """
         earlier = [end for committed_in, end in self._ends_by_term.items() if committed_in < term]
         last = max(earlier, key=lambda end: end.index, default=self.base)
@@ -74,6 +84,7 @@ class Committed:
             require(own == last, f"{node_id} leads term {term} with {own} where {last} is committed")
 
     def _extend(self, node_id: str, after: int, last: int, read_frames: ReadFrames) -> None:
+        """Check the newly committed frames up to index `last`, append them, and apply them to the model."""
         require(after == self.last.index, f"{node_id} commits {last}; {self.last.index + 1}..{after} unseen")
         for frame in read_frames(after, last):
             if self.frames:
@@ -94,6 +105,7 @@ class Committed:
             require(header.term != self._pause_term, f"the write at {header.first_index} follows a pause")
 
     def _compare(self, node_id: str, own: LogPoint | None) -> None:
+        """Check that the point up to which a node has committed, if known, is in the cluster's log."""
         if own is None or own.index == 0:
             return
         known = self._ends.get(own.index)

@@ -1,8 +1,14 @@
-"""Rows that expire: the leader deletes none before its time is over, and locks pass to higher numbers only.
+"""Checks that no row expires early, and that a lock's holders write in the order in which they got it.
 
-A record says how many seconds a row has. They are counted in true time, from when any node first committed
-the record, or its origin, to when any node first committed the delete. A node without ports counts those of
-an earlier start by its wall clock: from the record's log time, with the highest reading of this start.
+An expiring row has an expiry *record* in `EXPIRY_TABLE`, which gives its lifetime in seconds. A write that
+keeps the expiry replaces the record by one that names the first record as its *origin*. The leader deletes
+the row and the record when the lifetime is over (node/replica/expiry.py).
+
+The checker measures in the simulation's true time, from when any node first committed the record, or its
+origin, to when any node first committed the delete.
+
+The exception is a node without ports, which uses its wall clock for records from before its current start.
+Those are measured from the record's log time, with the highest reading of the clock during this start.
 """
 
 from __future__ import annotations
@@ -19,13 +25,16 @@ from tests.sim.checkers.violation import require
 from tests.sim.model import APPLIED
 
 GUARDED = "guarded"
-"""Only the holder of a lock writes to this table: lists that begin with the lock's number."""
-_NAME = EXPIRY_TABLE.encode()
+"""The table that only a lock's holder writes to. Its values are lists that begin with the lock's number."""
+_NAME = EXPIRY_TABLE.encode()  # to skip unrelated commands without decoding them
 _ROUNDING_S = 1e-6
 
 
 def operations_of(command: bytes) -> Any:
-    """The operations of a batch that touches the records; otherwise nothing."""
+    """Return the operations of a batch that mentions `EXPIRY_TABLE`, and () for any other command.
+
+    Each operation is (op, table, key, condition, value).
+    """
     if _NAME not in command:
         return ()
     op, *_, value = msgpack.unpackb(command, use_list=False)
@@ -33,36 +42,51 @@ def operations_of(command: bytes) -> Any:
 
 
 def is_of_the_leader(command: bytes) -> bool:
-    """Whether a leader wrote this to let a row expire. Only its batches start with a record or a fence."""
+    """Return whether a leader wrote this command in order to expire a row.
+
+    Only a leader's batches start in `EXPIRY_TABLE`, with a record or with the fence that stops its renewal.
+    """
     return any(table == EXPIRY_TABLE for _, table, *_ in operations_of(command)[:1])
 
 
 class Expiry:
-    """Looks at each committed frame once. `deletes` counts the records that expired."""
+    """Examines each committed frame once. tests/sim/world.py calls `look` as the nodes make progress.
+
+    Attributes:
+        deletes: How many records have expired.
+        is_portless: Whether the cluster is a single node without ports. The scenario sets this.
+    """
 
     def __init__(self, committed: Committed) -> None:
         self.deletes = 0
         self.is_portless = False
+
+        # The arguments of `started`: for the latest start, and for the start during which each term was led.
         self._start: tuple[int, Callable[[], int]] = 0, int
         self._start_of_term: dict[int, tuple[int, Callable[[], int]]] = {}
+
         self._committed = committed
         self._frames_seen = 0
+        # For each index that wrote a record: the true time of its commit, and the header of its frame.
         self._written: dict[int, tuple[float, FrameHeader]] = {}
 
     def restored(self, committed: Committed) -> None:
-        """The cluster continues with this log."""
+        """Continue with the log of a restored timeline."""
         self._committed, self._frames_seen = committed, 0
 
     def started(self, last_index: int, wall_offset_ns: Callable[[], int]) -> None:
-        """A replica has opened a log that ends here. See SimClock.watch_offset."""
+        """Note that a replica has opened a log that ends at `last_index`.
+
+        `wall_offset_ns` returns the largest offset of its wall clock since then (`SimClock.watch_offset`).
+        """
         self._start = last_index, wall_offset_ns
 
     def leads(self, term: int) -> None:
-        """A delete may be committed by a later start than the one that decided on it."""
+        """Remember which start leads `term`: its deletes may be committed only after a further restart."""
         self._start_of_term[term] = self._start
 
     def look(self, now_s: float) -> None:
-        """Check the frames that were committed since the last look."""
+        """Check the frames that were committed since the last call. `now_s` is the true time."""
         frames, model = self._committed.frames, self._committed.model
         for frame in frames[self._frames_seen :]:
             if frame.header.kind is Kind.DATA and _NAME in frame.body:
@@ -72,19 +96,24 @@ class Expiry:
         self._frames_seen = len(frames)
 
     def _applied(self, index: int, operations: Any, now_s: float, header: FrameHeader) -> None:
+        """Remember when a batch wrote records, and check the age of those that it expires."""
         for op, table, key, condition, _ in operations:
             if table == EXPIRY_TABLE and op == PUT:
                 self._written[index] = now_s, header
             elif table == EXPIRY_TABLE and condition and operations[0][1] == EXPIRY_TABLE:
+                # The leader expires the record whose revision is in the condition, which is (kind, revision).
                 record = self._committed.model.value_at((table, key), condition[1])
                 assert record is not None
                 row = msgpack.unpackb(record)
+
+                # The lifetime starts at the origin, which is (index, log time), or else at that revision.
                 written_s, written = self._written[row.get("origin", condition[1:])[0]]
                 lived_s = now_s - written_s
                 if self.is_portless:
                     start_index, wall_offset_ns = self._start_of_term[header.term]
                     if written.last_index <= start_index:
                         lived_s = now_s + (wall_offset_ns() - written.time_ns) / 1e9
+
                 require(
                     lived_s >= row["seconds"] - _ROUNDING_S,
                     f"{row['table']}/{row['key']} has {row['seconds']} s, and expired after {lived_s:.3f} s",
@@ -92,7 +121,7 @@ class Expiry:
                 self.deletes += 1
 
     def finish(self) -> None:
-        """After a newer holder has written, no older one has."""
+        """Check that no holder of a lock has written after a newer holder did."""
         for (table, key), versions in self._committed.model.versions.items():
             if table == GUARDED:
                 numbers = [msgpack.unpackb(version.value)[0] for version in versions if version.value]

@@ -1,4 +1,7 @@
-"""R5: at the index of a snapshot marker every replica has the same tables with the same digests."""
+"""Checks that at a snapshot marker every replica has the same table files, with the same digests.
+
+This is rule R5 of docs/internals/architecture.md. tests/sim/world.py and the crash campaign call it.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +15,20 @@ from tests.sim.checkers.violation import require
 
 
 class Layout:
-    """Gets each node's manifests from time to time, and remembers snapshot id -> layout digest for good."""
+    """Compares the layout digest of each snapshot with the first that any node had for it."""
 
     def __init__(self) -> None:
+        # "timeline/manifest name" -> (digest, the node that had it first), kept for the whole run.
         self.digests: dict[str, tuple[bytes, str]] = {}
-        self._read: set[tuple[str, str]] = set()
+        self._read: set[tuple[str, str]] = set()  # (node id, manifest name)
 
     def look(self, node_id: str, disk: Disk, store_directory: str, full: bool) -> None:
-        """Compare the manifests on a node. `full` also reads what was read before."""
+        """Check a node's new manifests. With `full`, also read again those that were checked before."""
         for name in disk.list(store_directory):
             if names.parse_manifest(name) is None or (not full and (node_id, name) in self._read):
                 continue
             self._read.add((node_id, name))
+
             path = posixpath.join(store_directory, name)
             found = manifest_format.decode(read_file(disk, path), path)
             own = manifest_format.layout_digest(found)

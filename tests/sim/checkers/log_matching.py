@@ -1,7 +1,8 @@
-"""Log matching, with the chain: an (index, term) identifies one frame end, and one whole log below it.
+"""Checks Raft's log matching: an (index, term) identifies one frame end, and the entire log before it.
 
-A chain value covers everything before it, so two logs that agree on it agree on all of that. Comparing frame
-ends as they are appended is the whole check (raft paper, figure 3; decisions: The log).
+A frame's *chain* is a running checksum of the log, so two logs that agree on it agree on everything before
+it. It is therefore enough to compare frame ends as they are appended (Raft paper, figure 3; decisions: The
+log).
 """
 
 from __future__ import annotations
@@ -12,20 +13,22 @@ from tests.sim.checkers.violation import require
 
 
 class LogMatching:
-    """Gets each node's log whenever its end has changed."""
+    """Compares the nodes' logs. tests/sim/world.py calls `saw` whenever the end of one has changed."""
 
     def __init__(self) -> None:
+        # (index, term) -> (chain, the node that had it first)
         self._chains: dict[tuple[int, int], tuple[int, str]] = {}
-        self._ends: dict[str, LogPoint] = {}
+        self._ends: dict[str, LogPoint] = {}  # where each node's log ended at the last call
 
     def saw(self, node_id: str, log: FrameLog) -> None:
-        """Compare all frame ends that came since the last look."""
+        """Check the node's new frame ends, from the newest backwards."""
         point = log.last
         while self._is_news(node_id, point) and point.index > log.base.index:
             point = log.previous_end(point.index)
         self._ends[node_id] = log.last
 
     def _is_news(self, node_id: str, point: LogPoint) -> bool:
+        """Check the chain at `point`, and return whether the frames before it still need to be checked."""
         index, term, chain = point
         known, where = self._chains.setdefault((index, term), (chain, node_id))
         require(

@@ -1,8 +1,11 @@
-"""What a leader believes that others have (raft paper, figure 2: matchIndex increases monotonically).
+"""Checks a leader's match indexes, which record how much of its log each member has (Raft paper, figure 2).
 
-In one leadership, the match of one incarnation of a member never falls, and no match is beyond the leader's
-own log. Another incarnation starts from nothing, because only a restart can lose what was durable, and the
-old one does not come back. A removed member is forgotten.
+An *incarnation* is one start of a member on one data directory. While a leader's term lasts:
+
+- No match index is beyond the leader's own log.
+- The match index of an incarnation never falls. A new incarnation starts from 0, because only a restart can
+  lose what was durable.
+- An incarnation that was replaced does not come back.
 """
 
 from __future__ import annotations
@@ -15,21 +18,24 @@ from tests.sim.checkers.violation import require
 
 
 class Matches:
-    """Gets a leader's progress after each of its steps that changed something."""
+    """Tracks the match indexes, which tests/sim/world.py reports after each step that changed a leader."""
 
     def __init__(self) -> None:
-        self._terms: dict[str, int] = {}
+        self._terms: dict[str, int] = {}  # the last term that each node has led
+        # By (leader, member): the match index of each incarnation, and the newest incarnation.
         self._known: dict[tuple[str, str], dict[Incarnation, int]] = {}
         self._newest: dict[tuple[str, str], Incarnation] = {}
 
     def saw(self, leader: str, term: int, last_index: int, progress: Mapping[str, Progress]) -> None:
-        """`leader` leads `term`, and its log ends at `last_index`."""
+        """Check the `progress` of the leader of `term`, whose log ends at `last_index`."""
+        # Forget the members that were removed, or all of them in a new term.
         begins = self._terms.get(leader) != term
         self._terms[leader] = term
         for pair in [
             pair for pair in self._known if pair[0] == leader and (begins or pair[1] not in progress)
         ]:
             del self._known[pair], self._newest[pair]
+
         for member, one in progress.items():
             index, incarnation = one.match_index, one.incarnation
             require(
@@ -44,6 +50,7 @@ class Matches:
         if incarnation != newest:
             require(incarnation not in known, f"{leader} believes an earlier start of {member} again")
             self._newest[leader, member] = incarnation
+
         before = known.get(incarnation, 0)
         require(index >= before, f"{leader}: the match of {member} fell from {before} to {index}")
         known[incarnation] = index

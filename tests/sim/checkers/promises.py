@@ -1,9 +1,15 @@
-"""A node's promises to others survive its crashes: terms, votes and acknowledged frames.
+"""Checks that a node's terms, votes and acknowledged frames survive its crashes.
 
-This gets the answers on the wire, which are the promises, and what a node knows after each start. Its term
-must not be below one in which it answered. It must not vote twice in a term. And every frame that it called
-durable must be there, unless a later leader made it cut that frame (raft paper, figure 2; R1, R16). If its
-log rotted, it may lack some of them, and shows that by a floor that is not below any (R8).
+A node's Raft replies are *promises* on which the others rely (Raft paper, figure 2). tests/sim/world.py
+reports the replies on the network, and a node's state after each start. The rules are:
+
+- A node does not start in a term below one in which it has replied.
+- It does not vote for two candidates in a term.
+- It keeps every frame that it has acknowledged as durable, unless a later leader made it truncate the frame.
+- If its log was corrupted, it may lack such frames, but its *floor* must not be below any of them. The floor
+  is the (term, index) that its log must reach again before the node campaigns.
+
+See also rules R1, R8 and R16 in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -14,16 +20,20 @@ from tests.sim.checkers.violation import require
 
 
 class Promises:
-    """One per world."""
+    """Remembers the promises of all nodes of one timeline."""
 
     def __init__(self) -> None:
+        # node -> the highest term in which it has replied
         self._terms: dict[str, int] = {}
+        # (node, term) -> the candidate that got its vote
         self._votes: dict[tuple[str, int], tuple[str, bytes]] = {}
+        # node -> {index: term} of the frames that it has acknowledged
         self._matches: dict[str, dict[int, int]] = {}
+        # node -> the highest acknowledged (term, index) that it has lost to corruption
         self._lost: dict[str, tuple[int, int]] = {}
 
     def answered(self, node_id: str, target: str, message: Message) -> None:
-        """`node_id` sends this answer to `target`."""
+        """Record the promise in a reply from `node_id` to `target`. A pre-vote promises nothing."""
         if isinstance(message, VoteReply) and not message.pre:
             self._promise_term(node_id, message.term)
             if message.granted:
@@ -46,9 +56,11 @@ class Promises:
         *,
         may_lose: bool = False,
     ) -> None:
-        """What the node knows now, after a start. `may_lose`: its log may have rotted."""
+        """Check that a node starts with all that it has promised. With `may_lose`, its log may be corrupt."""
         promised = self._terms.get(node_id, 0)
         require(term >= promised, f"{node_id} answered in term {promised} and starts in term {term}")
+
+        # Frames up to the log's base are covered by a snapshot, so they need not be in the log.
         matches, kept = self._matches.get(node_id, {}), self._kept(node_id, log)
         for index, match_term in sorted(matches.items()):
             if index > log.base.index and index not in kept:
@@ -59,10 +71,11 @@ class Promises:
                 )
                 self._lost[node_id] = max(self._lost.get(node_id, (0, 0)), (match_term, index))
         self._matches[node_id] = {i: t for i, t in kept.items() if i > log.base.index}
+
         self._check_floor(node_id, log, floor)
 
     def _check_floor(self, node_id: str, log: FrameLog, floor: tuple[int, int]) -> None:
-        """Until its log reaches at least what was lost, the floor must not be below that."""
+        """Check that the floor covers the lost frames, until the node's log reaches them again."""
         lost, last = self._lost.get(node_id, (0, 0)), (log.last.term, log.last.index)
         require(
             max(floor, last) >= lost,
@@ -72,30 +85,38 @@ class Promises:
             self._lost.pop(node_id, None)
 
     def torn(self, node_id: str) -> None:
-        """Its log is damaged above the sync mark, where damage looks like a torn batch. This is the remaining
-        risk: what it called durable there may be lost silently."""
+        """Forget the acknowledgements of a node whose log is corrupt after the sync mark.
+
+        Corruption there looks like a torn write, so acknowledged frames may be lost silently. That is a known
+        remaining risk.
+        """
         self._matches.pop(node_id, None)
 
     def truncated(self, node_id: str, log: FrameLog) -> None:
-        """A leader made the node cut frames. What is no longer in its log is no promise any more."""
+        """Release the node from its promises for the frames that a leader made it truncate."""
         self._matches[node_id] = self._kept(node_id, log)
 
     def installed(self, node_id: str, before: FrameLog, log: FrameLog) -> None:
-        """A leader's snapshot, the base of `log`, replaced the state with the log `before`.
+        """Note that the node has installed a leader's snapshot, which is the base of its new `log`.
 
-        A log that conflicts with the snapshot is superseded; one that reaches it continues after it.
+        If the old log, `before`, reaches the snapshot and agrees with it, it continues after it, and the
+        promises still hold. Otherwise it is superseded.
         """
         if before.end_at(log.base.index) != log.base:
             self._matches[node_id] = self._kept(node_id, log)
 
     def forgot(self, node_id: str) -> None:
-        """Its disk is gone. A node that comes back with its name is another voter (raft thesis 3.11.2)."""
+        """Forget all promises of a node that has lost its state, for example with its disk.
+
+        A node that comes back under its name is another voter (Raft thesis, 3.11.2).
+        """
         self._terms.pop(node_id, None)
         self._matches.pop(node_id, None)
         self._lost.pop(node_id, None)
         self._votes = {vote: target for vote, target in self._votes.items() if vote[0] != node_id}
 
     def _kept(self, node_id: str, log: FrameLog) -> dict[int, int]:
+        """Return {index: term} of the node's acknowledged frames that `log` still has."""
         matches = self._matches.get(node_id, {})
         return {
             index: match_term

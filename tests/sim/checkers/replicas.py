@@ -1,4 +1,4 @@
-"""At the end every replica holds exactly the rows that the committed log means."""
+"""Checks at the end of a run that a replica has exactly the rows that result from the committed log."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from tests.sim.model import Model
 
 
 def compare_rows(node_id: str, view: View, model: Model) -> None:
-    """A node's rows, revisions and times against the model's."""
+    """Raise Violation unless a node's rows have the same values, revisions and times as the model's."""
     found = dict(view.scan())
     expected = {row_key(*row): (v.value, v.revision, v.time_ns) for row, v in model.rows().items()}
+
     for row in sorted(found.keys() | expected.keys()):
         ours, wanted = found.get(row), expected.get(row)
         require(

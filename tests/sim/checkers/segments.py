@@ -1,4 +1,7 @@
-"""R4: log frames and sealed segments are byte-identical on every node."""
+"""Checks that sealed segments, and so the frames in them, are byte-identical on every node.
+
+This is rule R4 of docs/internals/architecture.md. tests/sim/world.py and the crash campaign call it.
+"""
 
 from __future__ import annotations
 
@@ -13,25 +16,28 @@ from tests.sim.checkers.violation import require
 
 
 class SealedSegments:
-    """Gets each node's segments from time to time, and remembers name -> digest of the bytes for good."""
+    """Compares the digest of each sealed segment with the first that any node had for it."""
 
     def __init__(self) -> None:
+        # segment name -> (digest, the node that had it first), kept for the whole run.
         self.digests: dict[str, tuple[bytes, str]] = {}
-        self._read: set[tuple[str, str]] = set()
+        self._read: set[tuple[str, str]] = set()  # (node id, segment name)
 
     def look(self, node_id: str, disk: Disk, directory: str, commit_index: int, full: bool) -> None:
-        """Compare what is sealed and committed: every segment that a committed one follows.
+        """Check each of a node's segments that has a successor and is entirely committed.
 
-        `full` also reads what was read before, because a sealed segment must never change.
+        With `full`, also read again those that were checked before, because they must never change.
         """
         found = [name for name in disk.list(directory) if names.parse_segment(name) is not None]
         for name, following in pairwise(found):
+            # A segment ends where its successor begins, whose name gives (timeline, first index).
             parsed = names.parse_segment(following)
             assert parsed is not None
             if parsed[1] > commit_index + 1:
                 break
             if not full and (node_id, name) in self._read:
                 continue
+
             self._read.add((node_id, name))
             own = digest(read_file(disk, posixpath.join(directory, name)))
             known, where = self.digests.setdefault(name, (own, node_id))

@@ -1,8 +1,12 @@
-"""Sessions apply once: the answers for each (session, serial), and what the replicas made of it.
+"""Checks that a command with a session is applied once, however often it is retried (Raft thesis, 6.3).
 
-All answers for one (session, serial) are equal, and the log has that command there. However many copies the
-log holds, only the first one writes rows, on every replica. At the end each replica's table of sessions is
-the model's (thesis 6.3).
+A command is identified by its session and its serial number in that session. The rules are:
+
+- All responses to a command are equal, and the log has the command at the index that they name.
+- However many copies the log contains, only the first writes rows, on every replica.
+- At the end, each replica's session table equals that of the reference model (tests/sim/model.py).
+
+The clients of tests/sim/retrying.py report their responses, and tests/sim/world.py calls `finish`.
 """
 
 from __future__ import annotations
@@ -17,29 +21,31 @@ from tests.sim.model import SERIAL_FORGOTTEN, SESSION_EXPIRED
 
 OPEN = command_format.encode_open()
 Answer = tuple[int, int]
-"""(index, outcome)."""
+"""The response to a write: (index, outcome)."""
 
 
 class Sessions:
-    """Each client calls this when it gets answers. `repeats` counts further answers for the same command."""
+    """Checks the sessions of one timeline. `repeats` counts the responses to a command after its first."""
 
     def __init__(self, committed: Committed) -> None:
         self.repeats = 0
         self._committed = committed
-        self._responses: dict[tuple[int, int], Answer] = {}
+        self._responses: dict[tuple[int, int], Answer] = {}  # by (session, serial)
 
     def opened(self, index: int, outcome: int) -> None:
-        """A client heard that its session is open."""
+        """Check the response to a command that opens a session."""
         model = self._committed.model
         require(model.commands.get(index) == OPEN, f"a session was opened at {index}, which is no open")
         require(model.outcomes[index] == outcome, f"the open at {index} was told {outcome}")
 
     def answered(self, session: int, serial: int, command: bytes, answer: Answer) -> None:
-        """One copy of a command was answered with (index, outcome)."""
+        """Check the response to one copy of a command against the log, and against earlier responses."""
         index, outcome = answer
         model, text = self._committed.model, f"serial {serial} of session {session}"
         require(model.commands.get(index) == command, f"{text}: {index} holds another command")
         require(model.outcomes[index] == outcome, f"{text}: told {outcome} of {index}")
+
+        # With these outcomes, the cluster no longer remembers any earlier response, so it can't repeat it.
         if outcome in (SESSION_EXPIRED, SERIAL_FORGOTTEN):
             return
         known = self._responses.get((session, serial))
@@ -48,14 +54,18 @@ class Sessions:
         self.repeats += known is not None
 
     def finish(self, node_id: str, revisions: dict[str, int], table: Table) -> None:
-        """Check a replica's rows, as row -> revision, and its sessions, when everything is applied."""
+        """Check a replica that has applied everything. `revisions` maps its rows to their revisions."""
         model = self._committed.model
+
+        # Map the index of each repeated command to the index of its first copy.
         firsts: dict[tuple[int, int], int] = {}
         later: dict[int, int] = {}
         for index, packed in sorted(model.commands.items()):
             session, serial = msgpack.unpackb(packed, use_list=False)[4:6]
             if session and firsts.setdefault((session, serial), index) != index:
                 later[index] = firsts[session, serial]
+
+        # Neither a row nor a response may come from a repeat.
         for row, revision in revisions.items():
             require(
                 revision not in later,
@@ -66,5 +76,7 @@ class Sessions:
                 index not in later,
                 f"serial {request[1]} of session {request[0]} was told of a repeat, {index}",
             )
+
+        # Convert the session table to the model's form: (id, highest serial, {serial: response}).
         own = [(r.id, r.highest, {a[0]: a[1:] for a in r.answers}) for r in table.records()]
         require(own == model.sessions(), f"{node_id}: its table of sessions is not what the log says")

@@ -1,10 +1,11 @@
-"""Among nodes that reach each other, at most one timeline is served.
+"""Checks that nodes which can reach each other serve at most one timeline.
 
-A node with data of a timeline that the cluster left in a restore takes no writes. If a majority of such nodes
-comes back, it elects a leader, and that one ends the timeline.
+A *stale* node has data of a timeline that the cluster left in a restore. It must take no writes. If a
+majority of stale nodes comes back, it elects a leader, which fences their timeline.
 
-The restored timeline wins if the old one was inactive during the restore, and otherwise the old one does.
-The winner is never fenced, neither instead of the loser nor together with it.
+When two timelines meet (tests/sim/meeting.py), the restored one wins if the old one was inactive during the
+restore, and otherwise the old one does. The winner is never fenced, neither instead of the loser nor together
+with it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from tests.sim.machine import Machine
 
 
 def check_stale(node_id: str, node: Node) -> None:
-    """Check a stale node after each of its steps."""
+    """Check that a stale node takes no writes. tests/sim/world.py calls this after each of its steps."""
     replica = node.replica
     takes_writes = replica is not None and replica.leads and replica.write_gate() is None
     require(not takes_writes, f"{node_id} takes writes on a timeline that was left")

@@ -1,4 +1,4 @@
-"""A watcher gets each change of its table once, in the order of the log."""
+"""Checks that a watcher (tests/sim/coordinating.py) gets each change of its table once, in log order."""
 
 from __future__ import annotations
 
@@ -6,15 +6,18 @@ from tests.sim.checkers.committed import Committed
 from tests.sim.checkers.violation import require
 
 Seen = tuple[int, str, bytes | None]
-"""(revision, key, value or None for a delete)."""
+"""A change that a watcher received: (revision, key, value). The value of a delete is None."""
 
 
 def check_watched(committed: Committed, text: str, table: str, after: int, seen: list[Seen]) -> None:
-    """Compare what a watcher saw, which began behind `after`, with all that the log has up to its last
-    revision. It may lack a part of the last batch."""
+    """Compare `seen` with the log's changes to `table`, from after revision `after` to the last one seen.
+
+    `text` names the watcher in messages.
+    """
     revisions = [revision for revision, *_ in seen]
     require(revisions == sorted(revisions), f"{text}: not in order")
     require(len(seen) == len({one[:2] for one in seen}), f"{text}: a change came twice")
+
     last = revisions[-1] if seen else after
     expected = {
         (version.revision, key, version.value)
@@ -24,5 +27,7 @@ def check_watched(committed: Committed, text: str, table: str, after: int, seen:
         if after < version.revision <= last
     }
     require(expected >= set(seen), f"{text}: saw what the log does not have: {set(seen) - expected}")
+
+    # The watcher may have stopped in the middle of the last batch.
     missing = {one for one in expected - set(seen) if one[0] < last}
     require(not missing, f"{text}: from {after} to {last} it missed {missing}")
