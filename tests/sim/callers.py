@@ -92,11 +92,11 @@ class Callers:
             return await self._write_to_node(raw)
 
         # The cache can keep the written rows if the page has their stamp, which reveals later changes.
-        keep = self._cache.expect_write()
+        cache_write = self._cache.expect_write()
         index, outcome, *stamp = page.stamped(*await self._write_to_node(raw))
         if stamp:
             self._counts["stamped writes"] += 1
-            keep(command.decode(raw), index, *stamp)
+            cache_write(command.decode(raw), index, *stamp)
         return index, outcome
 
     async def _write_to_node(self, raw: bytes) -> Any:
@@ -107,13 +107,13 @@ class Callers:
 
         if self._way in ("task", "thread") and replica is not None and replica.raft.role == "leader":
             direct = self._direct = self._direct or DirectWrites(REQUEST_TIMEOUT_S)
-            before = replica.applier.applied_index
+            applied_before = replica.applier.applied_index
             if self._way == "task":
                 result = direct.write(replica, raw)
             else:
                 direct.submit(replica, raw, result := future, is_alone=self._random.random() < 0.8)
             self._counts["direct writes"] += 1
-            self._counts["direct writes at once"] += replica.applier.applied_index > before
+            self._counts["direct writes at once"] += replica.applier.applied_index > applied_before
             return await result
 
         if self._way == "own":
@@ -137,8 +137,8 @@ class Callers:
             self._counts["cached reads"] += 1
             return version
 
-        keep = self._cache.expect(table, key, stale)
-        return keep(await self._get_from_node(row, stale))
+        cache_version = self._cache.expect(table, key, stale)
+        return cache_version(await self._get_from_node(row, stale))
 
     async def _get_from_node(self, row: str, stale: bool) -> Any:
         way = self._random.choice(("RPC", "task", "thread"))

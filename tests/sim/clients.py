@@ -99,12 +99,12 @@ class Client:
 
     def _choose(self) -> Callable[[], Awaitable[bool]]:
         """Draw the next kind of request. The returned method sends it, and returns whether it succeeded."""
-        kind = self._random.random()
-        if self._is_reader or kind < READ_SHARE:
+        draw = self._random.random()
+        if self._is_reader or draw < READ_SHARE:
             if self._random.random() < SCAN_SHARE:
                 return self._scan
             return self._read_many if self._random.random() < BURST_SHARE else self._read
-        return self._write_many if kind < READ_SHARE + BURST_SHARE else self._write
+        return self._write_many if draw < READ_SHARE + BURST_SHARE else self._write
 
     async def _write(self) -> bool:
         operation, key = self._begin_write()
@@ -117,16 +117,16 @@ class Client:
 
     async def _write_many(self) -> bool:
         """Send many writes at once, as a pipelining client does."""
-        begun = [self._begin_write() for _ in range(self._random.randrange(2, WRITES_AT_ONCE_MAX))]
+        writes = [self._begin_write() for _ in range(self._random.randrange(2, WRITES_AT_ONCE_MAX))]
         try:
-            answers = await self._call("writes", [[operation.command for operation, _ in begun]])
+            responses = await self._call("writes", [[operation.command for operation, _ in writes]])
         except NeumannError as error:
-            for operation, _ in begun:
+            for operation, _ in writes:
                 self._failed(operation, error)
             return False
 
         succeeded = True
-        for (operation, key), (failure, result) in zip(begun, answers, strict=True):
+        for (operation, key), (failure, result) in zip(writes, responses, strict=True):
             if failure is None:
                 self._wrote(operation, key, *result)
             else:
@@ -159,13 +159,13 @@ class Client:
             case 2 | 3:
                 return command.encode_put(TABLE, key, value, condition)
             case 4:
-                deletes: _Row = (command.DELETE, TABLE, key, None, None)
-                return command.encode_batch([deletes, (command.PUT, JOURNAL, name, None, value)])
+                delete: _Row = (command.DELETE, TABLE, key, None, None)
+                return command.encode_batch([delete, (command.PUT, JOURNAL, name, None, value)])
             case 5:
-                other = f"k{random.randrange(KEY_COUNT)}"
-                rows: list[_Row] = [(command.CHECK, TABLE, key, condition, None)]
-                rows += [(command.PUT, TABLE, row, None, value) for row in (other, key)]
-                return command.encode_batch(rows)
+                other_key = f"k{random.randrange(KEY_COUNT)}"
+                operations: list[_Row] = [(command.CHECK, TABLE, key, condition, None)]
+                operations += [(command.PUT, TABLE, put_key, None, value) for put_key in (other_key, key)]
+                return command.encode_batch(operations)
         return command.encode_put(TABLE, key, value)
 
     async def _read_many(self) -> bool:
@@ -178,12 +178,12 @@ class Client:
         text = f"{'stale ' * is_stale}read of {key} by {self._name} through {self._address}"
         operation = self._checker.begin_read(text, is_stale)
         try:
-            found = await self._call("get", [TABLE, key, is_stale])
+            version = await self._call("get", [TABLE, key, is_stale])
         except NOT_READ as error:
             self._note(text, type(error).__name__)
             return False
 
-        row = (bytes(found[0]), int(found[1])) if found is not None else None
+        row = (bytes(version[0]), int(version[1])) if version is not None else None
         self._note(text, row and row[1])
         self._checker.end_read(operation, (TABLE, key), row)
         if row is not None:

@@ -72,16 +72,16 @@ class SimTransport(Transport):
         # The checker needs unique commands, so each write becomes a batch that also puts a new journal row.
         op, table, key, condition, _, _, value = plain
         operations = value if op == command.BATCH else [(op, table, key, condition, value)]
-        name, packed = self._client.next_name(), command.pack_value(None)
-        journal: command.Operation = (command.PUT, JOURNAL, name, None, packed)
-        return index_of(*await self._client.commit(name, command.encode_batch([journal, *operations])))
+        name, no_value = self._client.next_name(), command.pack_value(None)
+        journal_put: command.Operation = (command.PUT, JOURNAL, name, None, no_value)
+        return index_of(*await self._client.commit(name, command.encode_batch([journal_put, *operations])))
 
     async def commit_urgently(self, plain: command.Command) -> int:
         return await self.commit(plain)
 
     async def read(self, table: str, key: str, stale: bool) -> Sequence[Any] | None:
-        found: Sequence[Any] | None = await self._client.ask("get", [table, key, stale])
-        return found
+        version: Sequence[Any] | None = await self._client.ask("get", [table, key, stale])
+        return version
 
     async def request(self, method: str, params: Sequence[Any], wait_s: float = 0.0) -> Any:
         return await self._client.ask(method, [*params, ""] if method == "watch" else list(params))
@@ -197,7 +197,7 @@ class Watcher:
                     self._begun = self._since = max(1, await self._store.index() - rewind)
 
                 # Changes after the revision at which the watch resumes will be delivered again.
-                self._seen = [one for one in self._seen if one[0] <= self._since]
+                self._seen = [seen for seen in self._seen if seen[0] <= self._since]
                 async with aclosing(self._store.watch(self._table, since=self._since)) as changes:
                     async for change in changes:
                         packed = None if change.is_delete else command.pack_value(change.value)

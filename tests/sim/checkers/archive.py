@@ -42,32 +42,32 @@ class Archive:
     def look(self, disk: Disk, directory: str) -> None:
         """Check the segments that are new since the last call, and that the others have not changed."""
         # Find out how far the archive must reach.
-        for done in self._committed.frames[self._frames_seen :]:
-            entry = special.decode(done) if done.header.kind is frame.Kind.ARCHIVED else None
+        for new_frame in self._committed.frames[self._frames_seen :]:
+            entry = special.decode(new_frame) if new_frame.header.kind is frame.Kind.ARCHIVED else None
             if isinstance(entry, Archived):
                 self._through = max(self._through, entry.through)
         self._frames_seen = len(self._committed.frames)
 
-        found = disk.list(directory)
-        for name in found:
+        listing = disk.list(directory)
+        for name in listing:
             # A segment's name gives its (timeline, first index).
             parsed = names.parse_segment(name)
             if parsed is None or parsed[0].counter != self._timeline_counter:
                 continue
-            is_known = parsed[0].counter == 1 or names.history_name(parsed[0]) in found
-            require(is_known, f"{name} is archived before the history of its timeline")
+            has_history = parsed[0].counter == 1 or names.history_name(parsed[0]) in listing
+            require(has_history, f"{name} is archived before the history of its timeline")
 
             data = read_file(disk, posixpath.join(directory, name))
-            known = self._contents.get(name)
-            if known is None and self.is_closed:
+            checked_data = self._contents.get(name)
+            if checked_data is None and self.is_closed:
                 continue
-            if known is None and parsed[1] > self._through and is_corrupt(data, name):
+            if checked_data is None and parsed[1] > self._through and is_corrupt(data, name):
                 # Its source was corrupted during the copy. It is copied again before it counts as archived.
                 continue
-            if known is None:
+            if checked_data is None:
                 self._check(name, data)
                 self._contents[name] = data
-            require(known in (None, data), f"the archive's {name} has changed")
+            require(checked_data in (None, data), f"the archive's {name} has changed")
 
         require(
             self._through <= self.last.index,
@@ -77,19 +77,19 @@ class Archive:
     def _check(self, name: str, data: bytes) -> None:
         """Check that a new segment continues the archive with committed frames, and advance `last`."""
         header = segment.decode_header(data, name)
-        run = frame.decode_run(data[segment.SEGMENT_HEADER_BYTES :])
-        require(bool(run), f"{name} is archived without an entry")
+        frames = frame.decode_run(data[segment.SEGMENT_HEADER_BYTES :])
+        require(bool(frames), f"{name} is archived without an entry")
 
         follows = header.first_index == self.last.index + 1
         require(follows, f"the archive ends at {self.last.index} and goes on with {name}")
         if self.segments:
             require(header.previous == self.last, f"{name} does not continue the archive's chain")
 
-        for one in run:
-            end = one.header.end
+        for archived_frame in frames:
+            end = archived_frame.header.end
             require(self._committed.has(end), f"{name} holds {end}, which is not committed")
 
-        self.last = run[-1].header.end
+        self.last = frames[-1].header.end
         self.segments += 1
 
 

@@ -62,15 +62,15 @@ class Clients:
 
     def restored(self, committed: Committed, cut_index: int) -> Clients:
         """Return the checker for after a restore. Writes acknowledged up to `cut_index` must survive it."""
-        other = Clients(committed)
-        other.operations, other.acknowledged = self.operations, self.acknowledged
-        other.unknown, other.refused, other.reads = self.unknown, self.refused, self.reads
+        successor = Clients(committed)
+        successor.operations, successor.acknowledged = self.operations, self.acknowledged
+        successor.unknown, successor.refused, successor.reads = self.unknown, self.refused, self.reads
 
-        other._floor = cut_index
-        other._left = self
-        other._sent, other._not_done = self._sent, self._not_done
-        other._indexes = {index: one for index, one in self._indexes.items() if index <= cut_index}
-        return other
+        successor._floor = cut_index
+        successor._left = self
+        successor._sent, successor._not_done = self._sent, self._not_done
+        successor._indexes = {index: write for index, write in self._indexes.items() if index <= cut_index}
+        return successor
 
     def begin_write(self, text: str, command: bytes, *, may_repeat: bool = False) -> Operation:
         """Register a write that is about to be sent. Its `command` must be unique.
@@ -92,8 +92,10 @@ class Clients:
         model, text = self._committed.model, operation.text
         require(index <= self._committed.last.index, f"{text}: acknowledged at {index}, not committed")
         require(model.commands[index] == operation.command, f"{text}: {index} holds another command")
-        reported, is_ = outcome, model.outcomes[index]
-        require(reported == is_, f"{text}: told outcome {reported} of entry {index}, the log says {is_}")
+        reported, actual = outcome, model.outcomes[index]
+        require(
+            reported == actual, f"{text}: told outcome {reported} of entry {index}, the log says {actual}"
+        )
         require(index > operation.floor, f"{text}: at {index}, below {operation.floor}, seen before it began")
         require(index not in self._indexes, f"{text}: {index} was acknowledged before, to another write")
 
@@ -113,11 +115,11 @@ class Clients:
 
     def end_read(self, operation: Operation, row: Row, found: tuple[bytes, int] | None) -> None:
         """Check the result of a read. `found` is (value, revision), or None if there was no row."""
-        position, misfit = self._position(operation.floor, row, found)
-        if misfit and operation.is_stale and self._left is not None:
-            _, misfit = self._left._position(0, row, found)
-        require(not misfit, f"{operation.text}: {misfit}")
-        self._saw(operation, position)
+        index, mismatch = self._position(operation.floor, row, found)
+        if mismatch and operation.is_stale and self._left is not None:
+            _, mismatch = self._left._position(0, row, found)
+        require(not mismatch, f"{operation.text}: {mismatch}")
+        self._saw(operation, index)
 
     def _position(self, floor: int, row: Row, found: tuple[bytes, int] | None) -> tuple[int, str]:
         """Find the first log index, from `floor` on, at which a read of `row` returns `found`.
@@ -130,13 +132,13 @@ class Clients:
             return 0, f"read a value that entry {revision} did not write"
 
         end = committed.last.index
-        fits = [
+        matching_indexes = [
             max(start, floor)
             for start, stop in committed.model.span(row, revision, end)
             if max(start, floor) < stop
         ]
-        if fits:
-            return fits[0], ""
+        if matching_indexes:
+            return matching_indexes[0], ""
         return 0, (
             f"read revision {revision}, which the row does not have anywhere "
             f"between {floor} (seen before it began) and {end} (committed)"
@@ -163,18 +165,18 @@ class Clients:
 
     def finish(self) -> None:
         """Check that the log has no unsent, duplicated or refused command, and every acknowledged write."""
-        positions: dict[bytes, int] = {}
+        first_indexes: dict[bytes, int] = {}
         for index, command in self._committed.model.commands.items():
             # Commands that open a session or expire a row are not registered here.
             if command == OPEN or is_of_the_leader(command):
                 continue
             require(command in self._sent, f"entry {index} was sent by nobody")
-            other = positions.setdefault(command, index)
-            is_once = other == index or self._sent[command].may_repeat
-            require(is_once, f"{self._sent[command].text} is in the log twice: {other} and {index}")
-            why = self._not_done.get(command)
-            require(why is None, f"entry {index} was done, and its client was told it was not: {why}")
+            first = first_indexes.setdefault(command, index)
+            is_once = first == index or self._sent[command].may_repeat
+            require(is_once, f"{self._sent[command].text} is in the log twice: {first} and {index}")
+            refusal = self._not_done.get(command)
+            require(refusal is None, f"entry {index} was done, and its client was told it was not: {refusal}")
 
         for index, operation in self._indexes.items():
-            kept = self._committed.model.commands.get(index)
-            require(kept == operation.command, f"{operation.text}: {index} was lost")
+            logged = self._committed.model.commands.get(index)
+            require(logged == operation.command, f"{operation.text}: {index} was lost")

@@ -77,11 +77,11 @@ class Committed:
 
         A node that learns of its election late need not have what a later leader has committed since.
         """
-        earlier = [end for committed_in, end in self._ends_by_term.items() if committed_in < term]
-        last = max(earlier, key=lambda end: end.index, default=self.base)
+        earlier_ends = [end for committed_in, end in self._ends_by_term.items() if committed_in < term]
+        last = max(earlier_ends, key=lambda end: end.index, default=self.base)
         if last.index > log.base.index:
-            own = log.end_at(last.index)
-            require(own == last, f"{node_id} leads term {term} with {own} where {last} is committed")
+            actual = log.end_at(last.index)
+            require(actual == last, f"{node_id} leads term {term} with {actual} where {last} is committed")
 
     def _extend(self, node_id: str, after: int, last: int, read_frames: ReadFrames) -> None:
         """Check the newly committed frames up to index `last`, append them, and apply them to the model."""
@@ -108,5 +108,5 @@ class Committed:
         """Check that the point up to which a node has committed, if known, is in the cluster's log."""
         if own is None or own.index == 0:
             return
-        known = self._ends.get(own.index)
-        require(known == own, f"{node_id} committed {own} where {known} was committed before")
+        expected = self._ends.get(own.index)
+        require(expected == own, f"{node_id} committed {own} where {expected} was committed before")

@@ -102,17 +102,17 @@ class Expiry:
                 self._written[index] = now_s, header
             elif table == EXPIRY_TABLE and condition and operations[0][1] == EXPIRY_TABLE:
                 # The leader expires the record whose revision is in the condition, which is (kind, revision).
-                record = self._committed.model.value_at((table, key), condition[1])
-                assert record is not None
-                row = msgpack.unpackb(record)
+                packed_record = self._committed.model.value_at((table, key), condition[1])
+                assert packed_record is not None
+                row = msgpack.unpackb(packed_record)
 
                 # The lifetime starts at the origin, which is (index, log time), or else at that revision.
-                written_s, written = self._written[row.get("origin", condition[1:])[0]]
+                written_s, written_header = self._written[row.get("origin", condition[1:])[0]]
                 lived_s = now_s - written_s
                 if self.is_portless:
                     start_index, wall_offset_ns = self._start_of_term[header.term]
-                    if written.last_index <= start_index:
-                        lived_s = now_s + (wall_offset_ns() - written.time_ns) / 1e9
+                    if written_header.last_index <= start_index:
+                        lived_s = now_s + (wall_offset_ns() - written_header.time_ns) / 1e9
 
                 require(
                     lived_s >= row["seconds"] - _ROUNDING_S,

@@ -30,7 +30,11 @@ class Layout:
             self._read.add((node_id, name))
 
             path = posixpath.join(store_directory, name)
-            found = manifest_format.decode(read_file(disk, path), path)
-            own = manifest_format.layout_digest(found)
-            known, where = self.digests.setdefault(f"{found.history.timeline}/{name}", (own, node_id))
-            require(known == own, f"snapshot {found.snapshot_id} differs on {where} and {node_id}")
+            manifest = manifest_format.decode(read_file(disk, path), path)
+            digest = manifest_format.layout_digest(manifest)
+            expected, first_node = self.digests.setdefault(
+                f"{manifest.history.timeline}/{name}", (digest, node_id)
+            )
+            require(
+                expected == digest, f"snapshot {manifest.snapshot_id} differs on {first_node} and {node_id}"
+            )

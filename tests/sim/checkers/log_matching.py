@@ -30,9 +30,9 @@ class LogMatching:
     def _is_news(self, node_id: str, point: LogPoint) -> bool:
         """Check the chain at `point`, and return whether the frames before it still need to be checked."""
         index, term, chain = point
-        known, where = self._chains.setdefault((index, term), (chain, node_id))
+        expected, first_node = self._chains.setdefault((index, term), (chain, node_id))
         require(
-            known == chain,
-            f"({index}, {term}) has chain {known:08x} on {where} and {chain:08x} on {node_id}",
+            expected == chain,
+            f"({index}, {term}) has chain {expected:08x} on {first_node} and {chain:08x} on {node_id}",
         )
-        return point != self._ends.get(node_id) and where == node_id
+        return point != self._ends.get(node_id) and first_node == node_id

@@ -29,15 +29,15 @@ class Matches:
     def saw(self, leader: str, term: int, last_index: int, progress: Mapping[str, Progress]) -> None:
         """Check the `progress` of the leader of `term`, whose log ends at `last_index`."""
         # Forget the members that were removed, or all of them in a new term.
-        begins = self._terms.get(leader) != term
+        is_new_term = self._terms.get(leader) != term
         self._terms[leader] = term
         for pair in [
-            pair for pair in self._known if pair[0] == leader and (begins or pair[1] not in progress)
+            pair for pair in self._known if pair[0] == leader and (is_new_term or pair[1] not in progress)
         ]:
             del self._known[pair], self._newest[pair]
 
-        for member, one in progress.items():
-            index, incarnation = one.match_index, one.incarnation
+        for member, member_progress in progress.items():
+            index, incarnation = member_progress.match_index, member_progress.incarnation
             require(
                 index <= last_index, f"{leader} believes {member} at {index}, beyond its own {last_index}"
             )
@@ -45,12 +45,12 @@ class Matches:
                 self._compare(leader, member, incarnation, index)
 
     def _compare(self, leader: str, member: str, incarnation: Incarnation, index: int) -> None:
-        known = self._known.setdefault((leader, member), {})
+        matches = self._known.setdefault((leader, member), {})
         newest = self._newest.setdefault((leader, member), incarnation)
         if incarnation != newest:
-            require(incarnation not in known, f"{leader} believes an earlier start of {member} again")
+            require(incarnation not in matches, f"{leader} believes an earlier start of {member} again")
             self._newest[leader, member] = incarnation
 
-        before = known.get(incarnation, 0)
+        before = matches.get(incarnation, 0)
         require(index >= before, f"{leader}: the match of {member} fell from {before} to {index}")
-        known[incarnation] = index
+        matches[incarnation] = index

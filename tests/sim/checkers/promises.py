@@ -38,9 +38,10 @@ class Promises:
             self._promise_term(node_id, message.term)
             if message.granted:
                 candidate = (target, message.candidate)
-                known = self._votes.setdefault((node_id, message.term), candidate)
+                first_vote = self._votes.setdefault((node_id, message.term), candidate)
                 require(
-                    known == candidate, f"{node_id} votes for {known} and {candidate} in term {message.term}"
+                    first_vote == candidate,
+                    f"{node_id} votes for {first_vote} and {candidate} in term {message.term}",
                 )
         elif isinstance(message, AppendReply):
             self._promise_term(node_id, message.term)
@@ -57,12 +58,14 @@ class Promises:
         may_lose: bool = False,
     ) -> None:
         """Check that a node starts with all that it has promised. With `may_lose`, its log may be corrupt."""
-        promised = self._terms.get(node_id, 0)
-        require(term >= promised, f"{node_id} answered in term {promised} and starts in term {term}")
+        promised_term = self._terms.get(node_id, 0)
+        require(
+            term >= promised_term, f"{node_id} answered in term {promised_term} and starts in term {term}"
+        )
 
         # Frames up to the log's base are covered by a snapshot, so they need not be in the log.
-        matches, kept = self._matches.get(node_id, {}), self._kept(node_id, log)
-        for index, match_term in sorted(matches.items()):
+        acknowledged, kept = self._matches.get(node_id, {}), self._kept(node_id, log)
+        for index, match_term in sorted(acknowledged.items()):
             if index > log.base.index and index not in kept:
                 require(
                     may_lose,

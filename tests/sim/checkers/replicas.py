@@ -10,12 +10,12 @@ from tests.sim.model import Model
 
 def compare_rows(node_id: str, view: View, model: Model) -> None:
     """Raise Violation unless a node's rows have the same values, revisions and times as the model's."""
-    found = dict(view.scan())
-    expected = {row_key(*row): (v.value, v.revision, v.time_ns) for row, v in model.rows().items()}
+    actual_rows = dict(view.scan())
+    expected_rows = {row_key(*row): (v.value, v.revision, v.time_ns) for row, v in model.rows().items()}
 
-    for row in sorted(found.keys() | expected.keys()):
-        ours, wanted = found.get(row), expected.get(row)
+    for row in sorted(actual_rows.keys() | expected_rows.keys()):
+        actual, expected = actual_rows.get(row), expected_rows.get(row)
         require(
-            ours is not None and wanted is not None and tuple(ours) == wanted,
-            f"{node_id}: row {row!r} is {ours}, and the log says {wanted}",
+            actual is not None and expected is not None and tuple(actual) == expected,
+            f"{node_id}: row {row!r} is {actual}, and the log says {expected}",
         )

@@ -28,10 +28,10 @@ class SealedSegments:
 
         With `full`, also read again those that were checked before, because they must never change.
         """
-        found = [name for name in disk.list(directory) if names.parse_segment(name) is not None]
-        for name, following in pairwise(found):
+        segment_names = [name for name in disk.list(directory) if names.parse_segment(name) is not None]
+        for name, successor in pairwise(segment_names):
             # A segment ends where its successor begins, whose name gives (timeline, first index).
-            parsed = names.parse_segment(following)
+            parsed = names.parse_segment(successor)
             assert parsed is not None
             if parsed[1] > commit_index + 1:
                 break
@@ -39,6 +39,6 @@ class SealedSegments:
                 continue
 
             self._read.add((node_id, name))
-            own = digest(read_file(disk, posixpath.join(directory, name)))
-            known, where = self.digests.setdefault(name, (own, node_id))
-            require(known == own, f"{name} differs on {where} and {node_id}")
+            actual = digest(read_file(disk, posixpath.join(directory, name)))
+            expected, first_node = self.digests.setdefault(name, (actual, node_id))
+            require(expected == actual, f"{name} differs on {first_node} and {node_id}")

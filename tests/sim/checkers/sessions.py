@@ -48,35 +48,38 @@ class Sessions:
         # With these outcomes, the cluster no longer remembers any earlier response, so it can't repeat it.
         if outcome in (SESSION_EXPIRED, SERIAL_FORGOTTEN):
             return
-        known = self._responses.get((session, serial))
+        earlier = self._responses.get((session, serial))
         self._responses[session, serial] = answer
-        require(known in (None, answer), f"{text}: told {known}, and then {answer}")
-        self.repeats += known is not None
+        require(earlier in (None, answer), f"{text}: told {earlier}, and then {answer}")
+        self.repeats += earlier is not None
 
     def finish(self, node_id: str, revisions: dict[str, int], table: Table) -> None:
         """Check a replica that has applied everything. `revisions` maps its rows to their revisions."""
         model = self._committed.model
 
         # Map the index of each repeated command to the index of its first copy.
-        firsts: dict[tuple[int, int], int] = {}
-        later: dict[int, int] = {}
+        first_indexes: dict[tuple[int, int], int] = {}
+        repeats: dict[int, int] = {}
         for index, packed in sorted(model.commands.items()):
             session, serial = msgpack.unpackb(packed, use_list=False)[4:6]
-            if session and firsts.setdefault((session, serial), index) != index:
-                later[index] = firsts[session, serial]
+            if session and first_indexes.setdefault((session, serial), index) != index:
+                repeats[index] = first_indexes[session, serial]
 
         # Neither a row nor a response may come from a repeat.
         for row, revision in revisions.items():
             require(
-                revision not in later,
-                f"{node_id}: {row!r} is of {revision}, a repeat of what {later.get(revision)} had done",
+                revision not in repeats,
+                f"{node_id}: {row!r} is of {revision}, a repeat of what {repeats.get(revision)} had done",
             )
         for request, (index, _) in self._responses.items():
             require(
-                index not in later,
+                index not in repeats,
                 f"serial {request[1]} of session {request[0]} was told of a repeat, {index}",
             )
 
         # Convert the session table to the model's form: (id, highest serial, {serial: response}).
-        own = [(r.id, r.highest, {a[0]: a[1:] for a in r.answers}) for r in table.records()]
-        require(own == model.sessions(), f"{node_id}: its table of sessions is not what the log says")
+        actual = [
+            (record.id, record.highest, {answer[0]: answer[1:] for answer in record.answers})
+            for record in table.records()
+        ]
+        require(actual == model.sessions(), f"{node_id}: its table of sessions is not what the log says")

@@ -16,7 +16,7 @@ def check_watched(committed: Committed, text: str, table: str, after: int, seen:
     """
     revisions = [revision for revision, *_ in seen]
     require(revisions == sorted(revisions), f"{text}: not in order")
-    require(len(seen) == len({one[:2] for one in seen}), f"{text}: a change came twice")
+    require(len(seen) == len({change[:2] for change in seen}), f"{text}: a change came twice")
 
     last = revisions[-1] if seen else after
     expected = {
@@ -29,5 +29,5 @@ def check_watched(committed: Committed, text: str, table: str, after: int, seen:
     require(expected >= set(seen), f"{text}: saw what the log does not have: {set(seen) - expected}")
 
     # The watcher may have stopped in the middle of the last batch.
-    missing = {one for one in expected - set(seen) if one[0] < last}
+    missing = {change for change in expected - set(seen) if change[0] < last}
     require(not missing, f"{text}: from {after} to {last} it missed {missing}")
