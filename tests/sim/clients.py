@@ -3,10 +3,10 @@
 world.py creates them, and retrying.py and coordinating.py build on them. They use two tables: all clients
 compete for the few rows of `TABLE`, while a row of `JOURNAL` is written only once.
 
-Every command contains its client's name and a serial number, so the log can be searched for it. A client
-never sends a command twice. It talks to one node at a time, waits for the response, and picks a node again
-after a failure. Results go immediately to checkers/clients.py, which raises Violation if they contradict the
-committed log.
+Every command contains its client's name and a serial number, so the log can be searched for it. A basic
+client never sends a command twice. It talks to one node at a time, waits for the response, and picks a node
+again after a failure. Results go immediately to checkers/clients.py, which raises Violation if they
+contradict the committed log.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The invariants of a simulated run, one in each file. A broken one raises `Violation`, which fails the seed.
 
-tests/sim/world.py and the simulated clients call the checkers. R1 to R16 are the rules of
-docs/internals/architecture.md.
+tests/sim/world.py and the simulated clients call the checkers, and the crash and transactions campaigns reuse
+some. R1 to R16 are the rules of docs/internals/architecture.md.
 
 election.py      each term has at most one leader
 log_matching.py  an (index, term) identifies the same frame and checksum chain on every node

@@ -2,7 +2,7 @@
 
 These are rules R1 and R2 of docs/internals/architecture.md. The log orders all writes, so checking
 linearizability needs no search. Each operation gets a *floor* when it begins: the highest log index that the
-operations completed by then have observed.
+operations completed by then have observed, apart from stale reads.
 
 - An acknowledged write must have an index above its floor.
 - A read must match the state at some index between its floor and the commit index when it was answered.

@@ -44,7 +44,8 @@ def operations_of(command: bytes) -> Any:
 def is_of_the_leader(command: bytes) -> bool:
     """Return whether a leader wrote this command in order to expire a row.
 
-    Only a leader's batches start in `EXPIRY_TABLE`, with a record or with the fence that stops its renewal.
+    Only a leader's batches start in `EXPIRY_TABLE`, with a record or with a fence. A fence is a row that
+    blocks the writes that would keep an expiry.
     """
     return any(table == EXPIRY_TABLE for _, table, *_ in operations_of(command)[:1])
 
