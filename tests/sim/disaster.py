@@ -1,10 +1,13 @@
-"""A disaster and the way back: all nodes stop, and one is restored from the archive as a new timeline.
+"""Simulates a disaster recovery: all nodes stop, and one is restored from the archive as a new timeline.
 
-The others come back with data of the old timeline, in any order. If they are a majority, they elect a
-leader, which hears that the timeline was left, and ends it. They take no writes (checkers/timelines.py). One
-after the other is made to join again. A node that gave up its state just before has nothing of the old
-timeline, and joins by itself. scenario.py calls this with a whole network; other faults continue until the
-last node has joined again.
+The others return in any order with data of the old timeline, which makes them "stale". If they are a
+majority, they elect a leader, which learns of the restore and fences its timeline. They accept no writes
+(checkers/timelines.py), and are made to rejoin one by one. A node that gave up its state just before has
+nothing of the old timeline, and joins automatically.
+
+scenario.py calls `strike` while the network is intact; other faults continue until the last node has
+rejoined. meeting.py reuses the single steps. A failure here means that a restore failed or missed its target,
+or that a timeline did not serve or was not fenced in time.
 """
 
 from __future__ import annotations
@@ -27,31 +30,33 @@ from tests.sim.world import World
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
 STARTED_LIMIT_S = 20.0
-WATCHED_S = 2.0
+WATCHED_S = 2.0  # How long the checkers may watch a situation before the next step.
 APART_S = 1.5
-"""At most so long after the other one a node comes back."""
+"""The longest delay between the returns of two nodes."""
 _WRONG_TIME_LIMIT_S = 600.0
-_ENDED_SHARE = 0.7
+_ENDED_SHARE = 0.7  # How often `strike` waits for a stale majority to be fenced.
 AGAIN = "run it again"
-"""The remedy that a person follows without thinking."""
+"""The remedy of a restore that only needs to be repeated."""
 _LATEST_SHARE = 0.6
 _CRASH_SHARE = 0.5
 _OPERATIONS_AHEAD_MAX = 120
-_TYPED_AGAIN_S = 0.05
+_TYPED_AGAIN_S = 0.05  # The pause before a failed `rejoin` is repeated.
 
 
 async def strike(world: World, random: Random) -> Machine:
-    """Stop all nodes, restore one, and bring the others back. Returns the one that is still as it was."""
+    """Stop all nodes, restore one, and bring the others back. Return the one that has yet to rejoin."""
     crash_all(world, random)
     order = random.sample(world.machines, len(world.machines))
     first, *others = order
     stale = await restore_in_outage(world, random, first, others)
+
     for machine in others:
         await asyncio.sleep(random.uniform(0.0, APART_S))
         machine.is_held = False
     if len(stale) == len(others) and random.random() < _ENDED_SHARE:
         await world.until(lambda: all(map(is_fenced, stale)), STARTED_LIMIT_S, "the old timeline ends")
         world.note("ended")
+
     await asyncio.sleep(random.uniform(0.0, WATCHED_S))
     for machine in stale[:-1]:
         await rejoin(world, machine)
@@ -79,10 +84,12 @@ async def restore_in_outage(
     assert base is not None
     world.restored(report.restored.reached_index, base.history.base)
     world.note("restored", first.name, report.restored.timeline, report.restored.reached_index)
+
     stale = [machine for machine in others if _has_vote(machine)]
     require(bool(stale), "a majority gave its state up")
     for machine in stale:
         machine.is_stale = True
+
     await world.start(first)
     first.is_held = False
     await world.until(lambda: world.leader() is not None, STARTED_LIMIT_S, "the restored node leads")
@@ -90,18 +97,22 @@ async def restore_in_outage(
 
 
 def _has_true_time(world: World) -> bool:
+    """Return whether there is a leader, and the log's time is not ahead of its clock."""
     leader = world.leader()
     return leader is not None and leader.log_time.last_ns <= leader.env.clock.wall_ns()
 
 
 async def restore_apart(world: World, random: Random) -> None:
-    """Restore one node that the others can't reach, while they run on. When they meet, its timeline ends, and
-    it joins again. No client talks to it meanwhile."""
+    """Restore a partitioned node while the others keep running, and require that its timeline loses.
+
+    When the partition heals, the node is fenced and made to rejoin. No client talks to it meanwhile.
+    """
     apart = random.choice(world.machines)
     ways = await restore_in_isolation(world, random, apart)
     process, node = world.leading().running
     await process.call(node.snapshot(STARTED_LIMIT_S))
     await asyncio.sleep(random.uniform(0.0, WATCHED_S))
+
     for way in ways:
         world.network.mend(*way)
     await world.until(lambda: is_fenced(apart), 2 * STARTED_LIMIT_S, "the restored timeline ends")
@@ -116,9 +127,10 @@ async def restore_in_isolation(world: World, random: Random, apart: Machine) -> 
     apart.is_held = apart.is_stale = apart.is_apart = True
     world.crash(apart, random.random() < 0.5)
     await world.until(lambda: world.leader() is not None, STARTED_LIMIT_S, "the others go on")
-    # While log time waits for the true time, and at an election, the others seem to stand still.
+    # The others look inactive during an election, and while log time waits for the clocks to catch up.
     await world.until(lambda: _has_true_time(world), _WRONG_TIME_LIMIT_S, "the clocks have reached log time")
     await asyncio.sleep(APART_S + WATCHED_S)
+
     await _restore(world, random, apart)
     await world.start(apart)
     apart.is_held = False
@@ -126,7 +138,10 @@ async def restore_in_isolation(world: World, random: Random, apart: Machine) -> 
 
 
 def _has_vote(machine: Machine) -> bool:
-    """Whether its next start finds a vote. By then, a rejoin that has begun is finished, answered or not."""
+    """Return whether the machine's next start will find a vote file.
+
+    By then, a rejoin that has begun is finished, whether or not it was acknowledged.
+    """
     disk = machine.disk.fork()
     swap.finish_or_undo(disk, machine.paths.root)
     return disk.exists(machine.paths.vote)
@@ -145,8 +160,11 @@ async def rejoin(world: World, machine: Machine) -> None:
 
 
 async def _restore(world: World, random: Random, machine: Machine) -> RestoreReport:
-    """Run wal-replay on this machine. Repeat it after each crash, and when it asks for that: it may first
-    have finished a swap that a crash interrupted, which was not the requested restore."""
+    """Run wal-replay on this machine until it succeeds, and check the index that it reached.
+
+    It is repeated after each crash, and when it asks for that: it may first have finished an interrupted swap
+    of the data directory, which was not the requested restore.
+    """
     target = _target(world, random)
     world.note("restore", machine.name, target.text)
     machine.set_peers(world.machines)  # the line that a restore prints if members were replaced
@@ -161,6 +179,7 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
         block_bytes=config.store.block_bytes,
         segment_bytes=config.wal.segment_bytes_max,
     )
+
     archived_at_first = world.archive.last.index
     while True:
         process = machine.power_on()
@@ -181,12 +200,13 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
             world.note("restore again", machine.name, error)
             machine.exit()
             continue
-        except NotFound as error:  # of `latest`, if nothing was archived yet
+        except NotFound as error:  # `latest` fails if nothing was archived yet.
             require(not world.archive.last.index, f"the archive has a log, and the restore says {error}")
             world.note("restore the snapshot alone", machine.name, error)
             options = options.replace(target=parse_target(until_index=_snapshot_index(error)))
             machine.exit()
             continue
+
         machine.exit()
         machine.disk.heal()
         # `already`: an attempt that crashed made the result. The plan's notes name what was archived since.
@@ -195,7 +215,7 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
 
 
 def _snapshot_index(error: NotFound) -> int:
-    """The index of the state that the remedy names."""
+    """Return the index of the state that the remedy names."""
     index = error.detail["snapshot_index"]
     assert isinstance(index, int)
     return index
@@ -206,7 +226,7 @@ async def _replay(env: Env, options: RestoreOptions) -> RestoreReport:
 
 
 def _target(world: World, random: Random) -> Target:
-    """The end of the archive, or some entry in it."""
+    """Draw a recovery target: the end of the archive, or an entry in its second half."""
     last = world.archive.last.index
     if random.random() < _LATEST_SHARE or not last:
         return parse_target(until="latest")
@@ -214,7 +234,7 @@ def _target(world: World, random: Random) -> Target:
 
 
 def _check(target: Target, report: RestoreReport, archived: int) -> None:
-    """Latest must have everything that was archived before; a target index must be reached exactly."""
+    """Require that a target index was reached exactly, or that `latest` includes index `archived`."""
     index = report.restored.reached_index
     if target.index:
         require(index == target.index, f"asked for {target.text}, restored to {index}")

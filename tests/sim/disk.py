@@ -1,15 +1,20 @@
-"""The simulated disk: env.interfaces.Disk in memory, which loses what was not synced.
+"""The simulated disk: an in-memory env.interfaces.Disk that can lose whatever was not synced.
 
-A `crash` leaves what the weakest promise of POSIX allows. Of a file: the contents at its last sync and a
-random subset of later writes, torn at sectors. Of names: those at the last sync_dir and a random subset of
-later changes, each atomic. Syncing a file does not make its name durable. All randomness comes from the
-caller's generator, so a seed identifies a run.
+Each simulated machine has one, and tests also use it directly. inode.py has its files and directories.
 
-Faults: `fail_sync` (the written pages are lost and then count as clean, as in Linux; if it hits a directory,
-the file system is read-only until a reboot, as in ext4 when its journal fails), `capacity_bytes` and
-`has_no_room` (ENOSPC, by size or for chosen changes), `crash_at` (the n-th change raises SimCrash and does
-not happen), `flip` (a bit rots). After a crash the disk is dead: every call raises SimCrash. Continue with
-the disk that `crash` returned.
+A `crash` leaves what the weakest guarantee of POSIX allows. A file keeps its contents at the last sync and a
+random subset of later writes, torn at sectors. A directory keeps its names at the last sync_dir and a random
+subset of later changes, each atomic. Syncing a file does not make its name durable. All randomness comes from
+the caller's generator, so a seed identifies a run.
+
+After a crash the disk is dead: every call raises SimCrash. Continue with the disk that `crash` returned.
+
+A test can inject these faults:
+    `fail_sync`: The written pages are lost and then count as clean, as in Linux. If the sync of a directory
+        fails, the file system is read-only until a reboot, as in ext4 when its journal fails.
+    `capacity_bytes` and `has_no_room`: ENOSPC, by size or for chosen changes.
+    `crash_at`: The n-th change raises SimCrash and does not happen.
+    `flip`: One bit is corrupted.
 """
 
 from __future__ import annotations
@@ -42,7 +47,7 @@ def _error(number: int, path: str) -> OSError:
 
 
 class SimFile:
-    """See interfaces.File."""
+    """An open file of a SimDisk. Implements env.interfaces.File."""
 
     def __init__(self, disk: SimDisk, node: FileNode, path: str, write: bool) -> None:
         self._disk = disk
@@ -56,7 +61,7 @@ class SimFile:
         return self._node.content.read(length, offset)
 
     def pread_cached(self, length: int, offset: int) -> bytes | None:
-        """Half of all ranges count as cached, so that reads take both paths."""
+        """Read as if half of all ranges were cached, so that readers take both of their paths."""
         data = self.pread(length, offset)
         return data if len(data) == length and (offset + length) % 2 else None
 
@@ -94,6 +99,7 @@ class SimFile:
         self._node.modified_ns = self._disk.clock_ns()
 
     def _grow(self, size: int) -> None:
+        """Raise ENOSPC unless the disk has space for the file to reach `size`."""
         if self._disk.capacity_bytes == UNLIMITED_BYTES:
             return
         growth = size - self._node.content.size
@@ -115,10 +121,16 @@ class SimLock:
 
 
 class SimDisk:
-    """See interfaces.Disk and the module. `operations` counts the changes so far.
+    """An in-memory file system with injectable faults. Implements env.interfaces.Disk.
 
-    `is_dead`: its machine crashed. A write is torn at multiples of `sector_bytes`; a small value tests
-    whether code relies on sectors. `record`, if it is a list, gets every change (record.py).
+    Attributes:
+        operations: The number of changes so far, including syncs.
+        crash_at: The value of `operations` at which the next change crashes.
+        sector_bytes: A write is torn at multiples of this. A small value tests whether code relies on
+            sectors.
+        is_dead: Whether its machine or process has crashed.
+        record: If this is a list, every change is appended to it (record.py).
+        has_no_room: Selects the changes that fail with `no_space_errno`.
     """
 
     def __init__(
@@ -130,13 +142,13 @@ class SimDisk:
         self.sector_bytes = 512
         self._clock_ns = clock_ns
         self._root = DirectoryNode(1)
-        self._next_number = 2
-        self._pending: list[NameChange] = []
+        self._next_number = 2  # The last inode number that is taken.
+        self._pending: list[NameChange] = []  # The unsynced changes of names, oldest first.
         self.syncs_begun = 0
         self.syncs_failed = 0
         self.is_read_only = False
         self._failing_syncs: list[str] = []
-        self._locked: set[int] = set()
+        self._locked: set[int] = set()  # The inode numbers of locked directories.
         self.is_dead = False
         self.record: list[Change] | None = None
         self.has_no_room: Callable[[Change], bool] | None = None
@@ -144,12 +156,14 @@ class SimDisk:
         self.unmovable: set[str] = set()
         """Directories that cannot be renamed, as in the layer of a container image."""
 
-    # --- the world's side ------------------------------------------------------------------------
+    # --- faults and inspection, for tests --------------------------------------------------------
 
     def crash(self, rng: Random) -> SimDisk:
-        """The power fails: this disk is dead. Returns the disk that the restart finds."""
+        """Simulate a power failure, and return the disk that the restart finds. This one is then dead."""
         self.is_dead = True
         successor = self._successor()
+
+        # Decide which unsynced names survive, and then which contents of the files that are still reachable.
         for change in self._pending:
             if rng.random() < 0.5:
                 change.make_durable()
@@ -160,13 +174,15 @@ class SimDisk:
                 node.crash(rng, self.sector_bytes)
             elif isinstance(node, DirectoryNode):
                 node.names = dict(node.durable)
+
+        # Count the hard links again.
         for node in nodes:
             for named in node.names.values() if isinstance(node, DirectoryNode) else ():
                 named.links += 1
         return successor
 
     def kill(self) -> SimDisk:
-        """The process dies, but the machine does not: nothing is lost, and locks are free."""
+        """Return the disk after the death of only the process: nothing is lost, and locks are free."""
         self.is_dead = True
         successor = self._successor()
         successor._pending = self._pending
@@ -175,27 +191,27 @@ class SimDisk:
         return successor
 
     def fork(self) -> SimDisk:
-        """An independent copy of the present state, without locks."""
+        """Return an independent copy of the present state, without locks."""
         other = self._successor()
         other._root, other._pending = pickle.loads(pickle.dumps((self._root, self._pending)))
         return other
 
     def fail_sync(self, path_part: str = "") -> None:
-        """The next sync of a path with this text fails with EIO, and loses what it was to write."""
+        """Make the next sync of a path that contains `path_part` fail with EIO, and lose its changes."""
         self._failing_syncs.append(path_part)
 
     def heal(self) -> None:
-        """End the faults: syncs work, nothing crashes, there is room."""
+        """Cancel the scheduled crash and sync failures, and make the capacity unlimited."""
         self.crash_at, self.capacity_bytes = None, UNLIMITED_BYTES
         self._failing_syncs.clear()
 
     def used_bytes(self) -> int:
-        """The size of all files."""
+        """Return the size of all files."""
         files = {found for found in _names(self._root) if isinstance(found, FileNode)}
         return sum(found.content.size for found in files)
 
     def flip(self, path: str, offset: int, bit: int) -> None:
-        """Let one bit rot."""
+        """Flip one bit of a file, in both its readable and its durable contents."""
         node = self._file(path)
         for content in (node.content, node.durable):
             byte = content.read(1, offset)
@@ -203,14 +219,14 @@ class SimDisk:
                 content.write(bytes([byte[0] ^ 1 << bit]), offset)
 
     def durable_bytes(self, path: str) -> bytes:
-        """The bytes of a file at its last sync: what surely survives a power failure now."""
+        """Return the bytes of a file at its last sync: what surely survives a power failure now."""
         content = self._file(path).durable
         return content.read(content.size, 0)
 
     # --- what SimFile uses -----------------------------------------------------------------------
 
     def clock_ns(self) -> int:
-        """For modification times: the world's clock, or the number of changes."""
+        """Return the modification time for a change: the given clock's, or else the number of changes."""
         return self._clock_ns() if self._clock_ns is not None else self.operations
 
     def check_alive(self) -> None:
@@ -218,7 +234,7 @@ class SimDisk:
             raise SimCrash
 
     def step(self, what: str, path: str, does: ContentChange | ContentSync | NamesChange | NamesSync) -> None:
-        """Count a change that is about to happen, or crash if its turn has come."""
+        """Count and record a change that is about to happen, or raise the fault that prevents it."""
         self.check_alive()
         if self.is_read_only:
             raise _error(errno.EROFS, path)
@@ -228,6 +244,7 @@ class SimDisk:
         change = Change(what, path, does)
         if self.has_no_room is not None and self.has_no_room(change):
             raise _error(self.no_space_errno, path)
+
         self.operations += 1
         if self.record is not None:
             self.record.append(change)
@@ -239,6 +256,7 @@ class SimDisk:
         node.sync()
 
     def _sync_fails(self, path: str) -> bool:
+        """Count a sync, and return whether it fails. Each `fail_sync` makes only one fail."""
         self.syncs_begun += 1
         part = next((part for part in self._failing_syncs if part in path), None)
         if part is not None:
@@ -295,6 +313,7 @@ class SimDisk:
         node = self._node(source, follow=False)
         if source in self.unmovable:
             raise _error(errno.EXDEV, source)
+
         old_parent, old_name = self._parent(source)
         parent, name = self._parent(target)
         replaced = parent.names.get(name)
@@ -307,6 +326,7 @@ class SimDisk:
                 raise _error(errno.ENOTEMPTY, target)
         elif isinstance(replaced, DirectoryNode):
             raise _error(errno.EISDIR, target)
+
         self._rename("rename", target, (old_parent, old_name, None), (parent, name, node))
 
     def link(self, source: str, target: str) -> None:
@@ -345,12 +365,14 @@ class SimDisk:
             return
         if not isinstance(node, DirectoryNode):
             raise _error(errno.ENOTDIR, path)
+
         for name in sorted(node.names):
             below = posixpath.join(path, name)
             if isinstance(node.names[name], DirectoryNode):
                 self.remove_tree(below)
             else:
                 self.unlink(below)
+
         parent, name = self._parent(path)
         self._rename("rmdir", path, (parent, name, None))
 
@@ -359,10 +381,12 @@ class SimDisk:
         if not isinstance(node, DirectoryNode):
             raise _error(errno.ENOTDIR, path)
         self.step("sync_dir", path, NamesSync(node.number))
+
         touching, others = list[NameChange](), list[NameChange]()
         for change in self._pending:
             (touching if change.touches(node) else others).append(change)
         self._pending = others
+
         if self._sync_fails(path):
             self.is_read_only = True
             raise _error(errno.EIO, path)
@@ -397,8 +421,10 @@ class SimDisk:
     # --- paths -----------------------------------------------------------------------------------
 
     def _find(self, path: str, follow: bool = True, links_left: int = _LINKS_MAX) -> Node | None:
+        """Return the inode at `path`, or None. `follow` applies to a symlink in the last component."""
         if self.is_dead:
             raise SimCrash
+
         node: Node = self._root
         parts = _parts(path)
         for number, part in enumerate(parts):
@@ -443,10 +469,12 @@ class SimDisk:
         self._rename(what, path, (parent, name, node))
 
     def _rename(self, what: str, path: str, *steps: tuple[DirectoryNode, str, Node | None]) -> None:
+        """Atomically point each (directory, name) of `steps` to its inode, or remove it for None."""
         self.step(what, path, NamesChange.of(steps))
         change = NameChange(steps)
         change.apply()
         self._pending.append(change)
+
         for directory, _, node in steps:
             directory.modified_ns = self.clock_ns()
             if node is not None and not node.modified_ns:
@@ -457,6 +485,7 @@ class SimDisk:
         return self._next_number
 
     def _successor(self) -> SimDisk:
+        """Return a live disk that shares this one's inodes, without its locks and pending names."""
         other = SimDisk(self.capacity_bytes, self._clock_ns)
         other.operations, other._next_number = self.operations, self._next_number
         other.sector_bytes, other.syncs_failed = self.sector_bytes, self.syncs_failed
@@ -466,13 +495,13 @@ class SimDisk:
 
 @lru_cache(maxsize=10_000)
 def _parts(path: str) -> tuple[str, ...]:
-    """The names on an absolute path, in order."""
+    """Return the names on an absolute path, in order."""
     assert posixpath.isabs(path), f"{path!r} is not absolute"
     return tuple(part for part in posixpath.normpath(path).split("/") if part)
 
 
 def _names(directory: DirectoryNode) -> list[Node]:
-    """The node of every name below, once for each name."""
+    """Return the inodes below `directory`, each once for every name that it has."""
     found: list[Node] = []
     for name in sorted(directory.names):
         node = directory.names[name]
@@ -483,7 +512,7 @@ def _names(directory: DirectoryNode) -> list[Node]:
 
 
 def _durable_nodes(directory: DirectoryNode) -> list[Node]:
-    """What durable names lead to, and this directory; each once, in the order of their names."""
+    """Return `directory` and the inodes that durable names lead to, each once, in the order of names."""
     seen: dict[int, Node] = {}
     waiting: list[Node] = [directory]
     while waiting:

@@ -1,9 +1,12 @@
-"""The faults of a run. Each kind is a coroutine that breaks something until the world is calm, and repairs
-it.
+"""The faults that scenario.py and liveness.py inject into a simulated cluster.
 
-A kind leaves nothing broken: networks are whole, disks fast and not full. The kinds know nothing of each
-other, and `trouble` runs a mix of them at once. The world starts machines that are down (keeping.py), as a
-service manager and an operator do.
+Each kind of fault is a coroutine that repeatedly breaks something until `world.is_calm`. When it returns, it
+has undone its faults: the network is intact, and disks are fast and not full. keeping.py restarts the
+machines that are down, as a service manager and an operator do.
+
+The kinds know nothing of each other. `draw` chooses a mix of them for a seed, and `trouble` runs it. A "way"
+is one direction of a link, as (source host, target host), and a `*_SHARE` is a probability. Rules such as R9
+are listed in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -31,19 +34,24 @@ _POWER_LOSS_SHARE = 0.8
 _IN_THE_MIDDLE_SHARE = 0.5
 _OPERATIONS_AHEAD_MAX = 40
 _REST_FACTORS = {1: 0.4, 2: 0.6, 3: 0.8}
-"""The more kinds run at once, the slower each of them is: a cluster that never has a leader proves little."""
+"""The factor for the waits between faults, by the number of kinds that run at once.
+
+More kinds are each slower, because a cluster that never has a leader tests little.
+"""
 _RARE_SHARE = 0.2
 _RESET_SHARE, _KILL_SHARE = 0.4, 0.15
+# Parts of paths, for `fail_sync`. The empty one matches any path.
 _FILES_TO_FAIL = ("", "/raft/wal", "/raft/vote", "/raft/sync", "/store", "/snapshots")
 
 
 async def crash(world: World, random: Random) -> None:
-    """Machines lose power, alone or all at once, at any change of their disks; or their process is killed."""
+    """Cut the power of one machine or all, now or at a later change of the disk, or kill only a process."""
     while not world.is_calm:
         await world.rest(random.uniform(0.05, 0.8))
         everybody = random.random() < _ALL_AT_ONCE_SHARE
         loses_power = everybody or random.random() < _POWER_LOSS_SHARE
         in_the_middle = loses_power and random.random() < _IN_THE_MIDDLE_SHARE
+
         for machine in list(world.machines) if everybody else [random.choice(world.machines)]:
             if not machine.is_up:
                 continue
@@ -55,7 +63,7 @@ async def crash(world: World, random: Random) -> None:
 
 
 async def partition(world: World, random: Random) -> None:
-    """Groups of machines can't reach each other."""
+    """Split the machines into groups that cannot reach each other."""
 
     def ways() -> list[tuple[str, str]]:
         side = {machine.name: random.randrange(3) for machine in world.machines}
@@ -65,7 +73,7 @@ async def partition(world: World, random: Random) -> None:
 
 
 async def one_way(world: World, random: Random) -> None:
-    """Connections carry in one direction only."""
+    """Cut single directions of links."""
     all_ways = list(permutations(_names(world), 2))
     await _cut_again_and_again(
         world, random, "one-way", lambda: random.sample(all_ways, random.randrange(1, len(all_ways)))
@@ -73,7 +81,7 @@ async def one_way(world: World, random: Random) -> None:
 
 
 async def partial(world: World, random: Random) -> None:
-    """Any graph: two machines don't reach each other, while a third reaches both."""
+    """Cut arbitrary links, so that two machines may be separated while a third reaches both."""
     pairs = [(a, b) for a, b in permutations(_names(world), 2) if a < b]
 
     def ways() -> list[tuple[str, str]]:
@@ -87,14 +95,17 @@ async def partial(world: World, random: Random) -> None:
 async def _cut_again_and_again(
     world: World, random: Random, kind: str, ways: Callable[[], list[tuple[str, str]]]
 ) -> None:
+    """Alternately cut the directions that `ways` draws and repair them, until the world is calm."""
     while not world.is_calm:
         await world.rest(random.uniform(0.1, 1.5))
         cuts = ways()
         if not cuts:
             continue
+
         world.fault(kind, *cuts)
         for way in cuts:
             world.network.cut(*way)
+
         await world.rest(random.uniform(0.1, 2.5))
         for way in cuts:
             world.network.mend(*way)
@@ -102,7 +113,7 @@ async def _cut_again_and_again(
 
 
 async def firewall(world: World, random: Random) -> None:
-    """Some machines cannot dial others, which can still dial them."""
+    """Keep some machines from dialling others, without blocking connections in the opposite direction."""
     all_ways = list(permutations(_names(world), 2))
     while not world.is_calm:
         await world.rest(random.uniform(0.1, 1.0))
@@ -114,7 +125,7 @@ async def firewall(world: World, random: Random) -> None:
 
 
 async def stale_names(world: World, random: Random) -> None:
-    """All connections are opened again while names lead to other nodes, as when containers swap addresses."""
+    """Reset all connections while names resolve to other nodes, as when containers swap addresses."""
     addresses = [machine.address for machine in world.machines]
     while not world.is_calm:
         await world.rest(random.uniform(0.5, 3.0))
@@ -124,12 +135,13 @@ async def stale_names(world: World, random: Random) -> None:
         world.network.stale_names.update(stale)
         for address in addresses:
             world.network.reset(address)
+
         await world.rest(random.uniform(0.1, 2.0))
         world.network.stale_names.clear()
 
 
 async def weather(world: World, random: Random) -> None:
-    """Messages get lost, duplicated, delayed and overtaken."""
+    """Lose, duplicate, delay and reorder messages."""
     while not world.is_calm:
         world.network.weather = Weather(
             delay_max_s=random.choice((0.001, 0.01, 0.05)),
@@ -142,11 +154,12 @@ async def weather(world: World, random: Random) -> None:
         if random.random() < 0.3:
             world.network.weather = Weather()
             await world.rest(random.uniform(0.1, 0.5))
+
     world.network.weather = Weather()
 
 
 async def reset(world: World, random: Random) -> None:
-    """The connections of a live process are closed, most often the leader's. Sometimes it is killed."""
+    """Close the connections of a live process, most often the leader's. Sometimes kill it instead."""
     while not world.is_calm:
         await world.rest(random.uniform(0.02, 0.6))
         victim = _victim(world, random, leader_share=0.7)
@@ -158,7 +171,7 @@ async def reset(world: World, random: Random) -> None:
 
 
 async def slow_disk(world: World, random: Random) -> None:
-    """Disks and helpers are slow, some of them for longer than an election timeout."""
+    """Slow disks and helper processes down, some of them by more than an election timeout."""
     while not world.is_calm:
         for machine in world.machines:
             slowness = random.choice((1, 1, 10, 50, 300))
@@ -166,15 +179,16 @@ async def slow_disk(world: World, random: Random) -> None:
                 world.fault("slow disk", machine.name, slowness)
             machine.pace.slowness = slowness
         await world.rest(random.uniform(0.3, 3.0))
+
     for machine in world.machines:
         machine.pace.slowness = 1
 
 
 async def stall(world: World, random: Random) -> None:
-    """Processes stop for a while, a leader first, and continue as if nothing had happened.
+    """Suspend a process for a while, most often the leader's, and resume it as if nothing had happened.
 
-    Half of them reach their clients again before their peers. Then only a confirmed read tells them that
-    somebody else leads.
+    Half of the victims reach their clients again before their peers. Then only a confirmed read tells them
+    that another node leads.
     """
     while not world.is_calm:
         await world.rest(random.uniform(0.05, 0.8))
@@ -182,6 +196,7 @@ async def stall(world: World, random: Random) -> None:
         process = victim.process
         if process is None or not process.is_alive:
             continue
+
         world.fault("stall", victim.name)
         process.stall()
         is_cut = random.random() < 0.5
@@ -192,16 +207,18 @@ async def stall(world: World, random: Random) -> None:
         ]
         for way in ways:
             world.network.cut(*way)
+
         await world.rest(random.uniform(0.1, 2.0))
         process.resume()
         world.note("resume", victim.name)
+
         await world.rest(random.uniform(0.0, 0.5))
         for way in ways:
             world.network.mend(*way)
 
 
 async def failed_sync(world: World, random: Random) -> None:
-    """An fsync fails, and loses what it was to write. The node must stop (R9)."""
+    """Make an fsync fail and lose what it was to write. The node must stop (R9)."""
     while not world.is_calm:
         await world.rest(random.uniform(0.2, 1.5))
         victim = _victim(world, random, leader_share=0.4)
@@ -209,13 +226,14 @@ async def failed_sync(world: World, random: Random) -> None:
             part = random.choice(_FILES_TO_FAIL)
             world.fault("failed sync", victim.name, part)
             victim.disk.fail_sync(part)
+
     for machine in world.machines:
         machine.disk.heal()
     world.reboot_read_only()
 
 
 async def full_disk(world: World, random: Random) -> None:
-    """The disk of one machine, or of several, has little or no room for a while."""
+    """Leave one or several machines with little or no disk space for a while."""
     while not world.is_calm:
         await world.rest(random.uniform(0.2, 1.5))
         count = len(world.machines)
@@ -225,6 +243,7 @@ async def full_disk(world: World, random: Random) -> None:
             world.fault("full disk", machine.name, left)
             machine.is_full = True
             machine.disk.capacity_bytes = machine.disk.used_bytes() + left
+
         await world.rest(random.uniform(0.2, 2.0))
         for machine in victims:
             machine.disk.heal()
@@ -233,7 +252,7 @@ async def full_disk(world: World, random: Random) -> None:
 
 
 async def low_disk(world: World, random: Random) -> None:
-    """Disks fill to about their reserve, so that nodes free space while they refuse writes."""
+    """Fill disks to about their reserve, so that nodes free space while they refuse writes."""
     usual_bytes = world.machines[0].config.store.disk_free_bytes_min
     while not world.is_calm:
         await world.rest(random.uniform(0.5, 2.0))
@@ -245,6 +264,7 @@ async def low_disk(world: World, random: Random) -> None:
             world.fault("low disk", machine.name, left)
             machine.is_full = True
             machine.disk.capacity_bytes = machine.disk.used_bytes() + left
+
         await world.rest(random.uniform(1.5, 5.0))
         set_reserve(world, usual_bytes)
         for machine in victims:
@@ -263,24 +283,25 @@ def set_reserve(world: World, free_bytes_min: int) -> None:
 
 
 async def clock(world: World, random: Random) -> None:
-    """Wall clocks jump, and run too fast or too slow."""
+    """Step wall clocks, and make them run too fast or too slow."""
     while not world.is_calm:
         await world.rest(random.uniform(0.1, 1.5))
         machine = random.choice(world.machines)
         if random.random() < 0.5:
-            step_ns = round(random.choice((-1, 1)) * 10 ** random.uniform(6, 10.5))
+            step_ns = round(random.choice((-1, 1)) * 10 ** random.uniform(6, 10.5))  # 1 ms to 32 s
             world.fault(CLOCK_STEP, machine.name, step_ns)
             machine.clock.skew_ns += step_ns
         else:
             rate = random.choice((0.5, 0.9, 1.0, 1.1, 2.0))
             world.fault(CLOCK_DRIFT, machine.name, rate)
             machine.clock.drift(rate)
+
     for machine in world.machines:
         machine.clock.set_right()
 
 
 async def wipe(world: World, random: Random) -> None:
-    """An empty disk replaces one. R1: never a second time before the first machine has everything again."""
+    """Replace a disk by an empty one, but never before the previous victim has caught up (R1)."""
     while not world.is_calm:
         await world.rest(random.uniform(0.5, 1.5))
         if not world.has_spare():
@@ -291,7 +312,7 @@ async def wipe(world: World, random: Random) -> None:
 
 
 async def rot(world: World, random: Random) -> None:
-    """Bits rot on one machine only, once all others have what is committed (R8)."""
+    """Flip bits on one machine only, once all others have what is committed (R8)."""
     victim = random.choice(world.machines)
     while not world.is_calm:
         await world.rest(random.uniform(0.2, 1.5))
@@ -327,10 +348,12 @@ RARE = ("wipe",)
 
 
 def draw(random: Random) -> tuple[str, ...]:
-    """The kinds of one seed: mostly a few, sometimes one alone or all together."""
+    """Draw the kinds of faults for one seed: mostly a few, sometimes one alone or all together."""
     often = [kind for kind in KINDS if kind not in (*RARE, *_DIALLING, "reset", "low-disk")]
     count = random.choice((1, 2, 2, 3, 3, 4, 5, len(often)))
     chosen = set(random.sample(often, count))
+
+    # Each of the remaining kinds has its own probability.
     chosen.update(kind for kind in RARE if random.random() < _RARE_SHARE)
     if random.random() < _RESET_SHARE:
         chosen.add("reset")
@@ -353,7 +376,7 @@ def _names(world: World) -> list[str]:
 
 
 def _victim(world: World, random: Random, leader_share: float) -> Machine:
-    """Any machine, but most often the leader's."""
+    """Choose the leader's machine with probability `leader_share`, and otherwise any machine."""
     leader = world.leader()
     leading = leader.identity.node_id if leader is not None else ""
     victim = random.choice(world.machines)

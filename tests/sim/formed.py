@@ -1,4 +1,4 @@
-"""A simulated cluster that has formed, and writes to it."""
+"""Helpers for tests of single situations: form a simulated cluster, write to it, and disturb it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LIMIT_S = 20.0
 
 
 class _QuickHelper(Pace):
-    """The slower the disk, the faster the helper process."""
+    """A pace at which the helper process gets faster as the disk gets slower."""
 
     def job_s(self, random: Random) -> float:
         return Pace.job_s(self, random) / self.slowness**2
@@ -32,14 +32,14 @@ async def write(machine: Machine, keys: range) -> None:
 
 
 async def formed(world: World) -> Machine:
-    """Start everything; the leader's machine."""
+    """Form the cluster with quick helper processes, and return the leader's machine."""
     for machine in world.machines:
         machine.pace = _QuickHelper()
     return await form(world)
 
 
 async def start_alone(world: World, machine: Machine) -> None:
-    """Start it on an empty disk and without `peers`, so that it forms a cluster of its own."""
+    """Start the machine on an empty disk and without peers, so that it forms a cluster of its own."""
     world.wipe(machine)
     machine.is_stale = machine.is_apart = True  # The world's checkers stay with the first cluster.
     machine.set_peers([machine])
@@ -49,11 +49,12 @@ async def start_alone(world: World, machine: Machine) -> None:
 
 
 async def freeze_leader(world: World) -> tuple[Process, list[Machine]]:
-    """Return the frozen process and the followers, which have open connections to it."""
+    """Form the cluster and suspend its leader. Return that process, and the followers connected to it."""
     leading = await formed(world)
     followers = [machine for machine in world.machines if machine is not leading]
     for follower in followers:
         await write(follower, range(1))
+
     frozen, _ = leading.running
     frozen.stall()
     return frozen, followers

@@ -1,8 +1,9 @@
-"""The parts of the simulated disk: files and directories that know which of their changes are durable.
+"""The inodes of the simulated disk (disk.py), which track which of their changes are durable.
 
-A file's unsynced writes, and a directory's unsynced names, are kept in order beside the durable state. `sync`
-applies them. A crash applies a random subset, and of a write a random subset of its sectors. Every node
-counts its names, as a lookup sees them.
+A file's unsynced writes, and a directory's unsynced names, are kept in order beside the durable state. A sync
+applies them all. A crash applies a random subset of them, and of each write a random subset of its sectors.
+
+A "node" here is an inode. Its `number` identifies it, and `links` counts the names that a lookup sees.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from random import Random
 
 
 class Content:
-    """Bytes with a size. What was never written reads as zeros, and takes no memory."""
+    """The bytes of a file. The range from the end of `data` to `size` reads as zeros, and takes no memory."""
 
     __slots__ = ("data", "size")
 
@@ -50,10 +51,11 @@ class Write:
         content.write(self.data, self.offset)
 
     def apply_torn(self, content: Content, rng: Random, sector_bytes: int) -> None:
-        """Some sectors arrive, and perhaps the new size. What lies beyond the size is not visible."""
+        """Apply a random subset of the sectors, and perhaps the new size. Bytes beyond the size are lost."""
         end = self.offset + len(self.data)
         if end > content.size and rng.random() < 0.5:
             content.resize(end)
+
         survives = rng.choice((0.0, 0.5, 1.0))
         start = self.offset
         while start < end:
@@ -75,7 +77,7 @@ class Resize:
         content.resize(self.size)
 
     def apply_torn(self, content: Content, rng: Random, sector_bytes: int) -> None:
-        """The change arrives whole, or not at all."""
+        """Apply the change completely, or not at all."""
         assert sector_bytes > 0
         if rng.random() < 0.5:
             content.resize(self.size)
@@ -134,7 +136,7 @@ Node = FileNode | LinkNode | DirectoryNode
 
 @dataclass(frozen=True, slots=True, eq=False)
 class NameChange:
-    """One atomic change of names: each (directory, name) gets a node, or None."""
+    """One atomic change of names: each (directory, name) gets a node, or is removed for None."""
 
     steps: tuple[tuple[DirectoryNode, str, Node | None], ...]
 
@@ -145,6 +147,7 @@ class NameChange:
         return False
 
     def apply(self) -> None:
+        """Make the change visible to lookups, without making it durable."""
         for directory, name, node in self.steps:
             replaced = directory.names.get(name)
             if replaced is not None:

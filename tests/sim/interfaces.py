@@ -1,9 +1,10 @@
-"""The other simulated doors of one process: clock, randomness, lanes, jobs, commands.
+"""The simulated clock, randomness, I/O threads, helper process and shell of a node.
 
-Nothing here blocks, and nothing takes effect early. The work of a lane or a helper runs when its virtual
-delay is over, so a crash before that moment finds an untouched disk. If the power fails during such work, the
-disk itself raises `SimCrash`. It passes through here and kills the process, so nobody ever gets the result of
-that work.
+machine.py combines these with disk.py and net.py into the `Env` of a process.
+
+Nothing here blocks, and nothing takes effect early. The work of an I/O thread or a helper runs when its
+virtual delay is over, so an earlier crash finds an untouched disk. If the power fails during such work, the
+disk raises `SimCrash`. That propagates and kills the process, so the result is never delivered.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from tests.sim.disk import SimDisk
 from tests.sim.loop import Process, SimLoop
 
 EPOCH_NS = 1_700_000_000_000_000_000
-"""The time on a right wall clock when a run begins."""
+"""The time on a correct wall clock when a run begins."""
 
 _SYNC_STEP_S = 0.5
 _Work = tuple[Callable[[], Any], DoneCallback]
@@ -43,39 +44,44 @@ _Work = tuple[Callable[[], Any], DoneCallback]
 
 @dataclass(slots=True)
 class Pace:
-    """How long a machine's disk and helper take; `slowness` multiplies it. With `has_fast_disk`, short
-    work runs on the event loop and takes no time, unless the disk is slowed. Each sync adds `sync_s`."""
+    """How long a machine's disk and helper process take.
+
+    Attributes:
+        slowness: Multiplies the drawn durations.
+        has_fast_disk: Short work runs on the event loop and takes no time, unless the disk is slowed.
+        sync_s: The time that each sync adds.
+    """
 
     slowness: int = 1
     has_fast_disk: bool = False
     sync_s: float = 0.0
 
     def lane_s(self, random: Random) -> float:
-        """The time for one piece of lane work."""
+        """Draw the duration of one piece of work on an I/O thread."""
         return self.slowness * random.uniform(0.000_1, 0.002)
 
     def job_s(self, random: Random) -> float:
-        """The time for one job of the helper process, which syncs a file and its directory."""
+        """Draw the duration of one job of the helper process, which syncs a file and its directory."""
         return self.slowness * random.uniform(0.002, 0.05) + 2 * self.sync_s
 
 
 class SimClock:
-    """See env.interfaces.Clock. `skew_ns` makes its wall clock wrong; `drift` changes its rate."""
+    """An env.interfaces.Clock in virtual time. `skew_ns` offsets its wall clock; `drift` changes its rate."""
 
     def __init__(self, loop: SimLoop, skew_ns: int = 0) -> None:
         self.skew_ns = skew_ns
-        self.slept_ns = 0
+        self.slept_ns = 0  # Time that `elapsed_ns` counts, and `monotonic_ns` does not.
         self._rate = 1.0
         self._loop = loop
         self._since_s = self._began_s = loop.time()
-        self._offset_max_ns = [0]
+        self._offset_max_ns = [0]  # A cell that is shared with the newest result of `watch_offset`.
 
     def count_from(self, began_s: float) -> None:
         """Show the time of a clock that was created at this time of the loop."""
         self._began_s = began_s
 
     def true_ns(self) -> int:
-        """What a right clock shows."""
+        """Return the wall time without skew and drift."""
         return EPOCH_NS + round((self._loop.time() - self._began_s) * 1e9)
 
     def wall_ns(self) -> int:
@@ -86,8 +92,10 @@ class SimClock:
         return wall_ns
 
     def watch_offset(self) -> Callable[[], int]:
-        """The largest difference between a reading of the wall clock and the loop's time, from now until the
-        next call."""
+        """Return a function that gives the largest offset of a wall-clock reading from the loop's time.
+
+        It covers the readings from now until the next call of this method.
+        """
         largest = self._offset_max_ns = [0]
         self.wall_ns()
         return lambda: largest[0]
@@ -105,13 +113,13 @@ class SimClock:
         self._since_s, self._rate = now_s, rate
 
     def set_right(self) -> None:
-        """Show the right time from now on, as a time service ensures in the end."""
+        """Remove skew and drift, as a time service eventually does."""
         self.drift(1.0)
         self.skew_ns = 0
 
 
 class SimEntropy:
-    """See env.interfaces.Entropy. Everything comes from the seed."""
+    """An env.interfaces.Entropy whose numbers all come from the seed."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
@@ -124,17 +132,21 @@ class SimEntropy:
 
 
 class SimIoThread:
-    """See env.interfaces.IoThread. Each piece of work runs at the end of its delay, one after the other.
-    Its result then waits for the time of its syncs on `disk`."""
+    """An env.interfaces.IoThread that runs its work on the simulated loop, one piece after the other.
+
+    Each piece runs at the end of its delay. Its result then waits for the duration of its syncs on `disk`.
+    """
 
     def __init__(self, process: Process, pace: Pace, random: Random, disk: SimDisk | None = None) -> None:
         self._disk = disk
-        self._outcome: tuple[Any, Exception | None] | None = None
+        self._outcome: tuple[Any, Exception | None] | None = (
+            None  # Of work that has run and awaits its syncs.
+        )
         self._process = process
         self._loop = process.loop
         self._pace = pace
         self._random = random
-        self._queue: deque[_Work] = deque()
+        self._queue: deque[_Work] = deque()  # The first item is in progress.
         self._is_closed = False
 
     def submit(self, work: Callable[[], Any], done: DoneCallback) -> None:
@@ -182,11 +194,14 @@ class SimIoThread:
         self._loop.call_later(self._pace.lane_s(self._random), self._end, context=self._process.context())
 
     def _end(self) -> None:
+        """Finish the current work after its delay, and begin the next."""
+        # With slow syncs, this is called twice: to run the work, and when its syncs have taken their time.
         if self._queue and self._disk is not None and self._pace.sync_s and self._outcome is None:
             before = self._disk.syncs_begun
             self._outcome = self._work()
             self._await_syncs(self._disk.syncs_begun - before, 0.0)
             return
+
         if self._queue:
             self._finish()
         if self._queue:
@@ -210,6 +225,7 @@ class SimIoThread:
             return None, error
 
     def _finish(self) -> None:
+        """Run the current work unless it has run already, and schedule its callback."""
         result, error = self._outcome or self._work()
         self._outcome = None
         _, done = self._queue.popleft()
@@ -217,7 +233,7 @@ class SimIoThread:
 
 
 class SimJobs:
-    """See env.interfaces.Jobs. The helper's function runs on the node's own disk, one job at a time."""
+    """An env.interfaces.Jobs that runs the helper's functions on the node's own disk, one at a time."""
 
     def __init__(self, loop: SimLoop, disk: Disk, pace: Pace, random: Random) -> None:
         self._loop = loop
@@ -233,6 +249,7 @@ class SimJobs:
         async with self._turn:
             await asyncio.sleep(self._pace.job_s(self._random))
             answer = msgpack.packb(self._work(function, request), use_bin_type=True)
+
         failure, result = msgpack.unpackb(answer, use_list=False, strict_map_key=False)
         if failure is not None:
             raise error_from_wire(failure)
@@ -242,7 +259,7 @@ class SimJobs:
         """Nothing is left to end: the jobs die with the process."""
 
     def _work(self, function: str, request: bytes) -> tuple[object, object]:
-        """Does what env/worker.py does, except that a bug fails the simulation."""
+        """Run a job as env/worker.py does, and return (error, result). But a bug fails the simulation."""
         params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
         try:
             return None, function_of(function)(self._disk, params)
@@ -261,7 +278,7 @@ class Mounts:
         self._shared_root = shared_root
 
     def of(self, path: str) -> Disk:
-        """The disk on which this path is."""
+        """Return the disk on which this path is."""
         return self._shared if path.startswith(self._shared_root) else self._disk
 
     def open(self, path: str) -> ReadableFile:
@@ -281,7 +298,7 @@ class Mounts:
 
 
 class SimCommands:
-    """`run_command`: a shell that knows cp, cmp, wal-push, test [!] -f, true and false, joined by &&.
+    """The simulated `run_command`: knows cp, cmp, wal-push, test [!] -f, true and false, joined by &&.
 
     Paths below `shared_root` are on the shared disk, like a mounted archive; all others are on the node's.
     """
@@ -295,15 +312,15 @@ class SimCommands:
         self._shared_root = shared_root
         self._pace = pace
         self._random = random
-        self._under_way = Counter[str]()
+        self._under_way = Counter[str]()  # Running commands. Unary plus drops the finished ones.
 
     def targets(self, path: str) -> list[str]:
-        """The files that a running `cp` of this file is about to write."""
+        """Return the files that a running `cp` of this file is about to write."""
         copies = [shlex.split(command) for command in +self._under_way if command.startswith("cp ")]
         return [target for *_, source, target in copies if source == path]
 
     def replaces(self, path: str) -> bool:
-        """Whether a running `cp` of this file is about to replace an existing one."""
+        """Return whether a running `cp` of this file is about to replace an existing one."""
         return any(map(self._shared.exists, self.targets(path)))
 
     async def __call__(self, command: str, directory: str, timeout_s: float) -> CommandEnd:
@@ -321,6 +338,7 @@ class SimCommands:
                 await asyncio.sleep(timeout_s)
                 return CommandEnd("timeout", -1, f"no end within {timeout_s:g} s; killed")
             await asyncio.sleep(delay_s)
+
         for step in command.split("&&"):
             status, stderr = self._execute(shlex.split(step), directory)
             if status:
@@ -329,6 +347,8 @@ class SimCommands:
         return CommandEnd("ok", 0, "")
 
     def _execute(self, words: list[str], directory: str) -> tuple[int, str]:
+        """Run one command without `&&`, and return its exit status and stderr."""
+
         def locate(name: str) -> tuple[Disk, str]:
             path = posixpath.join(directory, name)
             return (self._shared if path.startswith(self._shared_root) else self._disk), path
@@ -353,7 +373,7 @@ class SimCommands:
         return 127, f"{words[0]}: not found"
 
     def _push(self, source: tuple[Disk, str], target: tuple[Disk, str]) -> tuple[int, str]:
-        """Does what cli/push.py does."""
+        """Run wal-push as cli/push.py does."""
         try:
             push(*source, DirectoryBackend(*target, self._random.randbytes(8)))
         except NeumannError as error:
@@ -362,7 +382,7 @@ class SimCommands:
 
 
 def _copy(source: tuple[Disk, str], target: tuple[Disk, str]) -> tuple[int, str]:
-    """Copies as cp does: it overwrites, and syncs nothing."""
+    """Copy a file as cp does: overwrite the target, and sync nothing."""
     disk, path = target
     try:
         data = read_file(*source)

@@ -28,7 +28,7 @@ async def form(world: World) -> Machine:
 
 
 def keep_all_up(world: World) -> list[asyncio.Task[None]]:
-    """Keep each machine up, until this is cancelled."""
+    """Return one task for each machine, which restarts it whenever it is down. The caller cancels them."""
     return watch(*(_keep_up(world, machine) for machine in world.machines))
 
 
@@ -41,21 +41,28 @@ def watch(*watchers: Coroutine[Any, Any, None]) -> list[asyncio.Task[None]]:
 
 
 async def _keep_up(world: World, machine: Machine) -> None:
-    """Start the machine whenever it is down. During faults that takes a while, and some starts end in the
-    next crash. In calm times, this follows the remedy of a node that refuses to start."""
+    """Start the machine whenever it is down.
+
+    During faults that takes a while, and some starts end in the next crash. Once the world is calm, a node
+    that has refused to start is made to rejoin, as its remedy says.
+    """
     random = world.random(f"{machine.name}/starts")
     while True:
         await asyncio.sleep(0.05)
         if not machine.is_down():
             continue
+
         if not world.is_calm:
             await asyncio.sleep(random.choice((0.0, 0.02, random.uniform(0.0, 2.0))))
         if not machine.is_down():
             continue
         if world.is_calm and machine.was_refused and not world.set_aside(machine):
             continue
+
+        # Only the process may have died so far. A reboot can also lose what it had not synced.
         must_reboot = machine.disk.is_read_only
         if not machine.disk.is_dead and (must_reboot or random.random() < _REBOOTED_SHARE):
             machine.disk = machine.disk.crash(random)
+
         is_next = not world.is_calm and random.random() < _CRASH_WHILE_STARTING_SHARE
         await world.start(machine, random.randrange(_OPERATIONS_AHEAD_MAX) if is_next else None)

@@ -6,7 +6,7 @@
 3. The faults of the others end. Each of them catches up, or names a remedy, which is carried out.
 4. In some seeds, a follower is then reverted to an image of its disk.
 
-The checkers of safety run all the time, as in scenario.py.
+The safety checkers run all the time, as in scenario.py. `scripts/campaign sim --liveness` calls `run`.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ _THINK_S = 0.05
 _ROLLBACK_SHARE = 0.15
 _SYNCS_S = (0.0, 0.0, 0.0, 0.1, 0.3, 1.0)
 _ROUND_TRIPS = (0.0, 0.0, 0.2, 0.5)
-"""In election timeouts."""
+"""The round-trip times within the quorum, in election timeouts."""
 _LASTING = ("crash", "closed port", "no dialling", "deaf", "mute", "stale name", "full disk", "slow syncs")
 
 
 def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> Report:
-    """As `scenario.run`. Every fifth seed has five nodes."""
+    """Run one seed in the liveness mode, like `scenario.run`. Every fifth seed has five nodes."""
     world = World(f"liveness/{seed}", 5 if seed % 5 == 4 else 3, keep_trace, configure)
     drawn = kinds or draw(world.random("kinds"))
     options = f" --liveness --kinds {','.join(kinds)}" if kinds else " --liveness"
@@ -47,7 +47,7 @@ def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> 
 
 
 def configure(node_id: str, peers: dict[str, str], random: Random, is_archived: bool) -> Config:
-    """The simulation's settings, but with the default timers and a reserve of disk space, as users have."""
+    """Return the simulation's settings with the default timers and a disk reserve, as users have them."""
     config = make_config(node_id, peers, random, is_archived)
     return replace(config, raft=RaftConfig(), store=replace(config.store, disk_free_bytes_min=64 * 1024))
 
@@ -58,6 +58,7 @@ async def _script(world: World, kinds: tuple[str, ...]) -> None:
     watching = keep_all_up(world)
     await _cause_and_freeze(world, kinds, random.uniform(0.5, 5.0))
 
+    # A repaired quorum must serve, whatever is wrong with the other machines.
     quorum = _choose_quorum(world, random)
     others = [machine for machine in world.machines if machine not in quorum]
     for machine in quorum:
@@ -69,6 +70,7 @@ async def _script(world: World, kinds: tuple[str, ...]) -> None:
             _add_lasting_fault(world, machine, random)
     await service.demand([*quorum, *filter(_is_healthy, others)])
 
+    # Once the others are repaired too, every machine must serve.
     world.note("all faults end")
     world.network.heal()
     for machine in others:
@@ -76,6 +78,7 @@ async def _script(world: World, kinds: tuple[str, ...]) -> None:
     remedies = watch(follow_remedies(world))
     await service.demand(world.machines)
 
+    # At normal speed the replicas must converge, also after a follower was reverted.
     world.network.local_weather.clear()
     for machine in quorum:
         machine.pace.sync_s = 0.0
@@ -85,12 +88,13 @@ async def _script(world: World, kinds: tuple[str, ...]) -> None:
         await revert_to_image(world, follower, starts=random.choice((1, 2)))
         await Service(world).demand(world.machines)
         await recover(world, 0)
+
     for task in watching + remedies:
         task.cancel()
 
 
 async def _cause_and_freeze(world: World, kinds: tuple[str, ...], seconds: float) -> None:
-    """A kind of fault that is cancelled repairs nothing."""
+    """Run faults under load, and then cancel them, so that they repair nothing."""
     async with asyncio.TaskGroup() as group:
         for number in range(3):
             client = world.client(number, is_reader=False)
@@ -102,8 +106,11 @@ async def _cause_and_freeze(world: World, kinds: tuple[str, ...], seconds: float
 
 
 def _choose_quorum(world: World, random: Random) -> list[Machine]:
-    """At most one machine is not intact: that with corruption, or else the last to lose its disk. A fault
-    matters most on the leader, so that is mostly left out too."""
+    """Choose a majority of machines with intact votes and logs.
+
+    At most one machine is not intact: the one with corruption, or else the last to lose its disk. A fault
+    matters most on the leader, so that is usually left out too.
+    """
     leader = world.leading() if world.leader() is not None and random.random() < 0.6 else None
     machines = random.sample(world.machines, len(world.machines))
     machines.sort(key=lambda machine: (machine.has_rotted, machine.disk_replaced_s, machine is leader))
@@ -129,9 +136,11 @@ def _connect(world: World, quorum: list[Machine], random: Random) -> float:
     sync_s = random.choice(_SYNCS_S)
     round_trip_s = random.choice(_ROUND_TRIPS) * quorum[0].config.raft.election_timeout_ms / 1000
     world.note("quorum", *(machine.name for machine in quorum), sync_s, round_trip_s)
+
     for machine in quorum:
         machine.pace.sync_s = sync_s * random.choice((1.0, 1.0, random.random()))
         network.stale_names.pop(machine.address, None)
+
     weather = Weather(0.45 * round_trip_s, 0.5 * round_trip_s) if round_trip_s else Weather()
     for way in permutations([machine.name for machine in quorum], 2):
         network.local_weather[way] = weather
@@ -142,10 +151,12 @@ def _connect(world: World, quorum: list[Machine], random: Random) -> float:
 
 
 def _add_lasting_fault(world: World, machine: Machine, random: Random) -> None:
+    """Give a machine outside the quorum one more fault, which lasts until the script repairs it."""
     network, kind = world.network, random.choice(_LASTING)
     peers = [peer for peer in world.machines if peer is not machine]
     inward = [(peer.name, machine.name) for peer in peers]
     outward = [(machine.name, peer.name) for peer in peers]
+
     world.fault(f"lasting {kind}", machine.name)
     match kind:
         case "crash" if machine.is_up:
@@ -191,10 +202,12 @@ async def revert_to_image(world: World, machine: Machine, starts: int) -> None:
     machine.is_held = True
     await world.stop(machine)
     image = machine.disk.fork()
+
     for _ in range(starts):
         await world.start(machine)
         await Service(world).demand(world.machines)
         await world.stop(machine)
+
     world.roll_back(machine, image)
     await world.start(machine)
     machine.is_held = False

@@ -1,5 +1,4 @@
-"""An event loop in virtual time: it runs asyncio code unchanged, deterministically, and faster than real
-time.
+"""An event loop in virtual time, which runs asyncio code unchanged, deterministically and without waiting.
 
 There is no selector, no thread and no wall clock. Ready callbacks run first in, first out. When nothing is
 ready, time jumps to the earliest timer. Timers for the same moment run in the order in which they were made.
@@ -35,7 +34,7 @@ START_S = 1000.0
 """loop.time() at the start: no machine's monotonic clock is 0."""
 
 STEPS_WITHOUT_TIME_MAX = 200_000
-"""More callbacks than this in one moment mean a busy loop."""
+"""More callbacks than this without an advance of time mean a busy loop."""
 
 T = TypeVar("T")
 _process: ContextVar[Process | None] = ContextVar("process", default=None)
@@ -50,7 +49,7 @@ class ProcessDied(Exception):
 
 
 class Handle:
-    """One future callback, in the place of asyncio's own handles."""
+    """A scheduled callback and the process that it belongs to. Replaces asyncio's own handles."""
 
     __slots__ = ("args", "callback", "context", "is_cancelled", "process", "when_s")
 
@@ -67,25 +66,30 @@ class Handle:
         self.is_cancelled = False
 
     def cancel(self) -> None:
-        """Don't run it."""
+        """Keep the callback from running, and release its arguments."""
         self.is_cancelled = True
         self.callback, self.args = _nothing, ()
 
     def cancelled(self) -> bool:
-        """Whether cancel() was called."""
+        """Return whether cancel() was called."""
         return self.is_cancelled
 
     def when(self) -> float:
-        """The loop time at which it is due."""
+        """Return the loop time at which it is due."""
         return self.when_s
 
 
 def _nothing(*_: object) -> None:
-    """The callback of a cancelled handle, which keeps no object alive."""
+    """Stand in for the callback of a cancelled handle, so that the handle keeps no object alive."""
 
 
 class Process:
-    """What a crash kills as a whole. `observer`, if set, is called after each of its callbacks."""
+    """A simulated OS process: the tasks and callbacks that a crash kills together.
+
+    Attributes:
+        observer: If set, it is called after each callback of the process.
+        stalled: While the process is suspended, the callbacks that have become due. Otherwise None.
+    """
 
     def __init__(self, loop: SimLoop, name: str) -> None:
         self.loop = loop
@@ -104,10 +108,11 @@ class Process:
         return self.loop.create_task(coroutine, name=name, context=self.context())
 
     async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine in this process, and wait for it outside. ProcessDied if a crash comes first."""
+        """Run a coroutine in this process, and await it from outside. Raise ProcessDied after a crash."""
         if not self.is_alive:
             coroutine.close()
             raise ProcessDied(self.name)
+
         task = self.spawn(coroutine)
         over: asyncio.Future[None] = self.loop.create_future()
 
@@ -125,6 +130,7 @@ class Process:
         finally:
             with contextlib.suppress(ValueError):
                 self._at_death.remove(end)
+
         if not self.is_alive or not task.done():
             raise ProcessDied(self.name)
         return task.result()
@@ -134,7 +140,7 @@ class Process:
         return self.context().run(function, *args)
 
     def context(self) -> Context:
-        """A context for call_soon and similar calls, with which the callback belongs to this process."""
+        """Return a context that assigns a callback to this process, for call_soon and similar calls."""
         return self._context.copy()
 
     def at_death(self, callback: Callable[[], None]) -> None:
@@ -142,17 +148,17 @@ class Process:
         self._at_death.append(callback)
 
     def stall(self) -> None:
-        """Run nothing of it for a while, as after SIGSTOP or during a long pause of a virtual machine."""
+        """Suspend the process until `resume`, as SIGSTOP or a long pause of a virtual machine does."""
         if self.stalled is None:
             self.stalled = []
 
     def resume(self) -> None:
-        """Run now, late, what has become due."""
+        """Continue the process, with the callbacks that became due while it was suspended."""
         handles, self.stalled = self.stalled or [], None
         self.loop.run_soon(handles)
 
     def kill(self) -> None:
-        """From now on none of its code runs."""
+        """Keep all code of the process from running again, and call the `at_death` callbacks."""
         if not self.is_alive:
             return
         self.is_alive = False
@@ -163,12 +169,17 @@ class Process:
 
 
 def current_process() -> Process | None:
-    """The process whose code is running, or None for the world itself."""
+    """Return the process whose code is running, or None for the world itself."""
     return _process.get()
 
 
 class SimLoop:
-    """The event loop. A context manager: at its end, everything left over is closed."""
+    """The event loop. Use it as a context manager, which closes all leftover coroutines at its end.
+
+    Attributes:
+        steps: The number of callbacks that have run.
+        failure: The first unhandled error, which `run` raises.
+    """
 
     def __init__(self) -> None:
         self.steps = 0
@@ -176,24 +187,24 @@ class SimLoop:
         self.failure: BaseException | None = None
         self._now_s = START_S
         self._ready: deque[Handle] = deque()
-        self._timers: list[tuple[float, int, Handle]] = []
+        self._timers: list[tuple[float, int, Handle]] = []  # A heap of (due time, creation order, handle).
         self._timer_count = 0
         self._task_count = 0
         self._processes: list[Process] = []
         self._tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
-        self._graveyard: list[asyncio.Task[Any]] = []
+        self._graveyard: list[asyncio.Task[Any]] = []  # The tasks of killed processes (see `bury`).
         self._is_closed = False
 
     # --- what asyncio calls ----------------------------------------------------------------------
 
     def time(self) -> float:
-        """Virtual seconds."""
+        """Return the virtual time in seconds."""
         return self._now_s
 
     def call_soon(
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Handle:
-        """Run it at this moment, after what is already ready."""
+        """Schedule a callback for the current time, after those that are already ready."""
         handle = Handle(self._now_s, callback, args, context)
         self._ready.append(handle)
         return handle
@@ -201,13 +212,13 @@ class SimLoop:
     def call_soon_threadsafe(
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Handle:
-        """The same as call_soon, because there are no threads."""
+        """Do the same as call_soon, because there are no threads."""
         return self.call_soon(callback, *args, context=context)
 
     def call_later(
         self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Handle:
-        """Run it `delay` virtual seconds from now."""
+        """Schedule a callback for `delay` virtual seconds from now."""
         when = self._now_s + delay
         handle = Handle(when, callback, args, context)
         self._timer_count += 1
@@ -217,14 +228,13 @@ class SimLoop:
     def call_at(
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Handle:
-        """Run it when the loop's time is `when`."""
+        """Schedule a callback for the loop time `when`."""
         handle = Handle(when, callback, args, context)
         self._timer_count += 1
         heappush(self._timers, (when, self._timer_count, handle))
         return handle
 
     def create_future(self) -> asyncio.Future[Any]:
-        """A future of this loop."""
         return asyncio.Future(loop=self._as_asyncio)
 
     def create_task(
@@ -234,13 +244,14 @@ class SimLoop:
         name: str | None = None,
         context: Context | None = None,
     ) -> asyncio.Task[T]:
-        """A task of this loop; it belongs to the process of its context."""
+        """Create a task that belongs to the process of its context."""
         self._task_count += 1  # not asyncio's own counter, which is global to the interpreter
         task = asyncio.Task(
             coro, loop=self._as_asyncio, name=name or f"sim-{self._task_count}", context=context
         )
         if self._is_closed:  # from a `finally` block during the close: it never runs
             coro.close()
+
         process = _process.get() if context is None else context.get(_process)
         (self._tasks if process is None else process.tasks).add(task)
         if process is not None and not process.is_alive:
@@ -248,7 +259,7 @@ class SimLoop:
         return task
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """An error that nobody handles fails the run, unless it comes from a dead process."""
+        """Fail the run with an unhandled error, unless it comes from a dead process."""
         buried = context.get("task") or context.get("future")
         if self._is_closed or buried in self._graveyard:
             return
@@ -258,21 +269,21 @@ class SimLoop:
         self._fail(error if error is not None else RuntimeError(context["message"]))
 
     def get_debug(self) -> bool:
-        """Debug mode would read the wall clock."""
+        """Return False, because debug mode would read the wall clock."""
         return False
 
     def is_running(self) -> bool:
-        """Always True for asyncio."""
+        """Tell asyncio that the loop is always running."""
         return True
 
     def is_closed(self) -> bool:
-        """Whether the run is over."""
+        """Return whether the run is over."""
         return self._is_closed
 
     # --- the run ---------------------------------------------------------------------------------
 
     def process(self, name: str) -> Process:
-        """A new, living process."""
+        """Create a live process without tasks."""
         process = Process(self, name)
         self._processes.append(process)
         return process
@@ -280,9 +291,10 @@ class SimLoop:
     def run(self, main: Coroutine[Any, Any, T], limit_s: float = float("inf")) -> T:
         """Run until `main` is done, or fail with the first error that nobody handled.
 
-        SimulationStuck when it takes longer than `limit_s` virtual seconds.
+        Raises SimulationStuck if that takes longer than `limit_s` virtual seconds.
         """
         assert not self._is_closed
+
         # Otherwise a finaliser could run at a moment that the garbage collector chose.
         had_gc = gc.isenabled()
         gc.disable()
@@ -307,6 +319,7 @@ class SimLoop:
         ready = self._ready
         if not ready:
             self._advance()
+
         steps = 0
         while ready and self.failure is None:
             handle = ready.popleft()
@@ -319,9 +332,11 @@ class SimLoop:
                 if process.stalled is not None:
                     process.stalled.append(handle)
                     continue
+
             steps += 1
             if steps > STEPS_WITHOUT_TIME_MAX:
                 raise SimulationStuck(f"busy loop at {self._now_s:.6f}: {handle.callback} {handle.args}")
+
             try:
                 handle.context.run(handle.callback, *handle.args)
                 if process is None:
@@ -340,11 +355,13 @@ class SimLoop:
         self.steps += steps
 
     def _advance(self) -> None:
+        """Jump to the earliest timer, and make all timers that are then due ready."""
         timers, ready = self._timers, self._ready
         while timers and timers[0][2].is_cancelled:
             heappop(timers)
         if not timers:
             raise SimulationStuck(f"nothing will ever happen again, at {self._now_s:.6f}")
+
         now_s = self._now_s = max(self._now_s, timers[0][0])
         while timers and timers[0][0] <= now_s:
             ready.append(heappop(timers)[2])
@@ -372,12 +389,14 @@ class SimLoop:
             if process.is_alive:
                 process.is_alive = False
                 self.bury(process)
+
         events._set_running_loop(self._as_asyncio)
         try:
             for task in [*self._graveyard, *self._tasks]:
                 _dispose(task)
         finally:
             events._set_running_loop(None)
+
         self._graveyard.clear()
         self._ready.clear()
         self._timers.clear()
@@ -399,8 +418,11 @@ def _dispose(task: asyncio.Task[Any]) -> None:
 
 
 def _close(coroutine: object) -> None:
-    """Innermost first, and again after each `await` in a `finally` block. Otherwise such a coroutine stays
-    suspended until the garbage collector finds it."""
+    """Close a coroutine and those that it awaits, innermost first.
+
+    This is repeated after each `await` in a `finally` block. Otherwise such a coroutine would stay suspended
+    until the garbage collector finds it.
+    """
     for _ in range(100):  # one that swallows GeneratorExit in a loop would never end
         if not inspect.iscoroutine(coroutine) or coroutine.cr_frame is None:
             return

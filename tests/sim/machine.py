@@ -1,7 +1,8 @@
-"""One computer of the world. Its disk, clock and pace outlive the processes that run on it.
+"""One simulated computer, whose disk, clock and pace outlive the processes that run on it.
 
-A process is one run of a node, with its own doors. A crash kills it, and leaves the disk as a power failure,
-or only the death of the process, would leave it.
+A process is one run of a node, with its own `Env` of simulated OS interfaces. A crash kills it, and leaves
+the disk as a power failure, or only the death of the process, would. world.py creates the machines and checks
+their nodes. A machine also stands in for its node's RPC server.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ SHARED_ROOT = "/shared"
 
 
 class Burst:
-    """The sink of many writes at once, like the pipelined requests of one connection."""
+    """Collects the results of many writes sent at once, like the pipelined requests of one connection.
+
+    `answers` resolves to one [error, result] for each write.
+    """
 
     def __init__(self, count: int) -> None:
         self.answers: asyncio.Future[list[object]] = asyncio.get_running_loop().create_future()
@@ -78,16 +82,18 @@ class Rotten(NamedTuple):
 class Machine:
     """A computer with at most one node on it.
 
-    node              what runs on it now, if anything does
-    is_full           its disk has no room, on purpose
-    is_held           an operator works on it, and will start it
-    is_stale          its data belong to a timeline that the cluster has left
-    is_apart          the nodes of the other timeline have not found it yet, so it may take writes
-    rotten            the files in which bits rotted, by path, as long as some damage may be left
-    was_refused       its last start was refused because of that damage
-    stops_for_rot     how often its node stopped because of it
-    short_paths       how often each of callers.SHORT_PATHS was taken
-    asked_to_rejoin   the process that was asked to
+    Attributes:
+        node: The node that runs on it now, if any.
+        short_paths: How often each of callers.SHORT_PATHS was taken.
+        disks: Counts its disks. The rejoin of a running node counts like a new disk.
+        is_full: Its disk was filled on purpose.
+        is_held: An operator works on it, so keeping.py does not restart it.
+        is_stale: Its data belong to another timeline than the cluster's.
+        is_apart: The nodes of the other timeline have not found it yet, so it may take writes.
+        rotten: The files with bit rot, by path, as long as some corruption may be left.
+        was_refused: Its last start was refused because of that corruption.
+        stops_for_rot: How often its node stopped because of that corruption.
+        asked_to_rejoin: The process that was asked to give up its state and rejoin, if any.
     """
 
     def __init__(
@@ -97,12 +103,14 @@ class Machine:
         self.name = config.node.id
         self.address = config.node.advertise
         self.paths = Paths(config.node.data_dir)
+
         self.pace = Pace()
         self.clock = SimClock(loop)
         self.disk = SimDisk(clock_ns=lambda: EPOCH_NS)
         self.process: Process | None = None
         self.node: Node | None = None
         self.commands: SimCommands | None = None
+
         self.short_paths: Counter[str] = Counter()
         self.starts = 0
         self.disks = 1
@@ -115,7 +123,8 @@ class Machine:
         self.was_refused = False
         self.stops_for_rot = 0
         self.asked_to_rejoin: Process | None = None
-        self._syncs_failed = 0
+
+        self._syncs_failed = 0  # The disk's count when the current process started.
         self._loop = loop
         self._network = network
         self._random = random
@@ -134,7 +143,7 @@ class Machine:
         return bool(self.rotten)
 
     def rots(self, path: str, kind: str, offset: int, bit: int) -> None:
-        """Let a bit of that file rot."""
+        """Flip a bit of the file, and remember it in `rotten`."""
         self.rotten[path] = Rotten(kind, self.disk.stat(path).inode)
         self.disk.flip(path, offset, bit)
 
@@ -150,25 +159,27 @@ class Machine:
         return {rotten.kind for rotten in self.rotten.values()}
 
     def kinds_at(self, path: str) -> set[str]:
-        """The kinds under which that file rotted, under this name or another name of the same file."""
+        """Return the kinds with which this file is in `rotten`, under this name or another hard link."""
         inode = self._inode(path)
         known = self.rotten.items()
         return {rotten.kind for at, rotten in known if at == path or rotten.inode == inode}
 
     def began_again(self) -> None:
-        """It gave up its state. Damage in the old state no longer matters, but its new files may have rotted
-        before anybody saw them."""
+        """Forget the corruption in the state that the node has given up.
+
+        Entries for its new files are kept, because those may have rotted before the rejoin was noticed.
+        """
         self.rotten = {path: old for path, old in self.rotten.items() if self._inode(path) == old.inode}
 
     def _inode(self, path: str) -> int | None:
         return self.disk.stat(path).inode if not self.disk.is_dead and self.disk.exists(path) else None
 
     def has_asked_for(self, name: str) -> bool:
-        """Whether its process has asked another machine for a file with that name."""
+        """Return whether its process has asked another machine for a file with that name."""
         return self._net is not None and name in self._net.asked_for
 
     def made_whole(self) -> None:
-        """Everything on its disk is good now."""
+        """Record that the disk has no corruption any more."""
         self.rotten.clear()
         self.was_refused = False
         self.stops_for_rot = 0
@@ -179,7 +190,7 @@ class Machine:
         return self.process is not None and self.process.is_alive
 
     def is_down(self) -> bool:
-        """Whether nothing runs on it, and no operator works on it."""
+        """Return whether nothing runs on it, and no operator works on it."""
         return not self.is_up and not self.is_held
 
     def power_on(self) -> Process:
@@ -188,7 +199,9 @@ class Machine:
         try:
             self.disk.check_alive()
         except SimCrash:
+            # The power failed during a disk operation, and what survives has yet to be decided.
             self.disk = self.disk.crash(self._random)
+
         self.starts += 1
         self._syncs_failed = self.disk.syncs_failed
         self.process = process = self._loop.process(f"{self.name}.{self.starts}")
@@ -196,7 +209,7 @@ class Machine:
         return process
 
     async def start(self) -> Node:
-        """Start a node in the present process, and listen. ProcessDied if a crash comes first."""
+        """Start a node in the current process, and listen. Raise ProcessDied if a crash comes first."""
         process = self.process
         assert process is not None and self.node is None
         env = self.env(process)
@@ -205,6 +218,7 @@ class Machine:
         self.node = node
         if node.config is not self.config:  # it was changed during the start
             process.run(node.take_config, self.config)
+
         self._callers = process.run(Callers, node, Random(self._random.getrandbits(64)), self.short_paths)
         self._network.listen(
             self.address,
@@ -218,7 +232,7 @@ class Machine:
         return node
 
     async def stop(self) -> None:
-        """Stop in order, as after SIGTERM."""
+        """Shut the node down cleanly, as SIGTERM does."""
         process, node = self.running
         await process.call(node.stop())
         self._network.hang_up(self.address)
@@ -226,8 +240,10 @@ class Machine:
         self.exit()
 
     def crash(self, loses_power: bool) -> None:
-        """Kill what runs. Without power, the disk also loses what was not synced, and no kernel closes
-        the connections."""
+        """Kill the process.
+
+        With `loses_power`, the disk also loses what was not synced, and no kernel closes the connections.
+        """
         assert self.process is not None
         if loses_power:
             self.process.kill()
@@ -241,7 +257,7 @@ class Machine:
         return self.is_full or self.disk.syncs_failed > self._syncs_failed
 
     def exit(self) -> None:
-        """The process ends by itself and does nothing more; the machine stays up."""
+        """End the process while the machine stays up: the disk loses nothing, and connections are closed."""
         assert self.process is not None
         self.process.kill()
         self.disk = self.disk.kill()
@@ -249,7 +265,7 @@ class Machine:
             self._network.close_connections(self._net)
 
     def replace_disk(self) -> None:
-        """Everything on it is lost for good; nothing runs."""
+        """Give the stopped machine an empty disk."""
         assert not self.is_up
         self.disks += 1
         self.disk_replaced_s = self._loop.time()
@@ -271,7 +287,7 @@ class Machine:
         self.node = None
 
     def env(self, process: Process) -> Env:
-        """The doors of that process."""
+        """Create the simulated OS interfaces for a process on this machine."""
 
         def random() -> Random:
             return Random(self._random.getrandbits(64))
@@ -293,12 +309,12 @@ class Machine:
         return self.commands
 
     def _received(self, size: int, reply: Callable[[bytes], None]) -> None:
-        """Does what server/rpc.py does with the bytes of a peer."""
+        """Report bytes that arrive from a peer, as server/rpc.py does."""
         if self.node is not None and self.node.replica is not None:
             self.node.replica.peers.on_bytes(size, reply)
 
     async def _serve(self, method: str, params: tuple[Any, ...]) -> Any:
-        """Does what server/rpc.py does with a request."""
+        """Handle a request, as server/rpc.py does."""
         node = self.node
         assert node is not None
         sink = FutureSink()

@@ -16,7 +16,11 @@ EVENTS = ("writes held for a flush", "applying stopped for a flush")
 
 @contextmanager
 def scaled_down(random: Random, counts: Counter[str]) -> Iterator[None]:
-    """Half of the seeds keep the product's size, and can reach only the limits on the number of memtables."""
+    """Draw the size limit for memtables, and count in `counts` how often a node is at a limit.
+
+    scenario.py calls this. Half of the seeds keep the product's size, and can reach only the limits on the
+    number of memtables.
+    """
     limit_bytes = random.choice((2048, 8192)) if random.random() < 0.5 else flush_limits.BYTES_HOLD_WRITES
 
     def counted(event: str, is_reached: Callable[[LsmTree], bool]) -> Callable[[LsmTree], bool]:

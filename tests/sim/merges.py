@@ -1,4 +1,8 @@
-"""Full merges in the simulations: a policy scaled to their tiny stores, and the promise of `compact`."""
+"""Scales the policy for full merges to the simulations' tiny stores, and checks the result of `compact`.
+
+The scenarios use `scaled_down`, and operator.py calls `compact`. A failed check means that a compaction
+reported success without having done its job.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +26,11 @@ _TIMEOUT_S = 5.0
 
 @contextmanager
 def scaled_down(random: Random, counts: Counter[str]) -> Iterator[None]:
-    """Half of the stores begin at level 3, as those of release 0.7.0 do. Any policy must be safe, so some
-    seeds merge far more eagerly than the product."""
+    """Draw a merge policy and an initial feature level, and count the ordered merges in `counts`.
+
+    Half of the stores begin at level 3, as those of release 0.7.0 do. Any policy must be safe, so some seeds
+    merge far more eagerly than the product.
+    """
     level = random.choice((AUTOMATIC_LEVEL_MAX, FULL_MERGE_LEVEL))
     order = full_merge.FullMerges.order
 
@@ -47,6 +54,7 @@ async def compact(machine: Machine, *, upgrade: bool) -> Mapping[str, Any]:
     reply: Mapping[str, Any] = await process.call(
         node.admin.run("compact", upgrade=upgrade, timeout_s=_TIMEOUT_S)
     )
+
     require(reply["feature_level"] == FULL_MERGE_LEVEL, f"compact has succeeded with {reply}")
     is_readable = machine.is_up and machine.node is node and not machine.has_rotted
     if is_readable and replica.leads and replica.raft.term == term:
@@ -55,8 +63,9 @@ async def compact(machine: Machine, *, upgrade: bool) -> Mapping[str, Any]:
 
 
 def check_no_dead_rows(store: LsmTree, index: int) -> None:
-    """No table file may have a version that was replaced or deleted at or before that index."""
+    """Require that no table file has a version that was replaced or deleted at or before `index`."""
     require(store.manifest.point.index >= index, f"the entries up to {index} are not flushed")
+
     replaced: set[str] = set()
     for table in store.tables:
         for rows in table.chunks():

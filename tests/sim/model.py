@@ -1,8 +1,9 @@
-"""The meaning of the committed log, written a second time, as plainly as possible.
+"""A reference model of the state machine, against which checkers/ compares replicas and responses.
 
-The model applies whole frames in order to a dictionary, and keeps every version that a row ever had. So it
-can say what a read at any point of the log must have seen. It shares no code with neumann/machine. It
-remembers every command with a session, and when each session was last used.
+The model applies committed frames in order to a dictionary, as plainly as possible. It keeps every version
+that a row ever had, so it can tell what a read at any point of the log must have seen. It also remembers
+every command with a session, and when each session was last used. It shares no code with
+neumann/storage/machine.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from neumann.format.frame import Frame, Kind
 from neumann.format.limits import SESSION_SERIALS_MAX, SESSIONS_MAX
 from neumann.format.special import Pause, Resume
 
+# The outcomes of a command.
 APPLIED, CONDITION_FAILED, PAUSED, SESSION_EXPIRED, SERIAL_FORGOTTEN = 0, 1, 3, 4, 5
 
 Row = tuple[str, str]
@@ -37,14 +39,14 @@ class Model:
     def __init__(self) -> None:
         self.applied_index = 0
         self.versions: dict[Row, list[Version]] = {}
-        self.outcomes: dict[int, int] = {}
+        self.outcomes: dict[int, int] = {}  # By log index, like `commands`.
         self.commands: dict[int, bytes] = {}
         self._is_paused = False
-        self._responses: dict[int, dict[int, tuple[int, int]]] = {}
-        self._used: dict[int, int] = {}
+        self._responses: dict[int, dict[int, tuple[int, int]]] = {}  # Session -> serial -> (index, outcome).
+        self._used: dict[int, int] = {}  # Session -> index of its last use, least recently used first.
 
     def restored(self, cut_index: int, base_index: int) -> Model:
-        """The model after a restore to `cut_index`: no later command, no pause, no session."""
+        """Return the model after a restore to `cut_index`: no later command, no pause, no session."""
         other = Model()
         other.applied_index = base_index
         for row, versions in self.versions.items():
@@ -69,12 +71,15 @@ class Model:
         self.applied_index = header.last_index
 
     def rows(self) -> dict[Row, Version]:
-        """All rows that exist now."""
+        """Return all rows that exist now."""
         newest = {row: versions[-1] for row, versions in self.versions.items()}
         return {row: version for row, version in newest.items() if version.value is not None}
 
     def sessions(self) -> list[tuple[int, int, dict[int, tuple[int, int]]]]:
-        """(id, highest serial, serial -> remembered (index, outcome)), least recently used first."""
+        """Return the open sessions, least recently used first.
+
+        Each is (id, highest serial, {remembered serial: (index, outcome)}).
+        """
         found = []
         for session in self._used:
             responses = self._responses[session]
@@ -84,9 +89,9 @@ class Model:
         return found
 
     def span(self, row: Row, revision: int | None, upto: int) -> list[tuple[int, float]]:
-        """Where in the log, up to index `upto`, a read of this row finds that revision (None: no row).
+        """Return the half-open ranges of applied indexes at which a read of `row` finds `revision`.
 
-        The answer is half-open ranges [from, to) of applied indexes, in order.
+        The ranges are in order, and ignore writes after `upto`. A `revision` of None means an absent row.
         """
         versions = [v for v in self.versions.get(row, []) if v.revision <= upto]
         starts = [0, *(v.revision for v in versions)]
@@ -95,7 +100,7 @@ class Model:
         return [(a, b) for a, b, r in zip(starts, ends, shown, strict=True) if r == revision]
 
     def revisions_at(self, table: str, index: int) -> dict[str, int]:
-        """Key -> revision of the rows that this table had after entry `index`."""
+        """Return the revision of each key that the table had after entry `index`."""
         found = {}
         for (row_table, key), versions in self.versions.items():
             position = bisect_right(versions, index, key=lambda v: v.revision) - 1
@@ -104,7 +109,7 @@ class Model:
         return found
 
     def changes(self, table: str, after: int, upto: int) -> list[int]:
-        """The entries after `after`, up to `upto`, that wrote to this table, in order."""
+        """Return the entries after `after`, up to `upto`, that wrote to this table, in order."""
         return sorted(
             {
                 version.revision
@@ -116,20 +121,24 @@ class Model:
         )
 
     def value_at(self, row: Row, revision: int) -> bytes | None:
-        """The value that the entry `revision` wrote to this row."""
+        """Return the value that the entry `revision` wrote to this row."""
         versions = self.versions.get(row, [])
         position = bisect_right(versions, revision, key=lambda v: v.revision) - 1
         found = versions[position] if position >= 0 else None
         return found.value if found is not None and found.revision == revision else None
 
     def _apply_command(self, command: Any, index: int, time_ns: int) -> int:
+        """Apply a command unless its session rejects it or has seen it before, and return the outcome."""
         session, serial = command[4:6]
         if not session:
             return self._apply_once(command, index, time_ns)
         if session not in self._used:
             return SESSION_EXPIRED
+
+        # Reinsert the session, to make it the most recently used.
         del self._used[session]
         self._used[session] = index
+
         responses = self._responses[session]
         if serial <= max(responses, default=0) - SESSION_SERIALS_MAX:
             return SERIAL_FORGOTTEN
@@ -144,6 +153,7 @@ class Model:
         self._responses[index] = {}
 
     def _apply_once(self, command: Any, index: int, time_ns: int) -> int:
+        # The operation codes of format/command.py: 3 is a batch, 4 only checks, and 5 opens a session.
         op, table, key, condition, _session, _serial, value = command
         steps = value if op == 3 else ((op, table, key, condition, value),)
         if self._is_paused:
@@ -151,6 +161,7 @@ class Model:
         if op == 5:
             self._open_session(index)
             return APPLIED
+
         if not all(self._holds((step[1], step[2]), step[3]) for step in steps):
             return CONDITION_FAILED
         for step_op, step_table, step_key, _, step_value in steps:
@@ -162,6 +173,7 @@ class Model:
         return APPLIED
 
     def _holds(self, row: Row, condition: Any) -> bool:
+        """Evaluate a condition, by its first item: 1 for absence, 2 for a revision, otherwise a value."""
         if condition is None:
             return True
         versions = self.versions.get(row)

@@ -1,7 +1,7 @@
 """The simulated network: the second implementation of env.interfaces.Net.
 
-One `Network` joins all hosts of a world. Each process has its own door to it, a `SimNet`. A message may be
-late, lost, duplicated or overtaken (`Weather`), and each direction between two hosts can be cut alone. A
+One `Network` joins all hosts of a world. Each process uses it through a `SimNet`, its "door". A message may
+be late, lost, duplicated or reordered (`Weather`), and each direction between two hosts can be cut alone. A
 message that meets a cut is lost, or waits in the connection's buffers and arrives when the network heals,
 because late requests happen as well as lost ones.
 
@@ -43,7 +43,7 @@ DIAL_TIMEOUT_S = 2.0
 UNACKNOWLEDGED_S = 5.0
 """After this long without an acknowledgement, TCP gives a connection up."""
 STALLED_MESSAGES_MAX = 256
-STALLED_SHARE = 0.5
+STALLED_SHARE = 0.5  # The share of the messages at a cut that wait for its repair, instead of being lost.
 _PIECE_BYTES = 4096
 _ALWAYS_ADMITTED = ("hello", "leader.write", "leader.write_if")
 """A forwarded write follows a successful probe on its connection, and a server admits a connection once."""
@@ -71,7 +71,10 @@ class Weather:
 
 @dataclass(slots=True, eq=False)
 class _Listener:
-    """What answers at an address. `breaking` fails its unanswered calls when it dies."""
+    """A process that listens at an address. `Network.listen` describes the callbacks.
+
+    `breaking` has a function for each unanswered call, by id, that fails the call if its connection breaks.
+    """
 
     address: str
     process: Process
@@ -85,8 +88,13 @@ class _Listener:
 
 @dataclass(slots=True, eq=False)
 class _Connection:
-    """Carries the peer messages of one process to one address, which has resolved to `target`. `listener` is
-    the last that got one."""
+    """Carries the peer messages of one process to one address.
+
+    Attributes:
+        target: The address to which `address` has resolved.
+        listener: The last listener that received a message on this connection.
+        busy_until_s: When the queued bytes will have been sent, if the bandwidth is limited.
+    """
 
     network: Network
     door: SimNet
@@ -101,7 +109,7 @@ class _Connection:
 
 
 def host_of(address: str) -> str:
-    """The host in host:port."""
+    """Return the host in host:port."""
     return address.partition(":")[0]
 
 
@@ -116,23 +124,26 @@ class Network:
         self.firewalls: set[tuple[str, str]] = set()
         """(the host that dials, the host that it cannot reach)."""
         self.stale_names: dict[str, str] = {}
+        """Address -> the wrong address to which it resolves."""
         self.lookup_s: dict[str, float] = {}
         """Host -> how long its name server needs for a lookup. Other hosts do not wait."""
         self.certified: set[str] = set()
         """The hosts that present a node's certificate. As with TLS, a listener admits only its members."""
         self.sniffers: list[Sniffer] = []
         self.delivered = 0
+
         self._random = random
         self._trace = trace
         self._context = copy_context()  # of no process: messages outlive their sender
         self._listeners: dict[str, _Listener] = {}
-        self._cuts: Counter[tuple[str, str]] = Counter()
-        self._arrivals: dict[tuple[str, str], float] = {}
+        self._cuts: Counter[tuple[str, str]] = Counter()  # Counted, because faults may overlap.
+        self._arrivals: dict[tuple[str, str], float] = {}  # The latest scheduled arrival, to keep the order.
+        # The arguments of `carry` for each message that waits at a cut.
         self._stalled: list[tuple[str, str, Callable[[], None], bool]] = []
         self._call_count = 0
 
     def door(self, process: Process | None, host: str) -> SimNet:
-        """The network as a process on that host sees it. None is the world itself, with its clients."""
+        """Create the endpoint of a process on `host`. None stands for the world itself, with its clients."""
         return SimNet(self, process, host)
 
     def listen(
@@ -145,7 +156,11 @@ class Network:
         is_member: Callable[[str], bool] | None = None,
         received: Received | None = None,
     ) -> None:
-        """Answer at that address until the process dies. `closed` gets the `reply` of a closed connection."""
+        """Answer calls at `address` with `serve`, until the process dies.
+
+        Peer messages go to the handler of `door`. `closed` gets the `reply` of a connection that was closed,
+        and `is_member` decides which of the `certified` hosts are admitted.
+        """
         listener = _Listener(address, process, serve, door, closed, is_member, received)
         self._listeners[address] = listener
         process.at_death(lambda: self._hang_up(listener))
@@ -161,7 +176,7 @@ class Network:
             self.close_connection(door, address)
 
     def close_connection(self, door: SimNet, address: str) -> None:
-        """The same for one address."""
+        """Close the connection for peer messages to one address, after what is in flight on it."""
         if (connection := door.connections.pop(address, None)) is not None:
             self.carry(door.host, host_of(connection.target), partial(self._closed, connection), once=True)
 
@@ -213,11 +228,11 @@ class Network:
                 self.carry(*waiting)
 
     def is_cut(self, source: str, target: str) -> bool:
-        """Whether that direction is cut now."""
+        """Return whether that direction is cut now."""
         return (source, target) in self._cuts
 
     def can_dial(self, source: str, target: str) -> bool:
-        """Whether `source` can open a connection to `target` now."""
+        """Return whether `source` can open a connection to `target` now."""
         is_cut = self.is_cut(source, target) or self.is_cut(target, source)
         return not is_cut and (source, target) not in self.firewalls
 
@@ -225,7 +240,7 @@ class Network:
         return self.local_weather.get((source, target), self.weather)
 
     def listener(self, address: str) -> _Listener | None:
-        """The listener at that address, if any."""
+        """Return the listener at that address, if any."""
         found = self._listeners.get(address)
         return found if found is not None and found.process.is_alive else None
 
@@ -235,9 +250,10 @@ class Network:
     # --- transport -------------------------------------------------------------------------------
 
     def carry(self, source: str, target: str, arrive: Callable[[], None], once: bool = False) -> bool:
-        """Call `arrive` at the other end: later, perhaps twice, perhaps never (then it returns False).
+        """Call `arrive` at the other end: later, perhaps twice, perhaps never.
 
-        `once`: the data of a byte stream, which the weather does not duplicate or drop.
+        Returns False if the weather loses the message. A loss at a cut is silent. `once` is for the data of a
+        byte stream, which the weather does not duplicate.
         """
         random, weather = self._random, self.weather_between(source, target)
         if (source, target) in self._cuts:
@@ -246,6 +262,7 @@ class Network:
             return True
         if weather.loss and random.random() < weather.loss:
             return False
+
         self._schedule(source, target, arrive)
         if not once and weather.duplication and random.random() < weather.duplication:
             self._schedule(source, target, arrive)
@@ -259,7 +276,7 @@ class Network:
         self.loop.call_at(at_s, self._arrive, source, target, arrive, context=self._context)
 
     def delay_s(self, source: str, target: str) -> float:
-        """The time that one message takes."""
+        """Draw the time that one message takes."""
         weather = self.weather_between(source, target)
         delay = self._random.uniform(weather.delay_min_s, weather.delay_max_s)
         return delay * self._random.choice((1, 1, 1, 20)) if weather.reorder else delay
@@ -270,7 +287,7 @@ class Network:
             arrive()
 
     def later(self, delay_s: float, callback: Callable[[], None]) -> None:
-        """A timer of the network itself."""
+        """Start a timer that belongs to no process, and so survives crashes."""
         self.loop.call_later(delay_s, callback, context=self._context)
 
     # --- peer messages ---------------------------------------------------------------------------
@@ -280,12 +297,15 @@ class Network:
         target = door.resolve(address)
         if (connection := door.connections.get(address)) is None or connection.target != target:
             connection = door.connections[address] = _Connection(self, door, address, target)
+
         way = door.host, host_of(target)
         if way in self.firewalls:
             return
         if not (bytes_per_s := self.weather_between(*way).bytes_per_s):
             self.carry(*way, partial(self._deliver, connection, len(payload), payload))
             return
+
+        # The bandwidth is limited, so the message travels in pieces, after those that are already queued.
         now_s = self.loop.time()
         for bytes_left in range(len(payload), 0, -_PIECE_BYTES):
             size = min(bytes_left, _PIECE_BYTES)
@@ -302,7 +322,7 @@ class Network:
             self.carry(host, door.host, lambda: self._deliver_reply(door, address, answer))
 
     def _deliver(self, connection: _Connection, size: int, payload: bytes | None) -> None:
-        """A piece arrives. The last one of a message brings its `payload`."""
+        """Hand a piece of a peer message to the listener. Only the last piece has the `payload`."""
         listener = self.listener(connection.target)
         if listener is None or listener.door.handler is None or connection.is_closed:
             return
@@ -310,6 +330,7 @@ class Network:
             self.loop.call_soon(listener.received, size, connection.reply, context=listener.process.context())
         if payload is None:
             return
+
         if self._refuses(listener, connection.door.host):
             self._note("refused", connection.door.host, connection.address, payload)
             return
@@ -363,7 +384,7 @@ class Network:
         answer: asyncio.Future[Any],
         broken: Callable[[], None],
     ) -> None:
-        """Runs in the process that answers."""
+        """Serve a call in the listener's process, and send the response back."""
         method, params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
         error, result = None, None
         try:
@@ -373,8 +394,9 @@ class Network:
         except NeumannError as raised:
             error = rpc.error_to_wire(raised)
         reply = rpc.pack([error, result])
+
         if listener.breaking.pop(call_id, None) is None:
-            return
+            return  # The connection broke meanwhile.
 
         def arrive() -> None:
             self._note("answer", listener.address, source, reply)
@@ -396,7 +418,7 @@ class Network:
 
 
 class SimNet:
-    """See env.interfaces.Net. The door of one process to the network."""
+    """The endpoint of one process on the network. Implements env.interfaces.Net."""
 
     def __init__(self, network: Network, process: Process | None, host: str) -> None:
         self.process = process
@@ -404,14 +426,14 @@ class SimNet:
         self.handler: PeerHandler | None = None
         self.asked_for: set[str] = set()
         """Every text in the calls of this process, such as names of files."""
-        self.connections: dict[str, _Connection] = {}
-        self.resolved: dict[str, _Listener] = {}
-        self.mute_since_s: dict[str, float] = {}
-        self._paused_until_s: dict[str, float] = {}
+        self.connections: dict[str, _Connection] = {}  # For peer messages, by address.
+        self.resolved: dict[str, _Listener] = {}  # Where the open connection for each address leads.
+        self.mute_since_s: dict[str, float] = {}  # When each connection without a response yet was opened.
+        self._paused_until_s: dict[str, float] = {}  # Delays reconnecting after `drop_wrong_peer`.
         self._lookups: dict[str, asyncio.Future[None]] = {}  # The newest slow lookup of each address.
         self._known_addresses: set[str] = set()  # Their names have resolved at least once.
         self._network = network
-        self._connected: dict[str, _Listener] = {}
+        self._connected: dict[str, _Listener] = {}  # For calls, by resolved address.
 
     def bind(self, handler: PeerHandler) -> None:
         self.handler = handler
@@ -434,12 +456,13 @@ class SimNet:
         self._network.close_connection(self, address)
 
     def resolve(self, address: str) -> str:
-        """Where the open connection for this address leads, or else a new one."""
+        """Return the address to which the open connection leads, or else resolve the name for a new one."""
         network, known = self._network, self.resolved.get(address)
         is_alive = known is not None and network.listener(known.address) is known
         # TCP gives up on a silent peer.
         if known and is_alive and network.can_dial(self.host, host_of(known.address)):
             return known.address
+
         self.resolved.pop(address, None)
         self._known_addresses.add(address)
         target = network.stale_names.get(address, address)
@@ -482,9 +505,11 @@ class SimNet:
         deadline_s = loop.time() + timeout_s
         request = rpc.pack([method, params])
         self.asked_for.update(param for param in params if isinstance(param, str))
+
         await self._connect(target, deadline_s)
         answer: asyncio.Future[Any] = loop.create_future()
         self._network.begin_call(self, target, request, answer)
+
         try:
             async with asyncio.timeout_at(deadline_s):
                 return await answer
@@ -499,7 +524,10 @@ class SimNet:
                 self.mute_since_s.pop(address, None)
 
     async def call_separately(self, address: str, method: str, params: list[object], timeout_s: float) -> Any:
-        """A refused message never breaks a simulated call, so only slow lookups make this differ."""
+        """Call as if on a separate connection.
+
+        A refused message never breaks a simulated call, so this differs from `call` only with slow lookups.
+        """
         lookup_s = self._network.lookup_s.get(self.host)
         if not lookup_s:
             return await self.call(address, method, params, timeout_s)
@@ -521,6 +549,7 @@ class SimNet:
         listener = network.listener(address)
         if listener is not None and self._connected.get(address) is listener:
             return
+
         if not network.can_dial(self.host, target):
             await asyncio.sleep(min(DIAL_TIMEOUT_S, max(0.0, deadline_s - network.loop.time())))
             raise Unavailable(f"{address} can't be reached", remedy="is that node running?")

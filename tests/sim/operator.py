@@ -1,7 +1,10 @@
-"""An operator who works while things go wrong: snapshots, restore points, pauses that end early or expire,
-leadership transfers, scrubs, compactions, members that are removed and added again, nodes that must rejoin.
+"""A simulated operator, who runs random admin commands while scenario.py injects faults.
 
-The answers must be true. For example, an answered snapshot is published, complete, where the answer says.
+The commands are snapshots, restore points, pauses that end early or expire, leadership transfers, scrubs,
+compactions, rejoins, and removals of members, which are added again later.
+
+A command may fail, but a successful response must be true. For example, an acknowledged snapshot must be
+published and complete on the nodes that the response names.
 """
 
 from __future__ import annotations
@@ -24,15 +27,15 @@ from tests.sim.machine import Machine
 TIMEOUT_S = 5.0
 PAUSE_MAX_S = 0.5
 SETTLE_S = 0.5
-_TWO_SHARE = 0.4
+_TWO_SHARE = 0.4  # The share of rejoins that are tried on two machines at once.
 _UPGRADE_SHARE = 0.8
 
 
 class Operator:
-    """One operator, who gives one command after the other, on any machine that is up.
+    """Runs one command after the other, each on a random machine that is up.
 
-    `removed` is not a member now, or may not be one. Nobody is removed if `has_spare` says that a disk is
-    missing: two losses at once are too many for a majority.
+    `removed` names the node that is, or may be, removed from the cluster, or is "". A node is removed only if
+    `has_spare` says that no disk is missing: two losses at once are too many for a majority.
     """
 
     def __init__(
@@ -53,12 +56,13 @@ class Operator:
         self._was_refused = False
 
     async def run(self, is_over: Callable[[], bool]) -> None:
-        """Work until then. A removed member is a member again at the end."""
+        """Run commands until `is_over()`, and then add a removed member again."""
         while not is_over():
             await asyncio.sleep(self._random.uniform(0.1, 0.8))
             machine = self._random.choice(self._machines)
             if machine.is_up and machine.node is not None:
                 await self._act(machine)
+
         while self.removed:
             await asyncio.sleep(SETTLE_S)
             machine = self._random.choice(self._machines)
@@ -66,6 +70,7 @@ class Operator:
                 await self._run("add", machine)
 
     async def _act(self, machine: Machine) -> None:
+        """Draw one of the commands that are allowed now, and run it on the machine."""
         verbs = ["snapshot", "snapshot", "pause", "restore_point", "transfer", "scrub", "compact", "compact"]
         if self.removed:
             verbs.append("add")
@@ -73,6 +78,7 @@ class Operator:
             verbs.append("remove")
         if not machine.is_stale and all(machine is m or not m.has_rotted for m in self._machines):
             verbs.append("rejoin")
+
         verb = self._random.choice(verbs)
         if verb == "rejoin" and self._random.random() < _TWO_SHARE:
             await self._rejoin_two(machine)
@@ -80,13 +86,14 @@ class Operator:
             await self._run(verb, machine)
 
     async def _rejoin_two(self, machine: Machine) -> None:
-        """Give the command on two machines at once. The product must know that it can spare only one."""
+        """Run `rejoin` on two machines at once. The product must know that it can spare only one."""
         able = [m for m in self._machines if m.is_up and m.node is not None and not m.is_stale]
         others = [m for m in able if m is not machine and not machine.has_rotted]
         two = [machine, self._random.choice(others)] if others else [machine]
         await asyncio.gather(*(self._run("rejoin", one) for one in two))
 
     async def _run(self, verb: str, machine: Machine) -> None:
+        """Run a command, and note its response or its error in the trace."""
         process, node = machine.running
         try:
             if verb == "rejoin":
@@ -124,7 +131,7 @@ class Operator:
                 to = self._random.choice(self._machines).name
                 response = await process.call(node.leader_transfer(to, TIMEOUT_S))
             case "remove":
-                # It may have been done, even if no answer came.
+                # Record it first, because the removal may take effect without a response.
                 self.removed = self._random.choice(self._machines).name
                 response = await process.call(node.member_remove(self.removed))
             case "add":
@@ -132,14 +139,17 @@ class Operator:
         return response
 
     async def _rejoin(self, machine: Machine, process: Process, node: Node) -> Mapping[str, Any]:
-        """Ask a node to give up its state. The product has to know whether it can spare that state, so this
-        may ask at any time, except when another machine has damage that perhaps nobody has seen yet. If the
-        disk fails during it, the rejoin may be done, or will be."""
+        """Ask a node to give up its state, and track in `asked_to_rejoin` whether it may have done so.
+
+        The product has to know whether it can spare that state. So this may ask at any time, except when
+        another machine has corruption that may still be undetected.
+        """
         asked_before, machine.asked_to_rejoin = machine.asked_to_rejoin, process
         try:
             response: Mapping[str, Any] = await process.call(node.rejoin())
         except NeumannError as error:
             if isinstance(error, DiskFull | StorageFailed):
+                # Despite the failed disk, the rejoin may be done, or will be.
                 machine.asked_to_rejoin = process
             elif machine.may_be_new:
                 machine.asked_to_rejoin = asked_before
@@ -147,13 +157,16 @@ class Operator:
         except ProcessDied:
             machine.asked_to_rejoin = process
             raise
-        machine.asked_to_rejoin = (
-            process  # it may have become a member since it was asked, and not know it yet
-        )
+
+        # The node may have become a member since it was asked, and not know it yet.
+        machine.asked_to_rejoin = process
         return response
 
     async def _take_in(self, process: Process, node: Node) -> Mapping[str, Any]:
-        """Add it again. A removal may still be on its way, so it must be a member twice in a row."""
+        """Add the removed node again.
+
+        Its removal may still be in flight, so it counts as a member only when the addition was refused twice.
+        """
         again = next(machine for machine in self._machines if machine.name == self.removed)
         try:
             response: Mapping[str, Any] = await process.call(node.member_add(again.name, again.address))
@@ -165,14 +178,19 @@ class Operator:
         return response
 
     def _majority(self) -> int:
-        """A majority of the voters that surely existed before the request; one in a new cluster."""
+        """Return the size of a majority of the voters that surely exist now: 1 in a new cluster."""
         members = [machine.node.replica for machine in self._machines if machine.node is not None]
         voters = [len(m.raft.configuration.voters) for m in members if m is not None]
         return min(voters, default=1) // 2 + 1
 
     def _check_snapshot(self, response: Mapping[str, Any], majority: int, disks: dict[str, int]) -> None:
+        """Require that an acknowledged snapshot is on a majority, with the digest that was reported.
+
+        `disks` has each `Machine.disks` before the request, to exempt machines that have lost their state.
+        """
         snapshot_id, holders = response["id"], response["durable_on"]
         require(len(holders) >= majority, f"snapshot {snapshot_id} is only on {holders}")
+
         for machine in self._machines:
             is_intact = machine.is_up and not (machine.has_rotted or machine.may_be_new)
             if machine.name in holders and is_intact and machine.disks == disks[machine.name]:
@@ -182,6 +200,7 @@ class Operator:
                     found is not None and found.complete,
                     f"snapshot {snapshot_id} was answered, and {machine.name} has {found}",
                 )
+
         name = f"{names.manifest_name(*map(int, snapshot_id.split('-')))}"
         for key, (digest, where) in self._layout.digests.items():
             if key.endswith(f"/{name}"):

@@ -1,8 +1,8 @@
-"""Records every change of a simulated disk, so that any beginning of the record can be repeated.
+"""The types in which a simulated disk records its changes, so that any prefix of them can be replayed.
 
-replay.py does so on a disk of its own, change by change, and says what is not synced at each moment: what a
-power failure may keep or lose. Files and directories are named by their inode numbers, like an open file,
-whose name may change. tests/campaigns/crash uses this.
+replay.py does so on a disk of its own, and knows after each change what is unsynced, and so what a power
+failure may keep or lose. Files and directories are identified by inode number, because their names may
+change. tests/campaigns/crash uses this.
 """
 
 from __future__ import annotations
@@ -26,14 +26,19 @@ class ContentSync(NamedTuple):
 
 
 class NamesChange(NamedTuple):
-    """Names in directories: (directory, name, its new target, or None). `blanks`: new targets."""
+    """An atomic change of directory entries.
+
+    Attributes:
+        steps: (directory, name, its new target), where None removes the name.
+        blanks: Empty copies of the new targets, from which a replay creates those that it lacks.
+    """
 
     steps: tuple[tuple[int, str, int | None], ...]
     blanks: tuple[Node, ...]
 
     @classmethod
     def of(cls, steps: tuple[tuple[DirectoryNode, str, Node | None], ...]) -> NamesChange:
-        """That change, with inode numbers."""
+        """Describe the steps of an inode.NameChange by inode numbers."""
         numbered = tuple((d.number, name, node.number if node else None) for d, name, node in steps)
         return cls(numbered, tuple(_blank(node) for _, _, node in steps if node is not None))
 

@@ -1,10 +1,7 @@
-"""Lets every node read all its files and repair the damage, like an operator who runs `verify` everywhere.
+"""Makes every node scrub its files and repair corruption, like an operator who runs `verify` everywhere.
 
-A node reports files that it did not read, such as the segment that is still being written. If bits rotted in
-one of those, this asks for a restore point, whose marker seals the segment, and everything is read again. The
-result of a scrub that was already running does not count either, because bits may have rotted after it had
-passed; another one follows. A damaged copy in the archive is moved away if wal-push asks for that.
-scenario.py calls this once all faults are over.
+scenario.py calls this once all faults are over. A failure means that corruption was not repaired in time, or
+that wal-push refused a good copy in the archive.
 """
 
 from __future__ import annotations
@@ -31,8 +28,10 @@ _LOOK_S = 0.05
 
 
 async def repair_file(world: World) -> None:
-    """Repair one machine after the other, as often as necessary. Violation if damage stays. A file that no
-    peer has any more can't be repaired; then the node asks for a rejoin."""
+    """Scrub one machine after the other until it is intact. Raise Violation if corruption remains.
+
+    A file that no peer has any more cannot be repaired. The node then asks for a rejoin, and gets one.
+    """
     for machine in world.machines:
         machine.stops_for_rot = 0
         member_s = now_s = world.loop.time()
@@ -40,6 +39,7 @@ async def repair_file(world: World) -> None:
         while not await _is_intact(machine):
             now_s = world.loop.time()
             require(now_s < deadline_s, f"{machine.name} has damage that nobody mends")
+
             if world.replica(machine) is not None:
                 member_s = now_s
             says_so = machine.is_up and now_s - member_s > REMEDY_S
@@ -51,16 +51,16 @@ async def repair_file(world: World) -> None:
 
 
 def move_corrupt_away(world: World, message: str) -> bool:
-    """Follow the remedy of a wal-push that refuses an existing copy. Violation if that copy is good.
+    """Remove the archived copy that wal-push refuses in `message`, and return whether there was one.
 
-    A `cp` copied a segment that rotted meanwhile, and its leader stopped before it read the segment again. No
+    That is the remedy of wal-push. Raises Violation if the copy is good. A corrupt one arises like this:
+    a `cp` copied a segment that rotted meanwhile, and its leader stopped before it read the segment again. No
     `archived` entry counts the copy, and only a `cp` of the next leader would replace it.
     """
     for name in world.shared.list(ARCHIVE):
         path = f"{ARCHIVE}/{name}"
-        if (
-            f"{name}: exit: exit status {RefusedByState.exit_code}" in message
-        ):  # its stderr is only in the log
+        # Match the exit status, because the command's stderr is only in the log.
+        if f"{name}: exit: exit status {RefusedByState.exit_code}" in message:
             data = read_file(world.shared, path)
             require(is_corrupt(data, name), f"the archive's {name} is good, and it is said: {message}")
             world.note("moved away", path)
@@ -70,12 +70,16 @@ def move_corrupt_away(world: World, message: str) -> bool:
 
 
 async def _is_intact(machine: Machine) -> bool:
-    """Whether everything on the machine is good. Not yet, if it is down or stops: then it met damage. Also
-    not yet while it is no member for a moment, because it installs a snapshot."""
+    """Run a scrub, and return whether it shows that all files of the machine are good.
+
+    Returns False if the node is down or stops, because it then met corruption, and while it is briefly not a
+    member because it installs a snapshot.
+    """
     node, process = machine.node, machine.process
     if node is None or process is None:
         await asyncio.sleep(_LOOK_S)
         return False
+
     try:
         is_older = process.run(node.scrub)["running"]
         report = first = process.run(lambda: node.scrub(begin=True))
@@ -84,8 +88,13 @@ async def _is_intact(machine: Machine) -> bool:
             if machine.node is not node:
                 return False
             report = process.run(node.scrub)
-        if is_older or report["begun"] != first["begun"]:  # an install cut it off
+
+        # A scrub that was already running does not count, because bits may have rotted after it had passed.
+        # Neither does one that the install of a snapshot cut off.
+        if is_older or report["begun"] != first["begun"]:
             return False
+
+        # A scrub skips some files, such as the open segment. If one has rotted, seal it for the next scrub.
         not_read = {entry.partition(": ")[0] for entry in report["not_read"]}
         if not not_read.isdisjoint(machine.rotten):
             await _seal(process, node)
@@ -97,6 +106,6 @@ async def _is_intact(machine: Machine) -> bool:
 
 
 async def _seal(process: Process, node: Node) -> None:
-    """Seal the segment that the cluster writes to."""
+    """Seal the open segment with the marker of a restore point."""
     name = f"all is read, {asyncio.get_running_loop().time():.6f}"
     await process.call(node.restore_point(name, REMEDY_S))

@@ -4,7 +4,8 @@ One or two machines are replaced, often while a third is down or loses its disk.
 callers that they do not know, as with TLS. The operator corrects `peers` only for a restore, or when all
 peers of a node are gone and its remedy says so.
 
-`scripts/campaign sim --seeds 1..797 --step 4` runs 200 of these seeds.
+scenario.py calls this, and `scripts/campaign sim --seeds 1..797 --step 4` runs 200 of these seeds. A timeout
+here means that a membership change did not finish, or that a node did not find the new members.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ async def replace_some(world: World, random: Random) -> None:
         is_absent = random.random() < _ABSENT_SHARE
         if is_absent:
             world.crash(absent)
+
         await replace_machine(world, old)
         if is_absent:
             world.note("missed additions", absent.name)
@@ -72,6 +74,7 @@ async def add_machine(world: World) -> Machine:
     if world.network.certified:
         world.network.certified.add(name)
     world.machines.append(new)
+
     await world.start(new)
     await _repeat(world, lambda node: node.member_add(name, new.address), lambda: bool(world.replica(new)))
     await _repeat(world, lambda node: node.member_promote(name), lambda: name in _voters(world))
@@ -118,6 +121,7 @@ def _voters(world: World) -> tuple[str, ...]:
 
 
 def _lists_a_member(world: World, machine: Machine) -> bool:
+    """Return whether the machine's `peers` still names another machine of the cluster."""
     return any(other.name in machine.config.node.others for other in world.machines)
 
 

@@ -1,9 +1,11 @@
-"""Repeats a beginning of a record, and makes the disks that a power failure at that moment may leave.
+"""Replays recorded disk changes (record.py), and builds the "images": disks that a power failure may leave.
 
-Each unsynced change survives whole or not at all, independently of the others. If there are few, every subset
-is made. If there are many, a seeded sample is, which always includes all and none of them. Further disks have
-single writes torn at their sectors. The result is what SimDisk.crash would leave, but without copying the
-rest.
+tests/campaigns/crash uses this to try a crash after any prefix of the changes.
+
+Each unsynced change survives completely or not at all, independently of the others. If there are few, every
+subset gets an image. Otherwise a seeded sample does, which always includes all and none of them. Further
+images have single writes torn at their sectors. The result is what SimDisk.crash would leave, but without
+copying the rest.
 """
 
 from __future__ import annotations
@@ -18,11 +20,11 @@ from tests.sim.inode import DirectoryNode, FileNode, LinkNode, Node
 from tests.sim.inode import NameChange as UnsyncedNames
 from tests.sim.record import Change, ContentChange, ContentSync, NamesChange
 
-TORN_SECTORS = (512, 8)
+TORN_SECTORS = (512, 8)  # The sector sizes in bytes, which torn images use in turn.
 
 
 class Replay(SimDisk):
-    """A disk that begins as `begin`, and repeats what a record says."""
+    """A disk that starts as a copy of `begin`, and repeats recorded changes."""
 
     def __init__(self, begin: SimDisk) -> None:
         super().__init__(clock_ns=begin.clock_ns)
@@ -32,6 +34,7 @@ class Replay(SimDisk):
         self._walk(self._root)
 
     def _walk(self, directory: DirectoryNode) -> None:
+        """Index all inodes below `directory` by their numbers."""
         for node in directory.names.values():
             self._nodes[node.number] = node
             if isinstance(node, DirectoryNode):
@@ -47,7 +50,7 @@ class Replay(SimDisk):
             self._file_of(does.file).sync()
         elif isinstance(does, NamesChange):
             self._rename_again(does)
-        else:
+        else:  # NamesSync
             directory = self._nodes[does.directory]
             assert isinstance(directory, DirectoryNode)
             touching = [one for one in self._pending if one.touches(directory)]
@@ -65,6 +68,7 @@ class Replay(SimDisk):
             if blank.number not in self._nodes:
                 self._nodes[blank.number] = _fresh(blank)
                 self._next_number = max(self._next_number, blank.number)
+
         steps = []
         for directory_number, name, number in does.steps:
             directory = self._nodes[directory_number]
@@ -77,19 +81,25 @@ class Replay(SimDisk):
     # --- what a power failure leaves -------------------------------------------------------------
 
     def images(self, rng: Random, subsets_max: int, torn: int) -> Iterator[SimDisk]:
-        """Every disk that a crash now may leave, if there are at most `subsets_max`; else that many of them.
-        And `torn` more, if anything is unsynced."""
+        """Yield the disks that a crash now may leave, or a sample of `subsets_max` if there are more.
+
+        If anything is unsynced, `torn` further disks with torn writes follow.
+        """
         files = [node for node in self._nodes.values() if isinstance(node, FileNode) and node.pending]
         count = len(self._pending) + sum(len(file.pending) for file in files)
+
+        # `kept` has a flag for each unsynced change: first those of names, and then those of each file.
         for kept in _choices(count, subsets_max, rng):
             survives = iter(kept)
             image, copies = self._image([next(survives) for _ in self._pending])
             for file in files:
+                # A file that the image lacks still has to consume its flags.
                 content = copies.get(file.number, FileNode(0)).durable
                 for change, is_kept in zip(file.pending, survives, strict=False):
                     if is_kept:
                         change.apply(content)
             yield _settled(image, copies)
+
         for number in range(torn if count else 0):
             image, copies = self._image([rng.random() < 0.7 for _ in self._pending])
             for file in files:
@@ -100,7 +110,10 @@ class Replay(SimDisk):
             yield _settled(image, copies)
 
     def _image(self, kept: Sequence[bool]) -> tuple[SimDisk, dict[int, FileNode]]:
-        """A disk with the durable names, these unsynced changes, and all files as last synced."""
+        """Build a disk with the durable names, the `kept` changes of names, and all files as last synced.
+
+        Returns the disk, and its files by inode number.
+        """
         names: dict[int, dict[str, Node]] = {}
         for change, survives in zip(self._pending, kept, strict=True):
             for directory, name, node in change.steps if survives else ():
@@ -108,6 +121,7 @@ class Replay(SimDisk):
                 own.pop(name, None)
                 if node is not None:
                     own[name] = node
+
         image = self._successor()
         made: dict[int, Node] = {}
         files: dict[int, FileNode] = {}
@@ -135,7 +149,7 @@ class Replay(SimDisk):
 
 
 def digest_of(disk: SimDisk) -> bytes:
-    """A digest of all names and bytes on the disk."""
+    """Return a digest of all names and bytes on the disk."""
     hasher = hashlib.blake2b(digest_size=16)
 
     def add(directory: DirectoryNode) -> None:
@@ -155,11 +169,14 @@ def digest_of(disk: SimDisk) -> bytes:
 
 
 def _choices(count: int, choices_max: int, rng: Random) -> Iterator[tuple[bool, ...]]:
-    """All subsets of `count` things, the empty one first. If there are too many, a sample: all, none, all but
-    one, only one, and random ones."""
+    """Yield all subsets of `count` items as tuples of flags, the empty one first.
+
+    If there are more than `choices_max`, yield a sample: none, all, all but one, only one, and random ones.
+    """
     if 1 << count <= choices_max:
         yield from product((False, True), repeat=count)
         return
+
     yield (False,) * count
     yield (True,) * count
     for number in range(choices_max - 2):
@@ -172,6 +189,7 @@ def _choices(count: int, choices_max: int, rng: Random) -> Iterator[tuple[bool, 
 
 
 def _settled(image: SimDisk, files: dict[int, FileNode]) -> SimDisk:
+    """Make the durable contents of `files` readable, as after a reboot, and return the image."""
     for file in files.values():
         file.content = file.durable.copy()
     return image

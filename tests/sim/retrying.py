@@ -1,8 +1,7 @@
-"""A client with a session: if it does not know the outcome of a command, it sends it again with the same
-serial.
+"""A client with a session, which resends a command with the same serial if its outcome is unknown.
 
-It uses another node each time, sometimes two at once. Now and then it also repeats a command that was
-answered long ago. What it hears also goes to checkers/sessions.py.
+It draws a node for each retry, and sometimes sends through two at once. Occasionally it also repeats a
+command that was answered long ago. Its responses also go to checkers/sessions.py. `World.client` creates it.
 """
 
 from __future__ import annotations
@@ -23,16 +22,17 @@ REMEMBERED_MAX = 200
 
 
 class RetryingClient(Client):
-    """One client, one session at a time, one command at a time."""
+    """A client that has one session and one command at a time."""
 
     def __init__(self, setting: Setting, sessions: Sessions) -> None:
         super().__init__(setting)
         self._sessions = sessions
-        self._session = 0
-        self._number = 0
-        self._sent: list[tuple[int, int, bytes]] = []
+        self._session = 0  # The id of the open session, or 0.
+        self._number = 0  # The last serial in that session.
+        self._sent: list[tuple[int, int, bytes]] = []  # (session, serial, command), for `_repeat`.
 
     def _choose(self) -> Callable[[], Awaitable[bool]]:
+        """Draw the next action: about 60 % are writes in the session, and 30 % those of a plain client."""
         kind = self._random.random()
         if kind < 0.3:
             return super()._choose()
@@ -70,6 +70,7 @@ class RetryingClient(Client):
         key = f"k{self._random.randrange(KEY_COUNT)}"
         raw = command.with_session(self._command(key), session, serial)
         text = f"write {self._name}/{self._serial}, {serial} of session {session}"
+
         operation = self._checker.begin_write(text, raw, may_repeat=True)
         answer, was_refused = await self._until_known(operation, session, serial)
         if not was_refused:
@@ -82,7 +83,10 @@ class RetryingClient(Client):
     async def _until_known(
         self, operation: Operation, session: int, serial: int
     ) -> tuple[Answer | None, bool]:
-        """(the answer or None; whether the command was refused, and so must not be repeated)."""
+        """Send a command until its outcome is known, at most TRIES_MAX times, and report to the checker.
+
+        Returns the answer or None, and whether the command was refused, and so must not be repeated.
+        """
         is_unknown = False
         for _ in range(TRIES_MAX):
             answer, error = await self._send(session, serial, operation.command)
@@ -91,10 +95,13 @@ class RetryingClient(Client):
                 if is_forgotten:
                     self._session = 0
                 if is_forgotten and is_unknown:
+                    # An earlier copy may have been applied, and the cluster can no longer tell.
                     self._checker.end_unknown(operation)
                     return None, False
                 self._checker.end_write(operation, *answer)
                 return answer, False
+
+            # A refusal is final only if no earlier copy may have been applied.
             assert error is not None
             is_unknown |= isinstance(error, OutcomeUnknown | StorageFailed)
             if not is_unknown:
@@ -102,6 +109,7 @@ class RetryingClient(Client):
                 return None, True
             self._address = self._random.choice(self._addresses)
             await asyncio.sleep(AFTER_FAILURE_S)
+
         self._checker.end_unknown(operation)
         return None, False
 
@@ -111,12 +119,16 @@ class RetryingClient(Client):
         return answer is not None
 
     async def _send(self, session: int, serial: int, raw: bytes) -> tuple[Answer | None, NeumannError | None]:
-        """Send one copy, or two through two nodes. Returns an answer, or the error that leaves most open."""
+        """Send one copy, or two at once, and return (an answer or None, an error or None).
+
+        Of two errors, one that leaves the outcome unknown is preferred.
+        """
         addresses = [self._address]
         if self._random.random() < 0.2:
             addresses.append(self._random.choice(self._addresses))
         calls = [self._net.call(address, "write", [raw], 3.0) for address in addresses]
         ended = await asyncio.gather(*calls, return_exceptions=True)
+
         answers, errors = [], list[NeumannError]()
         for end in ended:
             if isinstance(end, NeumannError):
@@ -125,6 +137,7 @@ class RetryingClient(Client):
                 raise end
             else:
                 answers.append((int(end[0]), int(end[1])))
+
         self._note(f"serial {serial} of session {session}", *addresses, *answers, *map(str, errors))
         for answer in answers:
             self._sessions.answered(session, serial, raw, answer)

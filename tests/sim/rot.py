@@ -1,11 +1,14 @@
-"""Lets bits rot on the disk of one machine, wherever docs/runbook.md defines what happens then.
+"""Flips bits on the disk of one machine ("bit rot"), wherever docs/runbook.md defines what happens then.
 
-Only one machine at a time has damage, so that a majority has everything. Bits never rot in the log above the
-sync mark, where damage looks like a torn batch. Of a file with two slots, one stays good. Both rules also
-hold for what a power failure would leave, if a sync of the mark or of a slot failed. And a segment does not
-rot while the `cp` of an earlier leader is about to put it in the place of the archive's good copy, or of the
-one that the present leader writes first: nobody would copy it again (wal-push prevents this). faults.py calls
-this. repairing.py says when everything is whole again, and excuses.py what a node may do until then.
+faults.py calls this. repairing.py decides when everything is intact again, and excuses.py what a node may do
+until then. Only one machine at a time has corruption, so that a majority has everything.
+
+Bits never rot in the log after the sync mark, where corruption looks like a torn batch. In a file with two
+slots, one stays good. Both rules also hold for what a power failure would leave, if a sync of the mark or of
+a slot has failed.
+
+A segment does not rot while the `cp` of an earlier leader is about to copy it over the archive's good copy,
+or over the one that the current leader writes first. No node would copy it again (wal-push prevents this).
 """
 
 from __future__ import annotations
@@ -26,16 +29,20 @@ Spot = tuple[str, int, int]
 
 
 def rot(machine: Machine, random: Random, *, leads: bool = True) -> str:
-    """Flip a bit, and return the file's path, or "" if there is no file of the drawn kind. `leads`: no other
-    machine leads a newer term."""
+    """Flip a bit, and return the file's path, or "" if there is no file of the drawn kind.
+
+    `leads` means that no other machine leads a newer term.
+    """
     if machine.disk.is_dead:
         return ""
+
     kind = random.choices(list(_SHARES), list(_SHARES.values()))[0]
     spots = [spot for spot in _FINDERS[kind](machine) if spot[1] < spot[2]]
     if not leads and machine.commands is not None:
         spots = [spot for spot in spots if not machine.commands.targets(spot[0])]
     if not spots:
         return ""
+
     path, first, end = random.choice(spots)
     known_as = "table" if kind == "snapshot" and _is_the_stores(machine, path) else kind
     machine.rots(path, known_as, random.randrange(first, end), random.randrange(8))
@@ -43,8 +50,10 @@ def rot(machine: Machine, random: Random, *, leads: bool = True) -> str:
 
 
 def _is_the_stores(machine: Machine, path: str) -> bool:
-    """Whether the store has exactly that file. Publishing links a table, so damage in a snapshot's table may
-    also be in the one that a merge reads. Another file with the same name is a different matter."""
+    """Return whether this file of a snapshot is a hard link to a file of the store.
+
+    If so, its corruption is also in the table file that a merge reads. An equal name alone does not count.
+    """
     disk, own = machine.disk, f"{machine.paths.store}/{posixpath.basename(path)}"
     return disk.exists(own) and disk.stat(own).inode == disk.stat(path).inode
 
@@ -64,7 +73,7 @@ def _manifests(machine: Machine) -> list[Spot]:
 
 
 def _snapshots(machine: Machine) -> list[Spot]:
-    """The files of published snapshots. Their tables are, or were, those of the store."""
+    """Return the files of published snapshots. Their tables are, or were, those of the store."""
     directory = machine.paths.snapshots
     ids = filter(names.parse_snapshot, machine.disk.list(directory))
     paths = [f"{directory}/{snapshot}/{name}" for snapshot in ids for name in _files(machine, snapshot)]
@@ -77,18 +86,19 @@ def _files(machine: Machine, snapshot: str) -> list[str]:
 
 
 def _as_left(machine: Machine, path: str) -> tuple[bytes, bytes]:
-    """A file as it is read, and as a power failure would leave it."""
+    """Return a file's contents as they are read now, and as a power failure would leave them."""
     return read_file(machine.disk, path), machine.disk.durable_bytes(path)
 
 
 def log_spots(machine: Machine) -> list[Spot]:
-    """The log up to the durable sync mark. If the readable mark is not durable, the lower one counts."""
+    """Return the ranges of the log up to the sync mark: the lower of the readable and the durable mark."""
     disk, wal, mark_path = machine.disk, machine.paths.wal, machine.paths.sync_mark
     try:
         marks = [node_files.decode_mark(data, mark_path)[1] for data in _as_left(machine, mark_path)]
     except (FileNotFoundError, Corrupt):
         return []
     mark = min(marks, key=lambda one: (one.segment_first, one.offset))
+
     spots = []
     for name in disk.list(wal):
         parsed, path = names.parse_segment(name), f"{wal}/{name}"
@@ -102,7 +112,7 @@ def log_spots(machine: Machine) -> list[Spot]:
 
 
 def _slots(machine: Machine) -> list[Spot]:
-    """A slot of the vote or of the sync mark, if the other one has the same value."""
+    """Return the slots of the vote file and of the sync mark, where both slots have the same value."""
     paths, spots = machine.paths, list[Spot]()
     for path, decode in ((paths.vote, node_files.decode_vote), (paths.sync_mark, node_files.decode_mark)):
         slots = [(at, at + SLOT_BYTES) for at in range(0, SLOT_COUNT * SLOT_BYTES, SLOT_BYTES)]

@@ -1,8 +1,9 @@
-"""One run: start a cluster, cause faults under load for a while, repair them, and demand that it recovers.
+"""Runs one seed of the simulation: starts a cluster, injects faults under load, and requires a recovery.
 
 Safety is checked all the time. Liveness is checked at the end: once everything is repaired, clients are
 served again, and all replicas become equal within a bounded time. Each run has at least OPERATIONS_MIN client
-operations and FAULTS_MIN faults. tests/campaigns/sim calls it.
+operations and FAULTS_MIN faults. tests/campaigns/sim calls `run`, and `_script` has the phases. A failure
+carries the command that repeats it.
 
 faults.py describes each fault: power loss at any disk operation; slow, full, failing, corrupt and replaced
 disks; suspended processes; wrong clocks; partitions, firewalls and stale names; and lost, duplicated and
@@ -49,11 +50,11 @@ from tests.sim.world import World
 CLIENT_COUNT = 7
 READER_COUNT = 3
 OPERATIONS_MIN = 2000
-OPERATIONS_IN_TROUBLE = 1200
+OPERATIONS_IN_TROUBLE = 1200  # "Trouble" is the phase with faults.
 FAULTS_MIN = 20
 THINK_AHEAD_S = 20 * THINK_S
 """The pause of clients that are ahead of the faults, so that a seed has enough of both, and little more."""
-CALM_S = 0.5
+CALM_S = 0.5  # How long clients use a formed cluster before the faults begin.
 EARLY_SHARE = 0.25
 """The share of seeds in which faults begin before the cluster exists."""
 DISASTER_SHARE = 0.3
@@ -63,9 +64,9 @@ APART_SHARE = 0.3
 ALONE_S = 3.0
 ALONE_KINDS = ("crash", "weather", "slow-disk", "stall", "failed-sync", "full-disk", "clock", "reset")
 """The faults that a single node must survive."""
-UNARCHIVED_S = 0.4
+UNARCHIVED_S = 0.4  # How long clients write just before a disaster.
 TROUBLE_MIN_S, TROUBLE_MAX_S = 3.0, 30.0
-"""The run ends after the maximum, even if clients got little done."""
+"""After the maximum, the faults no longer wait for the clients to reach OPERATIONS_IN_TROUBLE."""
 RECOVERY_LIMIT_S = 20.0
 AGAIN_S = 0.1
 RUN_LIMIT_S = 300.0
@@ -110,10 +111,14 @@ EXCUSED = ("refused for rot", "stopped for rot")
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a run was; the same seed gives the same report everywhere. `digest` covers the whole trace.
+    """The summary of a run. The same seed gives the same report everywhere.
 
-    `steps` are callbacks of the event loop, the simulated events. `counts` says how often each thing
-    happened.
+    Attributes:
+        kinds: The kinds of faults.
+        digest: A hash of the whole trace.
+        steps: The number of callbacks that the event loop ran.
+        operations: The number of client operations.
+        counts: How often each event and fault happened.
     """
 
     seed: int
@@ -175,6 +180,7 @@ def simulate(
         finally:
             if world.keeps_trace:
                 print("\n".join(world.trace.lines))
+
     return Report(
         seed,
         drawn,
@@ -216,7 +222,7 @@ def _counts(world: World) -> dict[str, int]:
 
 
 def _innermost(error: BaseException) -> BaseException:
-    """The error itself, out of its exception groups."""
+    """Unwrap the first error from nested exception groups."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
@@ -231,6 +237,7 @@ async def live_alone(world: World, kinds: tuple[str, ...]) -> None:
     )
     first.pace.has_fast_disk = world.expiry.is_portless = True
     del world.machines[1:]
+
     await world.start(first)
     watching = keep_all_up(world) + watch(world.watch_files())
     await world.until(world.is_formed, RECOVERY_LIMIT_S, "it leads")
@@ -239,6 +246,8 @@ async def live_alone(world: World, kinds: tuple[str, ...]) -> None:
     await recover(world, 0)
     for task in watching:
         task.cancel()
+
+    # Stop the node, so that its next start has a port and peers.
     await world.stop(first)
     first.config, world.is_calm, world.expiry.is_portless = in_cluster, False, False
     world.machines += others
@@ -246,7 +255,7 @@ async def live_alone(world: World, kinds: tuple[str, ...]) -> None:
 
 
 async def _replace_members(world: World) -> None:
-    """A client writes meanwhile, so that a node that misses a replacement may need a snapshot."""
+    """Replace machines while a client writes, so that a node that misses this may need a snapshot."""
     await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
     async with asyncio.TaskGroup() as group:
         replaced = group.create_task(replacing.replace_some(world, world.random("replace")))
@@ -256,6 +265,7 @@ async def _replace_members(world: World) -> None:
 async def _script(
     world: World, kinds: tuple[str, ...], *, is_alone: bool, replaces: bool, may_meet: bool
 ) -> None:
+    # Start the cluster.
     if is_alone:
         await live_alone(world, kinds)
     for machine in world.machines:
@@ -267,8 +277,12 @@ async def _script(
         await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
         world.note("formed")
     watching += watch(world.watch_files())
+
+    # Inject faults under load, and recover.
     await _live_through(world, kinds, _enough_trouble)
     await recover(world, OPERATIONS_MIN)
+
+    # With an archive, the seed may continue with one of three kinds of restore.
     if world.is_archived and world.random("disaster").random() < DISASTER_SHARE:
         await _live_through(world, (), lambda world: asyncio.sleep(UNARCHIVED_S))
         stale = await strike(world, world.random("disaster/what"))
@@ -282,6 +296,8 @@ async def _script(
     elif world.is_archived and may_meet:
         await meeting.restore_and_meet(world, meeting.draw(world.random("meeting")))
         await recover(world, OPERATIONS_MIN)
+
+    # Everything must also survive a clean restart of all nodes.
     for task in watching:
         task.cancel()
     for machine in world.machines:
@@ -299,7 +315,7 @@ def _clients(world: World) -> list[Client]:
 async def _live_through(
     world: World, kinds: tuple[str, ...], enough: Callable[[World], Awaitable[None]]
 ) -> None:
-    """Run clients and an operator with these kinds of faults, until there was enough of everything."""
+    """Run clients and an operator under these kinds of faults until `enough` returns. Then end the faults."""
     world.is_calm = False
     async with asyncio.TaskGroup() as group:
         for client in (*_clients(world), *world.coordinating()):
@@ -313,12 +329,16 @@ async def _live_through(
 
 
 def _think_s(world: World) -> float:
+    """Return a client's pause between operations, which is longer while clients are ahead of the faults."""
     worked = world.clients.operations / OPERATIONS_IN_TROUBLE
     return THINK_AHEAD_S if worked > world.counts["faults"] / FAULTS_MIN else THINK_S
 
 
 async def recover(world: World, operations: int) -> None:
-    """Clients are served, all nodes take part, and what is committed is archived and equal everywhere."""
+    """Require that clients are served, all nodes take part, and all commits are archived and replicated.
+
+    Clients run until more than 50 further writes are acknowledged, and the run has `operations` in all.
+    """
     before = world.clients.acknowledged
     async with asyncio.TaskGroup() as group:
         served = group.create_task(
@@ -331,6 +351,7 @@ async def recover(world: World, operations: int) -> None:
         for client in _clients(world):
             group.create_task(client.run(served.done))
         group.create_task(_end_pause(world))
+
     await _follow_remedies(world)
     await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
     await repair_file(world)
@@ -341,8 +362,10 @@ async def recover(world: World, operations: int) -> None:
 
 
 async def _end_pause(world: World) -> None:
-    """A pause ends at a time on the leader's clock. If that was wrong, the end may be far away. A client
-    whose write is refused is told to resume."""
+    """Resume writes after clock faults, as a client whose write is refused is told to do.
+
+    A pause ends at a time on the leader's clock. If that clock was wrong, the end may be far away.
+    """
     if not world.fault_kinds.isdisjoint(CLOCK_FAULTS):
         await asyncio.sleep(PAUSE_MAX_S)
         with contextlib.suppress(RefusedByState):  # there is no pause
@@ -350,6 +373,7 @@ async def _end_pause(world: World) -> None:
 
 
 async def _flush_archive(world: World) -> None:
+    """Archive the whole log, with one retry if a corrupt copy in the archive was in the way."""
     try:
         await _ask(world, lambda node: node.archive_flush(RECOVERY_LIMIT_S))
     except OutcomeUnknown as error:
@@ -359,8 +383,10 @@ async def _flush_archive(world: World) -> None:
 
 
 async def _ask(world: World, ask: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
-    """Ask any node as an operator. A node that installs a snapshot, joins again, or has damage that no peer
-    can repair does not answer; then this asks the next one, and so on."""
+    """Send an operator's request to one node after the other, until one answers.
+
+    A node does not answer while it installs a snapshot, rejoins, or has corruption that no peer can repair.
+    """
     deadline_s = world.loop.time() + RECOVERY_LIMIT_S
     while True:
         for machine in world.machines:
@@ -376,7 +402,7 @@ async def _ask(world: World, ask: Callable[[Node], Coroutine[Any, Any, object]])
 
 
 async def _follow_remedies(world: World) -> None:
-    """A damaged table that no peer has any more can't be repaired. Such a node asks for a rejoin."""
+    """Rejoin the nodes that ask for it because no peer has their corrupt table file any more."""
     for machine in world.machines:
         if machine.has_rotted and not world.is_formed():
             await asyncio.sleep(REMEDY_S)
@@ -385,7 +411,7 @@ async def _follow_remedies(world: World) -> None:
 
 
 async def _enough_trouble(world: World) -> None:
-    """Wait until there was enough of everything."""
+    """Wait until the phase with faults has had enough time, client operations and faults."""
     began_s = world.loop.time()
 
     def is_enough() -> bool:

@@ -1,4 +1,6 @@
-"""What the liveness mode demands of a cluster, checked through the requests of a client and an operator.
+"""Checks that a cluster serves, through the requests of a client and an operator.
+
+liveness.py calls `Service.demand`, which fails unless these rules begin to hold in time:
 
 - A write and a linearizable read succeed through the leader, and through each healthy node that is connected
   to it both ways.
@@ -40,7 +42,10 @@ _OWN_STEPS = ("leader-port", "corruption", "disk-space", "flush")
 
 
 class Service:
-    """`slowness_s` is the time of one sync and one round trip in the quorum. All limits scale with it."""
+    """Probes the cluster in rounds, and checks the module's rules.
+
+    `slowness_s` is the time of one sync and one round trip in the quorum. All limits scale with it.
+    """
 
     def __init__(self, world: World, slowness_s: float = 0.0) -> None:
         self._world = world
@@ -48,7 +53,7 @@ class Service:
         self.bound_s = 30.0 + 150 * slowness_s
 
     async def demand(self, healthy: Collection[Machine]) -> None:
-        """Violation unless the rules begin to hold within the bound."""
+        """Wait until ROUNDS rounds in a row pass. Raise Violation if one still fails after `bound_s`."""
         world = self._world
         deadline_s, passed = world.loop.time() + self.bound_s, 0
         while passed < ROUNDS:
@@ -59,13 +64,15 @@ class Service:
             await asyncio.sleep(_PAUSE_S)
 
     async def _round(self, healthy: Collection[Machine]) -> str:
-        """The first rule that is broken now, or ""."""
+        """Probe the running nodes once, and describe the first broken rule, or return ""."""
         world = self._world
         running = [
             m for m in world.machines if m.node is not None and m.process and m.process.stalled is None
         ]
         if world.leader() is None or (leader := world.leading()) not in running:
             return "there is no leader"
+
+        # Write and read through each node.
         results = await asyncio.gather(*(self._ask(machine, self._write_and_read) for machine in running))
         errors = {m: error for m, error in zip(running, results, strict=True) if error is not None}
         for machine, error in errors.items():
@@ -74,6 +81,8 @@ class Service:
                 return f"{machine.name} does not serve under {leader.name}: {error!r}"
             if not is_connected and machine.node is not None and machine.node.serving()[0]:
                 return f"{machine.name} is cut off from {leader.name}, and reports that it serves"
+
+        # If a member cannot serve, each node's status must say so and give sound advice.
         failing = [m.name for m in world.machines if m in errors or m not in running]
         for machine in running if failing else ():
             status = await self._ask(machine, Node.status)
@@ -90,17 +99,20 @@ class Service:
         return ""
 
     def bad_advice(self, status: dict[str, Any], leader: Machine, running: list[Machine]) -> str:
-        """The first rule about problems and remedies that this status breaks, or ""."""
+        """Return the first rule about problems and remedies that this status breaks, or ""."""
         if (replica := self._world.leader()) is None:
             return ""
+
         voters, up = set(replica.raft.configuration.voters), {machine.name for machine in running}
         for problem in [
             {"step": "", "cause": status["reason"], "remedy": status["remedy"]},
             *status["problems"],
         ]:
+            # A problem concerns the first node that its cause names, or else the leader.
             subject = next(iter(re.findall(r"\bn[0-9]\b", problem["cause"])), leader.name)
             if problem["step"] in _OWN_STEPS and subject not in up:
                 return f"repeats a problem of {subject}, which is down: {problem['cause']}"
+
             names = {"the leader": leader.name, "the node": subject, "it": subject}
             stopped = {names.get(name, name) for name in _STOP.findall(problem["remedy"])}
             loses_quorum = stopped and len((voters & up) - stopped) < majority(len(voters))
@@ -113,7 +125,7 @@ class Service:
         return network.can_dial(source.name, target.name) and target.address not in network.stale_names
 
     async def _ask(self, machine: Machine, request: Callable[[Node], Awaitable[Any]]) -> Any:
-        """The result of the request, or its error."""
+        """Run a request in the machine's process with a timeout, and return its result or its error."""
         if machine.node is None:
             return ProcessDied()
         process, node = machine.running
@@ -152,8 +164,10 @@ class Service:
         await self._despite_loss(node, read)
 
     async def _despite_loss(self, node: Node, request: Callable[[], Awaitable[None]]) -> None:
-        """A lost message breaks a simulated call, where TCP would retransmit it. So a request is repeated if
-        this node forwards it over a lossy link."""
+        """Run a request, and repeat it after a failure if the node forwards it over a lossy link.
+
+        A lost message breaks a simulated call, where TCP would retransmit it.
+        """
         while True:
             try:
                 return await request()

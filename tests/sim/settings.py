@@ -24,7 +24,7 @@ _ARCHIVE_COMMANDS = (f"cp %p {ARCHIVE}/%f", f"neumann-admin wal-push %p {ARCHIVE
 
 
 def make_config(node_id: str, peers: dict[str, str], random: Random, is_archived: bool) -> Config:
-    """A node's settings."""
+    """Draw the configuration of one node. `World` uses this by default."""
     config = Config(
         node=NodeConfig(
             id=node_id,

@@ -20,13 +20,14 @@ from tests.sim.settings import make_config
 from tests.sim.world import World
 
 ROWS, VALUE_BYTES = 20, 2000
-LIVE_BYTES = ROWS * VALUE_BYTES
-RESERVE = 10_000_000
+LIVE_BYTES = ROWS * VALUE_BYTES  # The size of the values of one table.
+RESERVE = 10_000_000  # The nodes' `disk_free_bytes_min`.
 HARD_RESERVE = RESERVE // 2
 SETTLE_S = 10.0
 
 
 def configure(name: str, peers: dict[str, str], random: Random, is_archived: bool) -> Config:
+    """Return settings with a snapshot every ROWS entries, a disk reserve, and never an archive."""
     config = make_config(name, peers, random, False)
     return replace(
         config,
@@ -36,7 +37,7 @@ def configure(name: str, peers: dict[str, str], random: Random, is_archived: boo
 
 
 def simulated(script: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Run the test on the loop of its world, once the cluster has formed."""
+    """Decorate an async test to run on the loop of its `world`, once the cluster has formed."""
 
     @functools.wraps(script)
     def test(world: World, **fixtures: object) -> None:
@@ -51,6 +52,7 @@ def simulated(script: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
 
 async def ask(world: World, call: Callable[[Node], Coroutine[Any, Any, Any]]) -> Any:
+    """Run `call` on the leader's node, and return its result."""
     leader = world.leading()
     assert leader is not None and leader.running is not None
     process, node = leader.running
@@ -58,7 +60,7 @@ async def ask(world: World, call: Callable[[Node], Coroutine[Any, Any, Any]]) ->
 
 
 async def write(world: World, tables: str = "ttt") -> None:
-    """Write all rows of each table in turn, which makes one table file."""
+    """Write all rows of each table in turn, which makes one table file. Each letter names a table."""
     random = world.random(f"values/{world.loop.time()}")
     for table in tables:
         for key in range(ROWS):
@@ -75,7 +77,7 @@ def follower(world: World) -> Machine:
 
 
 def copies(world: World) -> set[int]:
-    """How many times the live rows fit into the table files in store/, for the machines that are up."""
+    """Return how many times the live rows fit into the table files in store/, for each running machine."""
     found = set()
     for machine in filter(lambda machine: machine.is_up, world.machines):
         disk, store = machine.disk, machine.paths.store
@@ -87,5 +89,6 @@ def copies(world: World) -> set[int]:
 
 
 async def leave_free(machine: Machine, free_bytes: int) -> None:
+    """Make the machine's disk report that much free space, and give its node time to notice."""
     machine.disk.free_bytes = lambda path: free_bytes  # type: ignore[method-assign]
     await asyncio.sleep(2)

@@ -1,4 +1,4 @@
-"""What happened in a run: a hash of everything, and the last lines for people.
+"""Records the events of a simulated run: a hash of all of them, and the last lines for debugging.
 
 Two runs of one seed must give the same digest. To find the first difference, compare the lines.
 """
@@ -27,5 +27,5 @@ class Trace:
         self._hash.update(line.encode())
 
     def digest(self) -> str:
-        """32 hex digits over all events so far."""
+        """Return a hash of all events so far, as 32 hex digits."""
         return self._hash.hexdigest()

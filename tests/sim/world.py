@@ -1,9 +1,12 @@
-"""The simulated world: machines that run whole nodes, a network between them, clients, and the rules.
+"""The simulated world: machines that run whole nodes, their network, clients, and the checkers.
 
-One seed decides everything: delays, faults, what clients do, and which unsynced bytes a crash leaves. After
-every step of a node, its core is checked and compared with all others (checkers/). Files are compared from
-time to time, and at the end. A broken rule, an error that nobody handled, or a node that refuses to start
-fails the run.
+scenario.py, liveness.py and tests of single situations create a `World`, and run a script on its loop. One
+seed decides everything: delays, faults, what clients do, and which unsynced bytes survive a crash.
+
+After every step of a node, its Raft state is checked and compared with all others (checkers/). Files are
+compared periodically, and at the end. A run fails on a broken rule (`Violation`), an unhandled error, or a
+node that stops or refuses to start without an excuse, such as a failed disk or bit rot (excuses.py). Rules
+such as R9 are listed in docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -50,9 +53,8 @@ from tests.sim.settings import ARCHIVE, make_config
 from tests.sim.trace import Trace
 
 FILES_CHECK_S = 0.5
-"""The share of ended processes whose machine is rebooted before the next start."""
-SKEW_NS = 400_000_000
-ARCHIVED_SHARE = 0.5
+SKEW_NS = 400_000_000  # A machine's wall clock starts out wrong by up to this much.
+ARCHIVED_SHARE = 0.5  # The share of seeds whose nodes archive their log.
 WORKER_COUNT = 2
 _REPAIRS = {
     "repaired %s": "repaired",
@@ -79,7 +81,7 @@ class _TraceHandler(logging.Handler):
 
 
 class _Seen(NamedTuple):
-    """The last known state of a node. It is examined only when something changed."""
+    """The Raft state of a node when it was last checked. The checkers run again only if it changes."""
 
     role: str
     term: int
@@ -90,7 +92,15 @@ class _Seen(NamedTuple):
 
 
 class World:
-    """Machines n1..nN. Use it as a context manager, and call `loop.run` inside."""
+    """A cluster of machines n1..nN. Use it as a context manager, and call `loop.run` inside.
+
+    Attributes:
+        shared: The disk that all machines mount, which holds the archive.
+        archives: One archive checker for each timeline, oldest first.
+        counts: How often each kind of event has happened.
+        is_calm: Whether the period of faults is over.
+        rest_factor: Multiplies the waits between faults (see `rest`).
+    """
 
     def __init__(
         self,
@@ -103,6 +113,7 @@ class World:
         self.loop = SimLoop()
         self.keeps_trace = keep_trace
         self.trace = Trace(keep_trace)
+
         self.network = Network(self.loop, self.random("network"), self.trace)
         self.shared = SimDisk()
         self.shared.make_dirs(ARCHIVE)
@@ -110,6 +121,8 @@ class World:
         peers = {f"n{i}": f"n{i}:7878" for i in range(1, node_count + 1)}
         self._configure = configure
         self.machines = [self.new_machine(name, peers) for name in peers]
+
+        # The checkers.
         self.segments = SealedSegments()
         self.layout = Layout()
         self.archives: list[Archive] = []
@@ -118,6 +131,8 @@ class World:
         self.network.sniffers.append(self._hear)
         self.expiry = Expiry(self.committed)
         self._begin_timeline()
+
+        # The progress of the run.
         self.counts: Counter[str] = Counter()
         self.fault_kinds: set[str] = set()
         self._client_count = 0
@@ -125,8 +140,9 @@ class World:
         self.is_calm = False
         self.rest_factor = 1.0
         self._seen: dict[str, _Seen] = {}
-        self._rolled_back: set[str] = set()
-        self._storages: dict[str, bytes] = {}
+        self._rolled_back: set[str] = set()  # The machines that were reverted to a disk image.
+        self._storages: dict[str, bytes] = {}  # The last known storage id of each machine.
+
         self._logger = logging.getLogger("neumann")
         self._handler = _TraceHandler(self)
 
@@ -143,7 +159,10 @@ class World:
         self._logger.propagate = True
 
     def _begin_timeline(self) -> None:
-        """Each timeline has its own terms, votes and sessions. `committed` and `clients` belong to it."""
+        """Create the checkers of a new timeline, which has its own terms, votes and sessions.
+
+        `committed` and `clients` must already be those of that timeline.
+        """
         self.election = ElectionSafety()
         self.promises = Promises()
         self.log_matching = LogMatching()
@@ -157,7 +176,7 @@ class World:
         return self.archives[-1]
 
     def restored(self, cut_index: int, base: LogPoint) -> None:
-        """The cluster continues after `base`, with what was committed up to `cut_index`."""
+        """Move the checkers to a timeline that continues after `base` with the log up to `cut_index`."""
         self.counts["restores"] += 1
         self.counts["leader changes"] += max(0, len(self.election.leaders) - 1)
         self.counts["repeats"] += self.sessions.repeats
@@ -170,11 +189,11 @@ class World:
         self._begin_timeline()
 
     def random(self, purpose: str) -> Random:
-        """A separate stream of numbers for each purpose, so that one more draw here changes nothing there."""
+        """Return a generator for one purpose, so that an extra draw for it affects no other purpose."""
         return Random(f"{self.seed}/{purpose}")
 
     def note(self, kind: str, *fields: object) -> None:
-        """Add an event of the world itself to the trace."""
+        """Count an event, and add it to the trace."""
         self.counts[kind] += 1
         self.trace.note(self.loop.time(), kind, *fields)
 
@@ -191,7 +210,7 @@ class World:
     # --- machines --------------------------------------------------------------------------------
 
     def new_machine(self, name: str, peers: dict[str, str]) -> Machine:
-        """A machine with an empty disk. The caller adds it to `machines`."""
+        """Return a machine with an empty disk. The caller adds it to `machines`."""
         config = self._configure(name, peers, self.random(f"{name}/config"), self.is_archived)
         machine = Machine(self.loop, self.network, self.random(name), config, self.shared)
         machine.clock.count_from(START_S)
@@ -199,10 +218,11 @@ class World:
         return machine
 
     async def start(self, machine: Machine, crash_at: int | None = None) -> bool:
-        """Start a node there. False if it crashed on the way, at the latest at that change of its disk.
+        """Start a node on the machine. Return False if it crashed, or refused to start with an excuse.
 
-        A refusal to start fails the run, unless the disk is the reason. If bits rotted, only damage for which
-        the runbook lets a node refuse counts as one.
+        With `crash_at`, the power fails at that change of the disk. A refusal fails the run, unless the disk
+        is the reason or the machine has data of another timeline. Bit rot counts as a reason only where the
+        runbook lets a node refuse.
         """
         self.note("start", machine.name)
         self.counts["power losses"] += machine.disk.is_dead
@@ -211,6 +231,7 @@ class World:
             machine.crash_at_operation(crash_at)
         self._seen.pop(machine.name, None)
         process.observer = partial(self._observe, machine)
+
         try:
             await machine.start()
         except ProcessDied:
@@ -223,18 +244,21 @@ class World:
             self.note("refused to start", machine.name, type(error).__name__, error)
             machine.exit()
             return False
+
         self.note("started", machine.name)
         return True
 
     def calm(self) -> None:
-        """The faults end: each kind repairs what it broke, and what starts now stays up."""
+        """End the faults: each kind repairs what it broke, and nodes that start from now on stay up."""
         self.is_calm = True
         self.note("calm")
         self.reboot_read_only()
 
     def reboot_read_only(self) -> None:
-        """Only a reboot makes such a file system writable again; a node that waits for a leader keeps
-        waiting."""
+        """Cut the power of each running machine whose file system has become read-only.
+
+        Only a reboot makes it writable again, and a node that waits for a leader would keep waiting.
+        """
         for machine in self.machines:
             if machine.is_up and machine.disk.is_read_only:
                 self.crash(machine)
@@ -245,7 +269,7 @@ class World:
         machine.crash(loses_power)
 
     def wipe(self, machine: Machine) -> None:
-        """Its disk is lost, and an empty one takes its place. Nobody remembers what it promised."""
+        """Replace the machine's disk by an empty one. The checkers forget what its node has promised."""
         if machine.is_up:
             machine.crash(loses_power=True)
         machine.replace_disk()
@@ -253,7 +277,7 @@ class World:
         self._storages.pop(machine.name, None)
 
     def roll_back(self, machine: Machine, image: SimDisk) -> None:
-        """A stopped machine is reverted to an image of its disk, and forgets what it has promised since."""
+        """Revert a stopped machine to an image of its disk. The checkers forget what it has promised."""
         assert not machine.is_up
         self.fault("rollback", machine.name)
         machine.disk = image
@@ -261,10 +285,13 @@ class World:
         self.promises.forgot(machine.name)
 
     def set_aside(self, machine: Machine) -> bool:
-        """Run `neumann-admin rejoin` on a stopped node: it joins without state at its next start. False if
-        its disk fails during this; then the command is given again."""
+        """Run `neumann-admin rejoin` on a stopped node, so that it joins without state at its next start.
+
+        Returns False if the disk failed meanwhile. The caller then repeats the command.
+        """
         assert not machine.is_up
         process = machine.power_on()
+
         try:
             process.run(swap.rejoin, machine.disk, machine.paths.root, machine.clock.wall_ns())
         except NotFound:
@@ -276,6 +303,7 @@ class World:
             return False
         finally:
             machine.exit()
+
         self.promises.forgot(machine.name)
         self.note("rejoined", machine.name)
         self._storages.pop(machine.name, None)
@@ -284,7 +312,10 @@ class World:
         return True
 
     def has_spare(self) -> bool:
-        """Whether one disk may be lost: every node votes, its data are whole, and all of it is committed."""
+        """Return whether the cluster can afford to lose one disk.
+
+        For that, every node must be a voter with intact data, in a committed configuration.
+        """
         leader = self.leader()
         settled = not any(operator.removed for operator in self._operators)
         settled &= not any(machine.has_rotted or machine.may_be_new for machine in self.machines)
@@ -292,33 +323,37 @@ class World:
         return settled and self.is_formed()
 
     async def stop(self, machine: Machine) -> None:
-        """Stop a node in order."""
+        """Shut a node down cleanly."""
         self.note("stop", machine.name)
         await machine.stop()
 
     # --- watching --------------------------------------------------------------------------------
 
     def _observe(self, machine: Machine) -> None:
-        """Runs after each callback of that machine's process."""
+        """Check the machine's node. The loop calls this after each callback of its process."""
         if machine.disk.is_dead:
             assert machine.process is not None
             machine.process.kill()
             return
+
         node = machine.node
         if node is None:
             return
         if node.failed.done():
             self._stopped_by_itself(machine, node.failed.result())
             return
+
         member = node.replica
         if member is None:
             return
         raft = member.raft
+        # A node of another timeline is not compared with the cluster (see `Machine` for both flags).
         if machine.is_apart:
             return
         if machine.is_stale:
             check_stale(machine.name, node)
             return
+
         now = (raft.role, raft.term, raft.leader, raft.commit_index, raft.last, member)
         before = self._seen.get(machine.name)
         if now != before:
@@ -328,28 +363,34 @@ class World:
             self._check(machine.name, member, before)
 
     def _stopped_by_itself(self, machine: Machine, error: BaseException) -> None:
-        """A node reports that it can't continue. That is right if its disk failed (R9), or has damage that no
-        peer could repair in time. Otherwise it is an error."""
+        """End the process of a node that cannot continue, or raise its error if it has no excuse.
+
+        A node may stop if its disk failed (R9), or has corruption that no peer could repair in time.
+        """
         for_rot = may_stop(machine, error)
         if not machine.is_excused and not for_rot:
             raise error
+
         self.counts["stopped for rot"] += for_rot
         machine.stops_for_rot += for_rot
         self.note("stopped by itself", machine.name, type(error).__name__, error)
         machine.exit()
 
     def _identify(self, machine: Machine, member: Replica, before: _Seen | None) -> _Seen | None:
-        """What the checkers know about the node that starts there; nothing if it gave up its state, as
-        asked."""
+        """Tell by its storage id whether a newly opened replica is the result of a requested rejoin.
+
+        If so, forget the node's earlier state and return None. Otherwise return `before`.
+        """
         name, storage_id = machine.name, member.identity.storage_id
         known = self._storages.setdefault(name, storage_id)
         if known == storage_id:
             if machine.asked_to_rejoin is not machine.process:
                 machine.asked_to_rejoin = None
             return before
-        if not machine.may_be_new:  # its promises count all the same
+        if not machine.may_be_new:  # No rejoin was requested, so its promises still count.
             self._storages[name] = storage_id
             return before
+
         self.note("rejoined", name)
         self.promises.forgot(name)
         self._storages[name] = storage_id
@@ -359,7 +400,10 @@ class World:
         return None
 
     def _check(self, name: str, member: Replica, before: _Seen | None) -> None:
+        """Pass the changed Raft state of a node to the checkers."""
         raft = member.raft
+
+        # Handle what can remove entries from a log: a start, the install of a snapshot, or a truncation.
         if before is None or before.replica is not member:
             self.committed.started(name)
             self.election.started(name)
@@ -373,12 +417,15 @@ class World:
         elif raft.log.base.index < before.last.index and raft.log.end_at(before.last.index) != before.last:
             self.promises.truncated(name, raft.log)
             self.note("truncated", name, before.last.index, raft.last.index)
+
+        # Compare the node with all others.
         self.election.saw(name, raft.term, raft.leader)
         self.log_matching.saw(name, raft.log)
         self.committed.saw(name, raft.term, raft.commit_index, raft.log, partial(self._frames, name, member))
         if raft.role == "leader":
             self.expiry.leads(raft.term)
         self.expiry.look(self.loop.time())
+
         if raft.role == "leader":
             accused = member.reports.rolled_back.keys() - self._rolled_back
             require(not accused, f"{name} reports a rollback of {accused} that did not happen")
@@ -388,14 +435,17 @@ class World:
         self.note("raft", name, raft.role, raft.term, raft.leader, raft.commit_index, *raft.last)
 
     def _frames(self, name: str, member: Replica, after: int, last: int) -> Sequence[Frame]:
-        """Frames that a member has just committed. If bits rotted in its copy before that, they come from
-        another member with the same log."""
+        """Read the frames that a member has just committed.
+
+        If its copy has bit rot, they are read from another member with the same log.
+        """
         try:
             return _read(member, after, last)
         except Corrupt as error:
             machine = next(machine for machine in self.machines if machine.name == name)
             if not machine.kinds_at(str(error.detail.get("path"))):
                 raise
+
             end = member.raft.log.end_at(last)
             for other in filter(None, map(self.replica, self.machines)):
                 if other is not member and other.raft.log.end_at(last) == end:
@@ -403,14 +453,19 @@ class World:
             raise
 
     def _hear(self, source: str, target: str, answer: bytes) -> None:
+        """Report a node's reply to a peer to the checker of promises, unless the node is stale."""
         decoded = message.decode(answer).message
         if not any(machine.is_stale and machine.name == source for machine in self.machines):
             self.promises.answered(source, target, decoded)
 
     def check_files(self, full: bool = False) -> None:
-        """Check R4 and R5 on every machine that serves, and R6. `full` also reads what was read before."""
+        """Check the archives (R6), and the segments and stores of the serving machines (R4 and R5).
+
+        With `full`, files that were checked before are read again.
+        """
         for archive in self.archives:
             archive.look(self.shared, ARCHIVE)
+
         for machine in self.machines:
             member = self.replica(machine)
             if member is not None and not machine.is_stale and not machine.has_rotted:
@@ -420,30 +475,30 @@ class World:
                 self.layout.look(machine.name, machine.disk, machine.paths.store, full)
 
     async def watch_files(self) -> None:
-        """Check the files again and again."""
+        """Check the files periodically, until cancelled."""
         while True:
             await asyncio.sleep(FILES_CHECK_S)
             self.check_files()
 
     def replica(self, machine: Machine) -> Replica | None:
-        """The running member on that machine."""
+        """Return the replica that runs on the machine, if any."""
         return machine.node.replica if machine.node is not None else None
 
     def leader(self) -> Replica | None:
-        """The member that leads the highest term, if it can take writes."""
+        """Return the member that leads the highest term, if it can take writes."""
         members = [self.replica(machine) for machine in self.machines if not machine.is_stale]
         leading = [member for member in members if member is not None and member.leads]
         return max(leading, key=lambda m: m.raft.term, default=None)
 
     def leading(self) -> Machine:
-        """The machine of the leader. There must be one."""
+        """Return the machine of the leader. There must be one."""
         leader = self.leader()
         return next(machine for machine in self.machines if self.replica(machine) is leader)
 
     # --- waiting ---------------------------------------------------------------------------------
 
     async def until(self, holds: Callable[[], bool], limit_s: float, what: str) -> None:
-        """Wait for something; Violation if it does not happen in time."""
+        """Wait until `holds()` is true. Raise a Violation that names `what` after `limit_s`."""
         deadline_s = self.loop.time() + limit_s
         while not holds():
             if self.loop.time() >= deadline_s:
@@ -451,10 +506,11 @@ class World:
             await asyncio.sleep(0.01)
 
     def is_formed(self) -> bool:
-        """Whether every machine is a voter with its present storage, and one leads."""
+        """Return whether every machine is a voter with its present storage, and one leads."""
         leader = self.leader()
         if leader is None:
             return False
+
         configuration = leader.raft.configuration
         storages = {name: configuration.member(name) for name in configuration.voters}
         return len(storages) == len(self.machines) and all(
@@ -465,7 +521,7 @@ class World:
         )
 
     def is_converged(self) -> bool:
-        """Whether every machine has applied everything that is committed, and one leads."""
+        """Return whether every machine has applied everything that is committed, and one leads."""
         last = self.committed.last.index
         members = [self.replica(machine) for machine in self.machines]
         return self.leader() is not None and all(
@@ -473,7 +529,7 @@ class World:
         )
 
     def describe(self) -> str:
-        """The state of all machines, for people."""
+        """Describe the state of all machines in one line, for failure messages."""
         descriptions = []
         for machine in self.machines:
             member, node = self.replica(machine), machine.node
@@ -490,14 +546,14 @@ class World:
     # --- clients ---------------------------------------------------------------------------------
 
     def client(self, number: int, is_reader: bool) -> Client:
-        """A client outside all machines."""
+        """Create a client outside all machines. A writer with an even number uses sessions and retries."""
         setting = self._setting(is_reader)
         if number % 2 or is_reader:
             return Client(setting)
         return RetryingClient(setting, self.sessions)
 
     def coordinating(self) -> list[Worker | Watcher]:
-        """Clients that follow changes, let rows expire and take turns."""
+        """Create the clients that watch changes, let rows expire and take locks."""
         workers = [Worker(self._setting(), self.counts) for _ in range(WORKER_COUNT)]
         return [*workers, Watcher(self._setting(), self.counts, self.committed)]
 
@@ -511,14 +567,14 @@ class World:
         )
 
     def operator(self) -> Operator:
-        """The operator of the cluster."""
+        """Create an operator of the cluster."""
         number = f"operator/{len(self._operators)}"
         operator = Operator(self.machines, self.random(number), self.layout, self.note, self.has_spare)
         self._operators.append(operator)
         return operator
 
     def finish_checks(self) -> None:
-        """When all have converged: replicas equal the model, files are equal, nothing was lost."""
+        """Check the converged cluster: replicas equal the model, files are equal, and nothing was lost."""
         require(self.is_converged(), f"not converged; {self.describe()}")
         for machine in self.machines:
             member = self.replica(machine)
@@ -527,6 +583,7 @@ class World:
             compare_rows(machine.name, view, self.committed.model)
             revisions = {row: version[1] for row, version in view.scan()}
             self.sessions.finish(machine.name, revisions, member.state.sessions)
+
         self.check_files(full=True)
         self.clients.finish()
         self.expiry.finish()
