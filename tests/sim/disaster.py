@@ -108,13 +108,13 @@ async def restore_apart(world: World, random: Random) -> None:
     When the partition heals, the node is fenced and made to rejoin. No client talks to it meanwhile.
     """
     apart = random.choice(world.machines)
-    ways = await restore_in_isolation(world, random, apart)
+    cuts = await restore_in_isolation(world, random, apart)
     process, node = world.leading().running
     await process.call(node.snapshot(STARTED_LIMIT_S))
     await asyncio.sleep(random.uniform(0.0, WATCHED_S))
 
-    for way in ways:
-        world.network.mend(*way)
+    for cut in cuts:
+        world.network.mend(*cut)
     await world.until(lambda: is_fenced(apart), 2 * STARTED_LIMIT_S, "the restored timeline ends")
     apart.is_apart = False
     world.note("restored apart", apart.name)
@@ -123,7 +123,7 @@ async def restore_apart(world: World, random: Random) -> None:
 
 async def restore_in_isolation(world: World, random: Random, apart: Machine) -> list[tuple[str, str]]:
     """Cut `apart` off, and restore and start it while the others keep running. Returns the cuts."""
-    ways = world.network.isolate(apart.name, [machine.name for machine in world.machines])
+    cuts = world.network.isolate(apart.name, [machine.name for machine in world.machines])
     apart.is_held = apart.is_stale = apart.is_apart = True
     world.crash(apart, random.random() < 0.5)
     await world.until(lambda: world.leader() is not None, STARTED_LIMIT_S, "the others go on")
@@ -134,7 +134,7 @@ async def restore_in_isolation(world: World, random: Random, apart: Machine) -> 
     await _restore(world, random, apart)
     await world.start(apart)
     apart.is_held = False
-    return ways
+    return cuts
 
 
 def _has_vote(machine: Machine) -> bool:

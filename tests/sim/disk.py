@@ -177,8 +177,8 @@ class SimDisk:
 
         # Count the hard links again.
         for node in nodes:
-            for named in node.names.values() if isinstance(node, DirectoryNode) else ():
-                named.links += 1
+            for child in node.names.values() if isinstance(node, DirectoryNode) else ():
+                child.links += 1
         return successor
 
     def kill(self) -> SimDisk:
@@ -207,8 +207,8 @@ class SimDisk:
 
     def used_bytes(self) -> int:
         """Return the size of all files."""
-        files = {found for found in _names(self._root) if isinstance(found, FileNode)}
-        return sum(found.content.size for found in files)
+        files = {node for node in _names(self._root) if isinstance(node, FileNode)}
+        return sum(node.content.size for node in files)
 
     def flip(self, path: str, offset: int, bit: int) -> None:
         """Flip one bit of a file, in both its readable and its durable contents."""
@@ -367,11 +367,11 @@ class SimDisk:
             raise _error(errno.ENOTDIR, path)
 
         for name in sorted(node.names):
-            below = posixpath.join(path, name)
+            child_path = posixpath.join(path, name)
             if isinstance(node.names[name], DirectoryNode):
-                self.remove_tree(below)
+                self.remove_tree(child_path)
             else:
-                self.unlink(below)
+                self.unlink(child_path)
 
         parent, name = self._parent(path)
         self._rename("rmdir", path, (parent, name, None))
@@ -427,21 +427,21 @@ class SimDisk:
 
         node: Node = self._root
         parts = _parts(path)
-        for number, part in enumerate(parts):
+        for depth, part in enumerate(parts):
             if type(node) is not DirectoryNode:
                 raise _error(errno.ENOTDIR, path)
-            found = node.names.get(part)
-            if found is None:
+            child = node.names.get(part)
+            if child is None:
                 return None
-            if type(found) is LinkNode and (follow or number < len(parts) - 1):
+            if type(child) is LinkNode and (follow or depth < len(parts) - 1):
                 if not links_left:
                     raise _error(errno.ELOOP, path)
-                target = posixpath.join("/", *parts[:number], found.content)
+                target = posixpath.join("/", *parts[:depth], child.content)
                 resolved = self._find(target, links_left=links_left - 1)
                 if resolved is None:
                     return None
-                found = resolved
-            node = found
+                child = resolved
+            node = child
         return node
 
     def _node(self, path: str, follow: bool = True) -> Node:
@@ -486,11 +486,11 @@ class SimDisk:
 
     def _successor(self) -> SimDisk:
         """Return a live disk that shares this one's inodes, without its locks and pending names."""
-        other = SimDisk(self.capacity_bytes, self._clock_ns)
-        other.operations, other._next_number = self.operations, self._next_number
-        other.sector_bytes, other.syncs_failed = self.sector_bytes, self.syncs_failed
-        other._root, other.unmovable = self._root, set(self.unmovable)
-        return other
+        successor = SimDisk(self.capacity_bytes, self._clock_ns)
+        successor.operations, successor._next_number = self.operations, self._next_number
+        successor.sector_bytes, successor.syncs_failed = self.sector_bytes, self.syncs_failed
+        successor._root, successor.unmovable = self._root, set(self.unmovable)
+        return successor
 
 
 @lru_cache(maxsize=10_000)
@@ -502,13 +502,13 @@ def _parts(path: str) -> tuple[str, ...]:
 
 def _names(directory: DirectoryNode) -> list[Node]:
     """Return the inodes below `directory`, each once for every name that it has."""
-    found: list[Node] = []
+    nodes: list[Node] = []
     for name in sorted(directory.names):
         node = directory.names[name]
-        found.append(node)
+        nodes.append(node)
         if isinstance(node, DirectoryNode):
-            found += _names(node)
-    return found
+            nodes += _names(node)
+    return nodes
 
 
 def _durable_nodes(directory: DirectoryNode) -> list[Node]:

@@ -64,6 +64,6 @@ def _has_asked(machine: Machine, replica: Replica, name: str) -> bool:
 
 def _is_long_settled(replica: Replica, name: str) -> bool:
     """Return whether this segment and the next are final, so that it was final when found corrupt."""
-    behind = [segment.name for segment in replica.wal.segments() if segment.name > name]
+    later_names = [segment.name for segment in replica.wal.segments() if segment.name > name]
     segments = replica.repair.segments
-    return bool(behind) and segments.is_final(name) and segments.is_final(behind[0])
+    return bool(later_names) and segments.is_final(name) and segments.is_final(later_names[0])

@@ -48,11 +48,11 @@ async def crash(world: World, random: Random) -> None:
     """Cut the power of one machine or all, now or at a later change of the disk, or kill only a process."""
     while not world.is_calm:
         await world.rest(random.uniform(0.05, 0.8))
-        everybody = random.random() < _ALL_AT_ONCE_SHARE
-        loses_power = everybody or random.random() < _POWER_LOSS_SHARE
+        hits_all = random.random() < _ALL_AT_ONCE_SHARE
+        loses_power = hits_all or random.random() < _POWER_LOSS_SHARE
         in_the_middle = loses_power and random.random() < _IN_THE_MIDDLE_SHARE
 
-        for machine in list(world.machines) if everybody else [random.choice(world.machines)]:
+        for machine in list(world.machines) if hits_all else [random.choice(world.machines)]:
             if not machine.is_up:
                 continue
             if in_the_middle:
@@ -239,10 +239,10 @@ async def full_disk(world: World, random: Random) -> None:
         count = len(world.machines)
         victims = random.sample(world.machines, min(count, random.choice((1, 1, 2, count))))
         for machine in victims:
-            left = random.choice((0, 100, 4 * 1024, 30 * 1024, 200 * 1024))
-            world.fault("full disk", machine.name, left)
+            free_bytes = random.choice((0, 100, 4 * 1024, 30 * 1024, 200 * 1024))
+            world.fault("full disk", machine.name, free_bytes)
             machine.is_full = True
-            machine.disk.capacity_bytes = machine.disk.used_bytes() + left
+            machine.disk.capacity_bytes = machine.disk.used_bytes() + free_bytes
 
         await world.rest(random.uniform(0.2, 2.0))
         for machine in victims:
@@ -260,10 +260,10 @@ async def low_disk(world: World, random: Random) -> None:
         victims = random.sample(world.machines, min(count, random.choice((1, 2, count, count))))
         set_reserve(world, _RESERVE_BYTES)
         for machine in victims:
-            left = int(_RESERVE_BYTES * random.choice((0.4, 0.7, 0.95, 1.05)))
-            world.fault("low disk", machine.name, left)
+            free_bytes = int(_RESERVE_BYTES * random.choice((0.4, 0.7, 0.95, 1.05)))
+            world.fault("low disk", machine.name, free_bytes)
             machine.is_full = True
-            machine.disk.capacity_bytes = machine.disk.used_bytes() + left
+            machine.disk.capacity_bytes = machine.disk.used_bytes() + free_bytes
 
         await world.rest(random.uniform(1.5, 5.0))
         set_reserve(world, usual_bytes)
@@ -349,16 +349,16 @@ RARE = ("wipe",)
 
 def draw(random: Random) -> tuple[str, ...]:
     """Draw the kinds of faults for one seed: mostly a few, sometimes one alone or all together."""
-    often = [kind for kind in KINDS if kind not in (*RARE, *_DIALLING, "reset", "low-disk")]
-    count = random.choice((1, 2, 2, 3, 3, 4, 5, len(often)))
-    chosen = set(random.sample(often, count))
+    common = [kind for kind in KINDS if kind not in (*RARE, *_DIALLING, "reset", "low-disk")]
+    count = random.choice((1, 2, 2, 3, 3, 4, 5, len(common)))
+    chosen = set(random.sample(common, count))
 
     # Each of the remaining kinds has its own probability.
     chosen.update(kind for kind in RARE if random.random() < _RARE_SHARE)
     if random.random() < _RESET_SHARE:
         chosen.add("reset")
-    chosen.update(kind for kind in _DIALLING if random.random() < _RARE_SHARE or count == len(often))
-    if random.random() < _RARE_SHARE or count == len(often):
+    chosen.update(kind for kind in _DIALLING if random.random() < _RARE_SHARE or count == len(common))
+    if random.random() < _RARE_SHARE or count == len(common):
         chosen.add("low-disk")
     return tuple(kind for kind in KINDS if kind in chosen)
 
@@ -378,8 +378,8 @@ def _names(world: World) -> list[str]:
 def _victim(world: World, random: Random, leader_share: float) -> Machine:
     """Choose the leader's machine with probability `leader_share`, and otherwise any machine."""
     leader = world.leader()
-    leading = leader.identity.node_id if leader is not None else ""
+    leader_name = leader.identity.node_id if leader is not None else ""
     victim = random.choice(world.machines)
     if random.random() < leader_share:
-        victim = next((m for m in world.machines if m.name == leading), victim)
+        victim = next((m for m in world.machines if m.name == leader_name), victim)
     return victim

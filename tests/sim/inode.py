@@ -56,13 +56,13 @@ class Write:
         if end > content.size and rng.random() < 0.5:
             content.resize(end)
 
-        survives = rng.choice((0.0, 0.5, 1.0))
+        survival_chance = rng.choice((0.0, 0.5, 1.0))
         start = self.offset
         while start < end:
             stop = min(end, (start // sector_bytes + 1) * sector_bytes, content.size)
             if stop <= start:
                 break
-            if rng.random() < survives:
+            if rng.random() < survival_chance:
                 content.write(self.data[start - self.offset : stop - self.offset], start)
             start = stop
 

@@ -64,5 +64,5 @@ async def _keep_up(world: World, machine: Machine) -> None:
         if not machine.disk.is_dead and (must_reboot or random.random() < _REBOOTED_SHARE):
             machine.disk = machine.disk.crash(random)
 
-        is_next = not world.is_calm and random.random() < _CRASH_WHILE_STARTING_SHARE
-        await world.start(machine, random.randrange(_OPERATIONS_AHEAD_MAX) if is_next else None)
+        will_crash = not world.is_calm and random.random() < _CRASH_WHILE_STARTING_SHARE
+        await world.start(machine, random.randrange(_OPERATIONS_AHEAD_MAX) if will_crash else None)

@@ -114,16 +114,16 @@ class Process:
             raise ProcessDied(self.name)
 
         task = self.spawn(coroutine)
-        over: asyncio.Future[None] = self.loop.create_future()
+        done_or_dead: asyncio.Future[None] = self.loop.create_future()
 
         def end(_: object = None) -> None:
-            if not over.done():
-                over.set_result(None)
+            if not done_or_dead.done():
+                done_or_dead.set_result(None)
 
         task.add_done_callback(end)
         self.at_death(end)
         try:
-            await over
+            await done_or_dead
         except asyncio.CancelledError:
             task.cancel()
             raise
@@ -260,8 +260,8 @@ class SimLoop:
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Fail the run with an unhandled error, unless it comes from a dead process."""
-        buried = context.get("task") or context.get("future")
-        if self._is_closed or buried in self._graveyard:
+        source = context.get("task") or context.get("future")
+        if self._is_closed or source in self._graveyard:
             return
         error = context.get("exception")
         if isinstance(error, SimCrash):

@@ -161,8 +161,8 @@ class Machine:
     def kinds_at(self, path: str) -> set[str]:
         """Return the kinds with which this file is in `rotten`, under this name or another hard link."""
         inode = self._inode(path)
-        known = self.rotten.items()
-        return {rotten.kind for at, rotten in known if at == path or rotten.inode == inode}
+        files = self.rotten.items()
+        return {rotten.kind for rotten_path, rotten in files if rotten_path == path or rotten.inode == inode}
 
     def began_again(self) -> None:
         """Forget the corruption in the state that the node has given up.
@@ -326,8 +326,8 @@ class Machine:
                 node.submit_writes(burst, range(len(commands)), commands)
                 return await burst.answers
             case "get", (str() as table, str() as key, bool() as stale):
-                found = await self._callers.get(row_key(table, key), stale)
-                return found if found is not None and found[0] is not None else None
+                row = await self._callers.get(row_key(table, key), stale)
+                return row if row is not None and row[0] is not None else None
             case "hello", (version, _, cluster_id, timeline):
                 return _hello(node, version, cluster_id, timeline)
             case "leader.write", _:

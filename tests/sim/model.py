@@ -80,13 +80,13 @@ class Model:
 
         Each is (id, highest serial, {remembered serial: (index, outcome)}).
         """
-        found = []
+        sessions = []
         for session in self._used:
             responses = self._responses[session]
             highest = max(responses, default=0)
             kept = {n: answer for n, answer in responses.items() if n > highest - SESSION_SERIALS_MAX}
-            found.append((session, highest, kept))
-        return found
+            sessions.append((session, highest, kept))
+        return sessions
 
     def span(self, row: Row, revision: int | None, upto: int) -> list[tuple[int, float]]:
         """Return the half-open ranges of applied indexes at which a read of `row` finds `revision`.
@@ -97,16 +97,18 @@ class Model:
         starts = [0, *(v.revision for v in versions)]
         shown = [None, *(v.revision if v.value is not None else None for v in versions)]
         ends = [*starts[1:], float("inf")]
-        return [(a, b) for a, b, r in zip(starts, ends, shown, strict=True) if r == revision]
+        return [
+            (start, end) for start, end, seen in zip(starts, ends, shown, strict=True) if seen == revision
+        ]
 
     def revisions_at(self, table: str, index: int) -> dict[str, int]:
         """Return the revision of each key that the table had after entry `index`."""
-        found = {}
+        revisions = {}
         for (row_table, key), versions in self.versions.items():
             position = bisect_right(versions, index, key=lambda v: v.revision) - 1
             if row_table == table and position >= 0 and versions[position].value is not None:
-                found[key] = versions[position].revision
-        return found
+                revisions[key] = versions[position].revision
+        return revisions
 
     def changes(self, table: str, after: int, upto: int) -> list[int]:
         """Return the entries after `after`, up to `upto`, that wrote to this table, in order."""
@@ -124,8 +126,8 @@ class Model:
         """Return the value that the entry `revision` wrote to this row."""
         versions = self.versions.get(row, [])
         position = bisect_right(versions, revision, key=lambda v: v.revision) - 1
-        found = versions[position] if position >= 0 else None
-        return found.value if found is not None and found.revision == revision else None
+        version = versions[position] if position >= 0 else None
+        return version.value if version is not None and version.revision == revision else None
 
     def _apply_command(self, command: Any, index: int, time_ns: int) -> int:
         """Apply a command unless its session rejects it or has seen it before, and return the outcome."""

@@ -241,8 +241,8 @@ class Network:
 
     def listener(self, address: str) -> _Listener | None:
         """Return the listener at that address, if any."""
-        found = self._listeners.get(address)
-        return found if found is not None and found.process.is_alive else None
+        listener = self._listeners.get(address)
+        return listener if listener is not None and listener.process.is_alive else None
 
     def _refuses(self, listener: _Listener, source: str) -> bool:
         return source in self.certified and listener.is_member is not None and not listener.is_member(source)
@@ -400,8 +400,8 @@ class Network:
 
         def arrive() -> None:
             self._note("answer", listener.address, source, reply)
-            failed, value = msgpack.unpackb(reply, use_list=False, strict_map_key=False)
-            _settle(answer, value, rpc.error_from_wire(failed) if failed is not None else None)
+            wire_error, value = msgpack.unpackb(reply, use_list=False, strict_map_key=False)
+            _settle(answer, value, rpc.error_from_wire(wire_error) if wire_error is not None else None)
 
         if not self.carry(host_of(listener.address), source, arrive, once=True):
             self.later(self.delay_s(host_of(listener.address), source), broken)
@@ -444,8 +444,8 @@ class SimNet:
             self._network.send(self, address, payload)
 
     def connection(self, address: str) -> object | None:
-        known = self.resolved.get(address)
-        return known if known is not None and self._network.listener(known.address) is known else None
+        peer = self.resolved.get(address)
+        return peer if peer is not None and self._network.listener(peer.address) is peer else None
 
     async def locate(self, address: str) -> Locality:
         return Locality.THIS_MACHINE if host_of(address) == self.host else Locality.OTHER_MACHINE
@@ -457,11 +457,11 @@ class SimNet:
 
     def resolve(self, address: str) -> str:
         """Return the address to which the open connection leads, or else resolve the name for a new one."""
-        network, known = self._network, self.resolved.get(address)
-        is_alive = known is not None and network.listener(known.address) is known
+        network, peer = self._network, self.resolved.get(address)
+        is_alive = peer is not None and network.listener(peer.address) is peer
         # TCP gives up on a silent peer.
-        if known and is_alive and network.can_dial(self.host, host_of(known.address)):
-            return known.address
+        if peer and is_alive and network.can_dial(self.host, host_of(peer.address)):
+            return peer.address
 
         self.resolved.pop(address, None)
         self._known_addresses.add(address)

@@ -87,10 +87,10 @@ class Operator:
 
     async def _rejoin_two(self, machine: Machine) -> None:
         """Run `rejoin` on two machines at once. The product must know that it can spare only one."""
-        able = [m for m in self._machines if m.is_up and m.node is not None and not m.is_stale]
-        others = [m for m in able if m is not machine and not machine.has_rotted]
-        two = [machine, self._random.choice(others)] if others else [machine]
-        await asyncio.gather(*(self._run("rejoin", one) for one in two))
+        candidates = [m for m in self._machines if m.is_up and m.node is not None and not m.is_stale]
+        others = [m for m in candidates if m is not machine and not machine.has_rotted]
+        targets = [machine, self._random.choice(others)] if others else [machine]
+        await asyncio.gather(*(self._run("rejoin", target) for target in targets))
 
     async def _run(self, verb: str, machine: Machine) -> None:
         """Run a command, and note its response or its error in the trace."""
@@ -167,9 +167,9 @@ class Operator:
 
         Its removal may still be in flight, so it counts as a member only when the addition was refused twice.
         """
-        again = next(machine for machine in self._machines if machine.name == self.removed)
+        removed = next(machine for machine in self._machines if machine.name == self.removed)
         try:
-            response: Mapping[str, Any] = await process.call(node.member_add(again.name, again.address))
+            response: Mapping[str, Any] = await process.call(node.member_add(removed.name, removed.address))
         except RefusedByState as error:
             response = {"refused": str(error)}
             if self._was_refused:
@@ -195,10 +195,10 @@ class Operator:
             is_intact = machine.is_up and not (machine.has_rotted or machine.may_be_new)
             if machine.name in holders and is_intact and machine.disks == disks[machine.name]:
                 published = publish.list_published(machine.disk, machine.paths.snapshots)
-                found = next((p for p in published if p.id == snapshot_id), None)
+                snapshot = next((p for p in published if p.id == snapshot_id), None)
                 require(
-                    found is not None and found.complete,
-                    f"snapshot {snapshot_id} was answered, and {machine.name} has {found}",
+                    snapshot is not None and snapshot.complete,
+                    f"snapshot {snapshot_id} was answered, and {machine.name} has {snapshot}",
                 )
 
         name = f"{names.manifest_name(*map(int, snapshot_id.split('-')))}"

@@ -34,16 +34,16 @@ async def repair_file(world: World) -> None:
     """
     for machine in world.machines:
         machine.stops_for_rot = 0
-        member_s = now_s = world.loop.time()
+        last_member_s = now_s = world.loop.time()
         deadline_s = now_s + LIMIT_S
         while not await _is_intact(machine):
             now_s = world.loop.time()
             require(now_s < deadline_s, f"{machine.name} has damage that nobody mends")
 
             if world.replica(machine) is not None:
-                member_s = now_s
-            says_so = machine.is_up and now_s - member_s > REMEDY_S
-            if says_so or machine.stops_for_rot > STOPS_MAX:
+                last_member_s = now_s
+            cannot_open = machine.is_up and now_s - last_member_s > REMEDY_S
+            if cannot_open or machine.stops_for_rot > STOPS_MAX:
                 await rejoin(world, machine)
                 await world.until(world.is_formed, LIMIT_S, "three voters and a leader")
                 deadline_s = world.loop.time() + LIMIT_S
@@ -81,7 +81,7 @@ async def _is_intact(machine: Machine) -> bool:
         return False
 
     try:
-        is_older = process.run(node.scrub)["running"]
+        was_running = process.run(node.scrub)["running"]
         report = first = process.run(lambda: node.scrub(begin=True))
         while report["running"]:
             await asyncio.sleep(_LOOK_S)
@@ -91,7 +91,7 @@ async def _is_intact(machine: Machine) -> bool:
 
         # A scrub that was already running does not count, because bits may have rotted after it had passed.
         # Neither does one that the install of a snapshot cut off.
-        if is_older or report["begun"] != first["begun"]:
+        if was_running or report["begun"] != first["begun"]:
             return False
 
         # A scrub skips some files, such as the open segment. If one has rotted, seal it for the next scrub.

@@ -127,4 +127,6 @@ def _lists_a_member(world: World, machine: Machine) -> bool:
 
 def _all_know_the_members(world: World) -> bool:
     replicas = filter(None, map(world.replica, world.machines))
-    return world.has_spare() and all(one.raft.configuration.voters == _voters(world) for one in replicas)
+    return world.has_spare() and all(
+        replica.raft.configuration.voters == _voters(world) for replica in replicas
+    )

@@ -43,20 +43,20 @@ class Replay(SimDisk):
     def repeat(self, change: Change) -> None:
         """Repeat the next change."""
         self.operations += 1
-        does = change.does
-        if isinstance(does, ContentChange):
-            self._file_of(does.file).change(does.change)
-        elif isinstance(does, ContentSync):
-            self._file_of(does.file).sync()
-        elif isinstance(does, NamesChange):
-            self._rename_again(does)
+        effect = change.does
+        if isinstance(effect, ContentChange):
+            self._file_of(effect.file).change(effect.change)
+        elif isinstance(effect, ContentSync):
+            self._file_of(effect.file).sync()
+        elif isinstance(effect, NamesChange):
+            self._rename_again(effect)
         else:  # NamesSync
-            directory = self._nodes[does.directory]
+            directory = self._nodes[effect.directory]
             assert isinstance(directory, DirectoryNode)
-            touching = [one for one in self._pending if one.touches(directory)]
-            self._pending = [one for one in self._pending if not one.touches(directory)]
-            for one in touching:
-                one.make_durable()
+            touching = [unsynced for unsynced in self._pending if unsynced.touches(directory)]
+            self._pending = [unsynced for unsynced in self._pending if not unsynced.touches(directory)]
+            for unsynced in touching:
+                unsynced.make_durable()
 
     def _file_of(self, number: int) -> FileNode:
         node = self._nodes[number]
@@ -117,30 +117,30 @@ class Replay(SimDisk):
         names: dict[int, dict[str, Node]] = {}
         for change, survives in zip(self._pending, kept, strict=True):
             for directory, name, node in change.steps if survives else ():
-                own = names.setdefault(directory.number, dict(directory.durable))
-                own.pop(name, None)
+                entries = names.setdefault(directory.number, dict(directory.durable))
+                entries.pop(name, None)
                 if node is not None:
-                    own[name] = node
+                    entries[name] = node
 
         image = self._successor()
-        made: dict[int, Node] = {}
+        copies: dict[int, Node] = {}
         files: dict[int, FileNode] = {}
 
         def copy(node: Node) -> Node:
-            if node.number in made:
-                return made[node.number]
-            other = made[node.number] = _fresh(node)
-            other.modified_ns = node.modified_ns
+            if node.number in copies:
+                return copies[node.number]
+            clone = copies[node.number] = _fresh(node)
+            clone.modified_ns = node.modified_ns
             if isinstance(node, FileNode):
-                assert isinstance(other, FileNode)
-                other.durable, files[node.number] = node.durable.copy(), other
+                assert isinstance(clone, FileNode)
+                clone.durable, files[node.number] = node.durable.copy(), clone
             elif isinstance(node, DirectoryNode):
-                assert isinstance(other, DirectoryNode)
-                for name, below in names.get(node.number, node.durable).items():
-                    other.durable[name] = copied = copy(below)
+                assert isinstance(clone, DirectoryNode)
+                for name, child in names.get(node.number, node.durable).items():
+                    clone.durable[name] = copied = copy(child)
                     copied.links += 1
-                other.names = dict(other.durable)
-            return other
+                clone.names = dict(clone.durable)
+            return clone
 
         root = copy(self._root)
         assert isinstance(root, DirectoryNode)

@@ -33,14 +33,14 @@ class RetryingClient(Client):
 
     def _choose(self) -> Callable[[], Awaitable[bool]]:
         """Draw the next action: about 60 % are writes in the session, and 30 % those of a plain client."""
-        kind = self._random.random()
-        if kind < 0.3:
+        draw = self._random.random()
+        if draw < 0.3:
             return super()._choose()
-        if not self._session or kind < 0.31:
+        if not self._session or draw < 0.31:
             return self._open
-        if kind < 0.311:
+        if draw < 0.311:
             return self._crowd_out
-        return self._repeat if kind < 0.4 and self._sent else self._write_in_session
+        return self._repeat if draw < 0.4 and self._sent else self._write_in_session
 
     async def _open(self) -> bool:
         try:
@@ -127,16 +127,16 @@ class RetryingClient(Client):
         if self._random.random() < 0.2:
             addresses.append(self._random.choice(self._addresses))
         calls = [self._net.call(address, "write", [raw], 3.0) for address in addresses]
-        ended = await asyncio.gather(*calls, return_exceptions=True)
+        results = await asyncio.gather(*calls, return_exceptions=True)
 
         answers, errors = [], list[NeumannError]()
-        for end in ended:
-            if isinstance(end, NeumannError):
-                errors.append(end)
-            elif isinstance(end, BaseException):
-                raise end
+        for result in results:
+            if isinstance(result, NeumannError):
+                errors.append(result)
+            elif isinstance(result, BaseException):
+                raise result
             else:
-                answers.append((int(end[0]), int(end[1])))
+                answers.append((int(result[0]), int(result[1])))
 
         self._note(f"serial {serial} of session {session}", *addresses, *answers, *map(str, errors))
         for answer in answers:

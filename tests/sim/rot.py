@@ -54,8 +54,8 @@ def _is_the_stores(machine: Machine, path: str) -> bool:
 
     If so, its corruption is also in the table file that a merge reads. An equal name alone does not count.
     """
-    disk, own = machine.disk, f"{machine.paths.store}/{posixpath.basename(path)}"
-    return disk.exists(own) and disk.stat(own).inode == disk.stat(path).inode
+    disk, store_path = machine.disk, f"{machine.paths.store}/{posixpath.basename(path)}"
+    return disk.exists(store_path) and disk.stat(store_path).inode == disk.stat(path).inode
 
 
 def _whole(machine: Machine, path: str) -> Spot:
@@ -81,8 +81,8 @@ def _snapshots(machine: Machine) -> list[Spot]:
 
 
 def _files(machine: Machine, snapshot: str) -> list[str]:
-    found = machine.disk.list(f"{machine.paths.snapshots}/{snapshot}")
-    return [name for name in found if name == names.MANIFEST or names.parse_table(name)]
+    file_names = machine.disk.list(f"{machine.paths.snapshots}/{snapshot}")
+    return [name for name in file_names if name == names.MANIFEST or names.parse_table(name)]
 
 
 def _as_left(machine: Machine, path: str) -> tuple[bytes, bytes]:

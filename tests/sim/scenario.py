@@ -202,7 +202,7 @@ def replaces_members(seed: int) -> bool:
 
 def _counts(world: World) -> dict[str, int]:
     clients, counted = world.clients, world.counts
-    known = {
+    totals = {
         "acknowledged": clients.acknowledged,
         "unknown": clients.unknown,
         "refused": clients.refused,
@@ -218,7 +218,7 @@ def _counts(world: World) -> dict[str, int]:
         **{name: sum(machine.short_paths[name] for machine in world.machines) for name in SHORT_PATHS},
     }
     excused = {name: counted[name] for name in EXCUSED if counted[name]}
-    return known | excused | {name: counted[name] for name in sorted(world.fault_kinds)}
+    return totals | excused | {name: counted[name] for name in sorted(world.fault_kinds)}
 
 
 def _innermost(error: BaseException) -> BaseException:

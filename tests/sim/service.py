@@ -177,5 +177,5 @@ class Service:
             await asyncio.sleep(_RETRY_S)
 
     def _has_lossy_link(self, node: Node) -> bool:
-        own, leader = node.config.node.id, node.replica.raft.leader if node.replica else ""
-        return leader not in ("", own) and self._world.network.weather_between(own, leader).loss > 0
+        node_id, leader = node.config.node.id, node.replica.raft.leader if node.replica else ""
+        return leader not in ("", node_id) and self._world.network.weather_between(node_id, leader).loss > 0

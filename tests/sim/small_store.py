@@ -78,14 +78,14 @@ def follower(world: World) -> Machine:
 
 def copies(world: World) -> set[int]:
     """Return how many times the live rows fit into the table files in store/, for each running machine."""
-    found = set()
+    counts = set()
     for machine in filter(lambda machine: machine.is_up, world.machines):
         disk, store = machine.disk, machine.paths.store
         sizes = [
             disk.stat(f"{store}/{name}").size_bytes for name in disk.list(store) if name.endswith(".table")
         ]
-        found.add(sum(sizes) // LIVE_BYTES)
-    return found
+        counts.add(sum(sizes) // LIVE_BYTES)
+    return counts
 
 
 async def leave_free(machine: Machine, free_bytes: int) -> None:

@@ -354,10 +354,10 @@ class World:
             check_stale(machine.name, node)
             return
 
-        now = (raft.role, raft.term, raft.leader, raft.commit_index, raft.last, member)
+        state = (raft.role, raft.term, raft.leader, raft.commit_index, raft.last, member)
         before = self._seen.get(machine.name)
-        if now != before:
-            self._seen[machine.name] = _Seen(*now)
+        if state != before:
+            self._seen[machine.name] = _Seen(*state)
             if before is None or before.replica is not member:
                 before = self._identify(machine, member, before)
             self._check(machine.name, member, before)
@@ -382,8 +382,8 @@ class World:
         If so, forget the node's earlier state and return None. Otherwise return `before`.
         """
         name, storage_id = machine.name, member.identity.storage_id
-        known = self._storages.setdefault(name, storage_id)
-        if known == storage_id:
+        known_storage_id = self._storages.setdefault(name, storage_id)
+        if known_storage_id == storage_id:
             if machine.asked_to_rejoin is not machine.process:
                 machine.asked_to_rejoin = None
             return before
@@ -512,20 +512,21 @@ class World:
             return False
 
         configuration = leader.raft.configuration
-        storages = {name: configuration.member(name) for name in configuration.voters}
-        return len(storages) == len(self.machines) and all(
-            (known := storages.get(machine.name)) is not None
+        voters = {name: configuration.member(name) for name in configuration.voters}
+        return len(voters) == len(self.machines) and all(
+            (voter := voters.get(machine.name)) is not None
             and (member := self.replica(machine)) is not None
-            and known.storage_id == member.identity.storage_id
+            and voter.storage_id == member.identity.storage_id
             for machine in self.machines
         )
 
     def is_converged(self) -> bool:
         """Return whether every machine has applied everything that is committed, and one leads."""
-        last = self.committed.last.index
+        last_index = self.committed.last.index
         members = [self.replica(machine) for machine in self.machines]
         return self.leader() is not None and all(
-            m is not None and m.raft.commit_index == last == m.applier.applied_index for m in members
+            member is not None and member.raft.commit_index == last_index == member.applier.applied_index
+            for member in members
         )
 
     def describe(self) -> str:
@@ -568,8 +569,8 @@ class World:
 
     def operator(self) -> Operator:
         """Create an operator of the cluster."""
-        number = f"operator/{len(self._operators)}"
-        operator = Operator(self.machines, self.random(number), self.layout, self.note, self.has_spare)
+        purpose = f"operator/{len(self._operators)}"
+        operator = Operator(self.machines, self.random(purpose), self.layout, self.note, self.has_spare)
         self._operators.append(operator)
         return operator
 
