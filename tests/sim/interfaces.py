@@ -139,9 +139,8 @@ class SimIoThread:
 
     def __init__(self, process: Process, pace: Pace, random: Random, disk: SimDisk | None = None) -> None:
         self._disk = disk
-        self._outcome: tuple[Any, Exception | None] | None = (
-            None  # Of work that has run and awaits its syncs.
-        )
+        # The result of work that has run, and waits for its syncs.
+        self._outcome: tuple[Any, Exception | None] | None = None
         self._process = process
         self._loop = process.loop
         self._pace = pace
