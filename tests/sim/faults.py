@@ -1,8 +1,8 @@
 """The faults that scenario.py and liveness.py inject into a simulated cluster.
 
 Each kind of fault is a coroutine that repeatedly breaks something until `world.is_calm`. When it returns, it
-has undone its faults: the network is intact, and disks are fast and not full. keeping.py restarts the
-machines that are down, as a service manager and an operator do.
+has undone its changes to the network and to the speed and space of disks. Bit rot stays (see repairing.py).
+keeping.py restarts the machines that are down, as a service manager and an operator do.
 
 The kinds know nothing of each other. `draw` chooses a mix of them for a seed, and `trouble` runs it. A "way"
 is one direction of a link, as (source host, target host), and a `*_SHARE` is a probability. Rules such as R9

@@ -15,6 +15,7 @@ from tests.sim.world import World
 
 FORMED_S = 20.0
 _REBOOTED_SHARE = 0.5
+"""The share of ended processes whose machine is rebooted before the next start."""
 _CRASH_WHILE_STARTING_SHARE = 0.15
 _OPERATIONS_AHEAD_MAX = 60
 

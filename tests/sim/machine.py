@@ -1,8 +1,8 @@
 """One simulated computer, whose disk, clock and pace outlive the processes that run on it.
 
 A process is one run of a node, with its own `Env` of simulated OS interfaces. A crash kills it, and leaves
-the disk as a power failure, or only the death of the process, would. world.py creates the machines and checks
-their nodes. A machine also stands in for its node's RPC server.
+the disk as a power failure, or only the death of the process, would. world.py creates the machines of a
+cluster and checks their nodes. A machine also stands in for its node's RPC server.
 """
 
 from __future__ import annotations

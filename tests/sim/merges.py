@@ -1,7 +1,7 @@
 """Scales the policy for full merges to the simulations' tiny stores, and checks the result of `compact`.
 
-The scenarios use `scaled_down`, and operator.py calls `compact`. A failed check means that a compaction
-reported success without having done its job.
+scenario.py and the protection campaign use `scaled_down`, and operator.py calls `compact`. A failed check
+means that a compaction reported success without having done its job.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Flips bits on the disk of one machine ("bit rot"), wherever docs/runbook.md defines what happens then.
 
-faults.py calls this. repairing.py decides when everything is intact again, and excuses.py what a node may do
-until then. Only one machine at a time has corruption, so that a majority has everything.
+faults.py and the advice campaign use this. repairing.py decides when everything is intact again, and
+excuses.py what a node may do until then. Only one machine at a time has corruption, so that a majority has
+everything.
 
 Bits never rot in the log after the sync mark, where corruption looks like a torn batch. In a file with two
 slots, one stays good. Both rules also hold for what a power failure would leave, if a sync of the mark or of

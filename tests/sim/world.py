@@ -1,7 +1,8 @@
 """The simulated world: machines that run whole nodes, their network, clients, and the checkers.
 
-scenario.py, liveness.py and tests of single situations create a `World`, and run a script on its loop. One
-seed decides everything: delays, faults, what clients do, and which unsynced bytes survive a crash.
+scenario.py, liveness.py, other campaigns and tests of single situations create a `World`, and run a script on
+its loop. One seed decides everything: delays, faults, what clients do, and which unsynced bytes survive a
+crash.
 
 After every step of a node, its Raft state is checked and compared with all others (checkers/). Files are
 compared periodically, and at the end. A run fails on a broken rule (`Violation`), an unhandled error, or a
