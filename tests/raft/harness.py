@@ -170,7 +170,7 @@ class World:
         self.start(name)
 
     def corruption(self, name: str, tail_known: bool = True) -> None:
-        """A stopped node loses every frame above its manifest, and keeps the floor that replica/log_loss.py
+        """A stopped node loses every frame above its manifest, and keeps the floor that files/log_loss.py
         would set."""
         disk = self.nodes[name].disk
         assert self.nodes[name].core is None

@@ -22,8 +22,6 @@ What a leader does automatically:
 
 Starting:
     opening.py         opens a data directory and checks it
-    log_loss.py        keeps elections safe if the log has lost frames
-    file_system.py     syncs the directory, in case it was just copied
     core_setup.py      creates the Raft core
     commit_note.py     notes the commit index at a stop, so that stale reads do not go back after a start
     expiry_note.py     notes the rows that expire first, so that a start need not read all of them

@@ -9,7 +9,7 @@ snapshots/. `open_replica` runs in an I/O thread before the node serves anything
 3. Sync them, because another program may just have copied them here.
 
 It cuts off only a torn batch above the sync mark, and corruption that a voting *floor* makes safe: the node
-then votes only for candidates whose logs cover what it may have lost (see log_loss.py, and R8 in
+then votes only for candidates whose logs cover what it may have lost (see files/log_loss.py, and R8 in
 docs/internals/architecture.md).
 """
 
@@ -35,12 +35,13 @@ from neumann.format.manifest import Manifest, layout_digest
 from neumann.format.names import Paths
 from neumann.format.node_files import Identity, Skipped, SyncMark, Vote
 from neumann.format.special import Marker, Publish
-from neumann.node.replica import commit_note, file_system
+from neumann.node.replica import commit_note
 from neumann.node.replica.applier import holds_content
 from neumann.node.replica.archive_lag import ArchiveLag
 from neumann.node.replica.changes.watch_history import read_skipped
+from neumann.node.replica.files import file_system
+from neumann.node.replica.files.log_loss import LogLoss
 from neumann.node.replica.files.repair import Repair, is_of_table
-from neumann.node.replica.log_loss import LogLoss
 from neumann.node.replica.metrics import Metrics
 from neumann.raft import FrameLog, InitialState
 from neumann.storage.snapshot import publish

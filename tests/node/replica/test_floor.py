@@ -13,7 +13,7 @@ from neumann.format.ids import LogPoint
 from neumann.format.names import Paths
 from neumann.format.node_files import SyncMark, Vote
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from neumann.node.replica.log_loss import raise_floor
+from neumann.node.replica.files.log_loss import raise_floor
 from neumann.storage.wal.slots import TwoSlotFile
 from tests.support.bits import flip
 from tests.support.nodes import Running, cluster, config_of, keys_of, leads, one_node, start, write_rows
