@@ -102,7 +102,8 @@ def _diff_cpu_s(store: GrownStore, since: int) -> float:
 
 def _check_last_row(db: neumann.sync.Store, store: GrownStore) -> None:
     row = db.get(TABLE, orders.key(store.rows - 1))
-    assert row is not None and row.value == value(store.rows - 1)
+    assert row is not None
+    assert row.value == value(store.rows - 1)
 
 
 def _from_s3(root: Path, store: GrownStore) -> dict[str, float]:
@@ -177,7 +178,8 @@ def _disaster(root: Path, megabytes: int) -> Measured:
         figures["diff_and_revert_s"] = time.perf_counter() - begin
         for number in mistaken:
             row = db.get(TABLE, orders.key(number))
-            assert row is not None and row.value == value(number)
+            assert row is not None
+            assert row.value == value(number)
     shutil.rmtree(root)
     meaning = f"the time to revert {len(mistaken):,} rows over that of a restore, at {megabytes:,} MB"
     return Measured(

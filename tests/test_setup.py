@@ -48,7 +48,8 @@ def test_bad_input_creates_nothing(checkout, extra, python):
 
 def test_help_names_the_extras_and_creates_nothing(checkout):
     ended = run([checkout / "scripts/setup", "--help"])
-    assert (ended.code, ended.err) == (0, "") and "scripts/setup drill" in ended.out
+    assert (ended.code, ended.err) == (0, "")
+    assert "scripts/setup drill" in ended.out
     assert not (checkout / ".venv").exists()
 
 
@@ -57,7 +58,8 @@ def test_a_peer_that_cannot_be_installed_stops_nothing(checkout):
     (checkout / "pyproject.toml").write_text('[project.optional-dependencies]\npeers = ["plyvel", "pip>=1"]')
     command = ["env", f"PYTHON={sys.executable}", "PIP_NO_INDEX=1", checkout / "scripts/setup", "peers"]
     ended = run(command)
-    assert ended.code == 0 and "plyvel" in ended.err
+    assert ended.code == 0
+    assert "plyvel" in ended.err
     assert "pip>=1" in (checkout / ".venv/install.log").read_text()
     again = run(command)
     assert (again.code, again.err) == (0, "")
@@ -84,7 +86,8 @@ def test_a_pip_that_cannot_be_upgraded_installs_the_project(checkout):
     setup = checkout / "scripts/setup"
     change(setup, r'"pip>=\d+"', '"pip>=9999"')  # The interpreter may come with a recent pip.
     ended = run([setup, "drill"], {"PIP_NO_INDEX": "1", "PYTHON": sys.executable})
-    assert ended.code == 0 and "install.log" in ended.err
+    assert ended.code == 0
+    assert "install.log" in ended.err
     must([checkout / ".venv/bin/python", "-c", "import sample"])
 
 
@@ -110,4 +113,5 @@ def test_cdpath_and_user_installations_do_not_disturb_it(checkout):
     (checkout / "pyproject.toml").write_text('[project.optional-dependencies]\npeers = ["pip>=1"]')
     environ = {"CDPATH": ".", "PIP_USER": "1", "PIP_NO_INDEX": "1", "PYTHON": sys.executable}
     ended = run(["env", "-C", checkout, "scripts/setup", "peers"], environ)
-    assert ended.code == 0 and "pip>=1" not in ended.err
+    assert ended.code == 0
+    assert "pip>=1" not in ended.err

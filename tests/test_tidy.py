@@ -541,7 +541,8 @@ def test_every_link_leads_to_a_file_and_a_heading() -> None:
         file = page.parent / name if name else page
         if not file.exists() or (fragment and fragment not in anchors(file)):
             broken.append(f"{page.name}: {target}")
-    assert len(links) > 50 and broken == []
+    assert len(links) > 50
+    assert broken == []
 
 
 def test_the_architecture_tells_of_every_package() -> None:

@@ -81,7 +81,8 @@ async def _serve_async(parent: Connection, directory: Path, keys: list[str], see
     async with neumann.open(directory, shared=True, timeout_s=TIMEOUT_S) as db:
         for number, key in enumerate(keys):
             row = await db.get(TABLE, key)
-            assert row is not None and row.value["id"] == number
+            assert row is not None
+            assert row.value["id"] == number
         drawn = _uniform(keys, seed)
         for _, seconds in _requests(parent):
             count, begin = 0, time.perf_counter()

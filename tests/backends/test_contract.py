@@ -41,7 +41,9 @@ def test_a_listing_is_sorted_and_has_sizes(backend):
 def test_a_missing_object_is_not_an_error_of_another_kind(backend):
     backend.write("wal/file", b"1")
     for key in ("wal/nothing", "nothing/below", "wal/fil"):
-        assert backend.read(key) is None and not backend.exists(key) and backend.list(key) == {}
+        assert backend.read(key) is None
+        assert not backend.exists(key)
+        assert backend.list(key) == {}
         for request in (backend.stat, backend.open, lambda key: backend.read_range(key, 0, 1)):
             with pytest.raises(FileNotFoundError):
                 request(key)
@@ -53,7 +55,8 @@ def test_create_never_replaces(backend):
     backend.create("wal/a", b"first")
     with pytest.raises(FileExistsError):
         backend.create("wal/a", b"second")
-    assert backend.read("wal/a").data == b"first" and list(backend.list("wal")) == ["a"]
+    assert backend.read("wal/a").data == b"first"
+    assert list(backend.list("wal")) == ["a"]
     assert backend.sync("wal/a")
 
 
@@ -121,7 +124,8 @@ def test_deleting(backend):
     assert len(backend.list("snapshots/1-1")) == 2
     backend.remove_all(keys)
     backend.remove_directory("snapshots/1-1")
-    assert not backend.exists("snapshots/1-1") and "1-1" not in backend.list("snapshots")
+    assert not backend.exists("snapshots/1-1")
+    assert "1-1" not in backend.list("snapshots")
     assert not backend.capabilities.hard_links or backend.read(f"snapshots/2-1/{table}").data == b"data"
 
 

@@ -59,7 +59,8 @@ def test_any_range_of_any_size_is_read_back(storage, key_file, key, size):
         offset, length = rng.randrange(size + 2), rng.choice([0, 1, 100, CHUNK_BYTES, 5 * CHUNK_BYTES])
         assert file.pread(length, offset) == data[offset : offset + length]
         assert backend.read_range(key, offset, length) == data[offset : offset + length]
-    assert file.size() == size and backend.read(key).data == data
+    assert file.size() == size
+    assert backend.read(key).data == data
 
 
 def test_the_format_page_is_enough_to_decrypt(storage, key_file):
@@ -114,7 +115,8 @@ def test_a_missing_or_wrong_key_changes_nothing(storage, key_file, other_key, tm
     for given, error in errors.items():
         with pytest.raises(error) as refused:
             opened(storage, given)
-        assert secret not in str(refused.value) and "\n" not in str(refused.value)
+        assert secret not in str(refused.value)
+        assert "\n" not in str(refused.value)
     with pytest.raises(WrongKey):
         process(storage).archive(f"{LOCATION}/wal")
     with pytest.raises(BadInput):
@@ -132,7 +134,9 @@ def test_an_unencrypted_repository_takes_no_key(storage, key_file):
 def test_reading_creates_no_key_and_two_first_writers_share_one(storage, key_file):
     one, other = opened(storage, key_file), opened(storage, key_file)
     one.probe(repair=True)
-    assert one.list("wal") == {} and one.read("wal/a") is None and not storage.objects
+    assert one.list("wal") == {}
+    assert one.read("wal/a") is None
+    assert not storage.objects
 
     def overtake(operation, key):
         if operation == "put":

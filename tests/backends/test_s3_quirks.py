@@ -148,7 +148,8 @@ def test_a_denial_has_the_reason_of_the_store(store, call):
     store.reset(lambda _, request: request.key and (403, {}, reply))
     with pytest.raises(AccessDenied) as denied:
         call(S3Backend(LOCATION), "wal/a")
-    assert reason in str(denied.value) and denied.value.detail["permission"] == "kms:Decrypt"
+    assert reason in str(denied.value)
+    assert denied.value.detail["permission"] == "kms:Decrypt"
 
 
 @pytest.mark.parametrize("ignored", [(), ("If-None-Match",), ("If-Match",), ("If-None-Match", "If-Match")])

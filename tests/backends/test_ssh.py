@@ -42,6 +42,8 @@ def test_a_host_without_an_sftp_server_is_read_through_its_shell(backends, comma
     data = random.Random(1).randbytes(100_000)
     (tmp_path / "file").write_bytes(data)
     backend = backends.backend(f"backup:{tmp_path}")
-    assert backend.read("file").data == data and backend.read_range("file", 99_990, 20) == data[-10:]
-    assert backend.read("missing") is None and not backend.exists("missing")
+    assert backend.read("file").data == data
+    assert backend.read_range("file", 99_990, 20) == data[-10:]
+    assert backend.read("missing") is None
+    assert not backend.exists("missing")
     assert any(command.startswith("tail ") for command in commands)

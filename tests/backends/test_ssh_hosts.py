@@ -48,7 +48,8 @@ def test_a_write_that_sftp_cannot_finish_keeps_its_cause(tmp_path, monkeypatch):
     monkeypatch.setenv("NEUMANN_SSH", shlex.join(["bash", "-c", script, "ssh"]))
     with contextlib.closing(ssh.SshBackend(f"host:{tmp_path}")) as backend, pytest.raises(OSError) as failed:
         backend.create("file", bytes(300_000))
-    assert failed.value.errno == errno.EFBIG and not [*tmp_path.iterdir()]
+    assert failed.value.errno == errno.EFBIG
+    assert not [*tmp_path.iterdir()]
 
 
 def test_an_sftp_only_account_is_named(host, tmp_path, monkeypatch):

@@ -52,7 +52,8 @@ def test_an_unknown_refusal_of_ln_is_a_taken_name_only_if_the_target_exists(back
         with pytest.raises(OSError) as linked:
             backend.link("b", key)
         assert created.value.errno == linked.value.errno == number
-    assert [*backend.list()] == ["a", "b"] and backend.read("a").data == b"a"
+    assert [*backend.list()] == ["a", "b"]
+    assert backend.read("a").data == b"a"
 
 
 def uutils_ls_failing_at(path, error):

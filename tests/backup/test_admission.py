@@ -60,7 +60,8 @@ def test_an_empty_mount_point_is_written_to_only_after_the_remedy(tmp_path, monk
         repo.rename(tmp_path / "unmounted")
         repo.mkdir()
         refused = admin("backup-create", "--repo", repo)
-        assert refused.code == RefusedByState.exit_code and not (repo / "snapshots").exists()
+        assert refused.code == RefusedByState.exit_code
+        assert not (repo / "snapshots").exists()
         assert f"backup --init --repo {repo}" in refused.err
         assert admin("backup-create", "--init", "--repo", repo).code == 0
         assert admin("drill", "--repo", repo).code == 0

@@ -56,14 +56,16 @@ def test_a_pin_keeps_an_unverified_backup(months):
     repository.remove_record(CHECK, repository.record_names(CHECK)[0])
     manage.pin(repository, oldest)
     left = expire_twice(repository)
-    assert oldest in left and len(left) < 5
+    assert oldest in left
+    assert len(left) < 5
 
 
 def test_the_log_is_kept_from_the_start_if_no_earlier_backup_is_verified(months):
     repository, log = months.repository(), segment_files(f"{months.path}/wal")
     for name in repository.record_names(CHECK)[:-1]:
         repository.remove_record(CHECK, name)
-    assert len(expire_twice(repository)) < 5 and segment_files(f"{months.path}/wal") == log
+    assert len(expire_twice(repository)) < 5
+    assert segment_files(f"{months.path}/wal") == log
 
 
 def test_keep_min_keeps_that_many_verified_backups(months):
@@ -118,7 +120,8 @@ def test_a_writer_killed_after_its_manifest_keeps_its_backup(months):
     before = repository.backups()
     repository.write_record(BEGUN, f"{before[0].id}.00", {"begun_ns": T0, "tables": []})
     assert remove_leftovers(repository, T0 + DAY) == []
-    assert repository.backups() == before and not repository.record_names(BEGUN)
+    assert repository.backups() == before
+    assert not repository.record_names(BEGUN)
 
 
 def test_a_copy_extends_a_pin(months, offsite):
@@ -180,14 +183,16 @@ def test_an_empty_name_selects_no_backup(months, action):
     before = files_in(months.path)
     with pytest.raises(BadInput):
         action(months.repository(), "")
-    assert files_in(months.path) == before and not months.repository().record_names("pin")
+    assert files_in(months.path) == before
+    assert not months.repository().record_names("pin")
 
 
 def test_a_mark_from_the_future_starts_the_hour_again(months):
     repository, before = months.repository(), files_in(months.path)
     assert expire(repository, KEEP, lambda: T0 + DAY, confirm=True).marked
     again = expire(repository, KEEP, lambda: T0, confirm=True)
-    assert again.marked and files_in(months.path) == before
+    assert again.marked
+    assert files_in(months.path) == before
 
 
 def test_a_corrupt_table_file_stays_marked_until_it_is_gone(months):

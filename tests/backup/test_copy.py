@@ -51,7 +51,8 @@ def test_another_cluster_with_the_same_backup_id_is_refused(tmp_path, offsite):
     before = files_in(offsite)
     with pytest.raises(WrongHistory):
         second.copy_to(offsite)
-    assert files_in(offsite) == before and Repository(offsite).verify().ok
+    assert files_in(offsite) == before
+    assert Repository(offsite).verify().ok
 
 
 def test_a_disk_copy_with_another_backup_under_the_same_id_is_refused(tmp_path, offsite):
@@ -110,7 +111,9 @@ def test_a_backup_that_was_found_corrupt_at_the_target_is_copied_again(tmp_path,
     corrupt(path)
     assert not target.verify().ok
     done = source.copy_to(target)
-    assert done.ok and done.backups == (copied[backup],) and path.read_bytes() == data
+    assert done.ok
+    assert done.backups == (copied[backup],)
+    assert path.read_bytes() == data
     assert all(one.verified for one in target.list().backups)
     assert not source.copy_to(target).backups
 
@@ -129,7 +132,9 @@ def test_a_segment_that_was_found_corrupt_at_the_target_fails_the_copy(tmp_path,
     segment.unlink()
     assert source.copy_to(target).log_files == (segment.name,)
     again = source.copy_to(target)
-    assert again.ok and not again.log_files and target.verify().ok
+    assert again.ok
+    assert not again.log_files
+    assert target.verify().ok
 
 
 def test_a_zeroed_seal_at_the_source_stops_no_other_file(tmp_path, offsite):

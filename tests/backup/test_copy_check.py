@@ -83,7 +83,8 @@ def test_the_command_warns_despite_quiet_and_in_json(source, target, monkeypatch
 
 def test_a_backups_only_copy_needs_no_log(source, target, caplog):
     lose(source, 7)
-    assert Repository(source).copy_to(target, backups_only=True).ok and not caplog.records
+    assert Repository(source).copy_to(target, backups_only=True).ok
+    assert not caplog.records
 
 
 @pytest.mark.parametrize("backups_only", [False, True])
@@ -97,7 +98,8 @@ def test_only_a_full_copy_warns_about_a_source_without_its_log(source, target, c
 def test_a_segment_that_only_the_target_still_has_is_no_gap(source, target, caplog):
     Repository(source).copy_to(target)
     lose(source, 7)
-    assert Repository(source).copy_to(target).ok and not caplog.records
+    assert Repository(source).copy_to(target).ok
+    assert not caplog.records
 
 
 def test_a_source_that_is_being_written_raises_no_warning(source, target, caplog):
@@ -111,7 +113,8 @@ def test_a_source_that_is_being_written_raises_no_warning(source, target, caplog
 
     for _ in range(2):
         assert Repository(source).copy_to(target, progress=archive_next).ok
-    assert (target / "wal" / part.name).exists() and not caplog.records
+    assert (target / "wal" / part.name).exists()
+    assert not caplog.records
 
 
 def test_a_check_that_fails_is_a_warning_and_no_error(source, target, caplog, monkeypatch):
@@ -119,7 +122,8 @@ def test_a_check_that_fails_is_a_warning_and_no_error(source, target, caplog, mo
         raise Unavailable("the object store failed")
 
     monkeypatch.setattr("neumann.backup.copy_check.latest_refusal", fail)
-    assert Repository(source).copy_to(target).ok and len(caplog.records) == 1
+    assert Repository(source).copy_to(target).ok
+    assert len(caplog.records) == 1
 
 
 @pytest.mark.parametrize("is_encrypted", [pytest.param(False, marks=pytest.mark.release), True])

@@ -18,7 +18,8 @@ def findings_of(*blamed):
 
 
 def test_a_check_without_problems_is_recorded_as_passed():
-    assert Findings().errors_to_record() == [] and not Findings().records_nothing()
+    assert Findings().errors_to_record() == []
+    assert not Findings().records_nothing()
 
 
 @pytest.mark.parametrize(
@@ -42,7 +43,8 @@ def test_the_effects_of_each_blame(blame, failures, errors, losses):
 @pytest.mark.parametrize("blame", [Blame.OTHER_FILE, Blame.TIMELINES, Blame.NODE])
 def test_no_other_problem_hides_a_corrupt_backup(blame):
     findings = findings_of((GAP, blame), (CORRUPT, Blame.BACKUP))
-    assert findings.errors_to_record() == [CORRUPT] and not findings.records_nothing()
+    assert findings.errors_to_record() == [CORRUPT]
+    assert not findings.records_nothing()
 
 
 @pytest.mark.parametrize("blame", Blame)
@@ -71,7 +73,8 @@ def test_an_excused_loss_still_fails_the_backup_that_needs_it():
 )
 def test_a_repeated_problem_has_one_blame(first, second, errors):
     findings = findings_of((GAP, first), (ArchiveGap(GAP.message), second))
-    assert findings.problems == [GAP] and findings.errors_to_record() == errors
+    assert findings.problems == [GAP]
+    assert findings.errors_to_record() == errors
 
 
 def test_a_conflict_of_timelines_is_not_the_fault_of_the_backup():

@@ -54,7 +54,9 @@ def test_a_deleted_backup_is_gone_although_its_directory_stays(months, oldest):
     delete_backup(repository, backup)
     assert files_in(directory) == FOREIGN
     checked = check_backups(repository)
-    assert len(checked.backups) == 1 and not checked.problems and not checked.skipped
+    assert len(checked.backups) == 1
+    assert not checked.problems
+    assert not checked.skipped
     assert snapshots_in(repository.files, repository.snapshots)[1] == []
     (offsite := months.root / "offsite").mkdir()
     assert copy(repository, months.repository(offsite), lambda: 0).ok
@@ -94,7 +96,8 @@ def test_the_cleanup_of_a_killed_backup_removes_only_its_own_files(months):
     repository.write_record(BEGUN, "900-1.1f", {"begun_ns": 0, "tables": []})
     upload.remove_leftovers(repository, 2 * DAY)
     assert files_in(directory) == FOREIGN
-    assert not repository.record_names(BEGUN) and not check_backups(repository).problems
+    assert not repository.record_names(BEGUN)
+    assert not check_backups(repository).problems
 
 
 def test_a_pin_notices_a_concurrent_deletion(months, oldest, monkeypatch):

@@ -130,7 +130,8 @@ def test_a_backup_that_is_made_meanwhile_keeps_its_tables(
         if len(begun) <= number:  # there was no such step
             other()
         new, *left = repository.backups()
-        assert len(left) == 2 and oldest not in {backup.id for backup in left}
+        assert len(left) == 2
+        assert oldest not in {backup.id for backup in left}
         verify_snapshot(repository.files, new.published.path)
         return len(begun)
 

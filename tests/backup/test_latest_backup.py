@@ -30,7 +30,8 @@ def test_an_abandoned_backup_with_a_higher_index_is_passed_over(months, scope):
     _, kept = months.repository().backups()
     restore_without_a_backup(months, kept.published.index)
     report = verify(months.repository(), scope)
-    assert report.ok and report.backup.id == kept.id
+    assert report.ok
+    assert report.backup.id == kept.id
 
 
 def test_the_newest_backup_is_checked_if_the_timeline_has_none(months):
@@ -45,7 +46,9 @@ def test_a_backup_is_checked_although_the_log_is_unreadable(months):
         segment.unlink()
         segment.symlink_to(segment)
     report = verify(months.repository(), ONE_BACKUP)
-    assert report.ok and report.contents and len(report.skipped) == len(skipped) + 1
+    assert report.ok
+    assert report.contents
+    assert len(report.skipped) == len(skipped) + 1
 
 
 def test_a_pin_passes_over_an_abandoned_backup(months):

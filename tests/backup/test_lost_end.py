@@ -238,7 +238,8 @@ def test_the_expired_end_of_an_abandoned_branch_refuses_nothing(months):
     for day in (10, 11, 13):
         expire(repository, Keep(1, 1, 1), lambda day=day: T0 + day * DAY, confirm=True)
         assert restore(months, timeline=timeline, dry_run=True).index == pinned.published.index
-    assert any(segment.exists() for segment in log) and not log[-1].exists()
+    assert any(segment.exists() for segment in log)
+    assert not log[-1].exists()
 
 
 @pytest.mark.integration

@@ -57,7 +57,8 @@ def test_a_repetition_that_would_roll_nothing_back_is_refused(months, monkeypatc
         cluster.seal()
     assert latest_keys(months) != chosen
     assert roll_back(index, "chosen") == RefusedByState.exit_code
-    assert roll_back(index, "chosen", "--again") == 0 and latest_keys(months) == chosen
+    assert roll_back(index, "chosen", "--again") == 0
+    assert latest_keys(months) == chosen
 
 
 @pytest.mark.parametrize("fault", ["part", "header of a part", "segment", "gap"])

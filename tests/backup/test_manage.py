@@ -64,8 +64,10 @@ def test_a_listing_has_backups_pins_and_windows(months):
     [timeline] = listing.timelines
     [window] = timeline.windows
     assert (window.first_index, window.last_index) == (0, months.cluster.archived_end.last)
-    assert timeline.state == "lives" and not listing.problems
-    assert manage.unpin(repository, oldest) == oldest and listed(repository).backups[-1].pin is None
+    assert timeline.state == "lives"
+    assert not listing.problems
+    assert manage.unpin(repository, oldest) == oldest
+    assert listed(repository).backups[-1].pin is None
 
 
 def test_the_printed_forced_delete_stays_in_the_repository_that_refused(months, tmp_path, monkeypatch):
@@ -89,7 +91,8 @@ def test_delete_refuses_a_pinned_backup_and_the_last_verified_one(months):
     manage.delete(repository, newest, T0)
     assert refusal(months, oldest) == ["last_verified"]
     assert manage.delete(repository, oldest, T0, force=True).overridden
-    assert not repository.backups() and not repository.record_names(CHECK)
+    assert not repository.backups()
+    assert not repository.record_names(CHECK)
     with pytest.raises(NotFound):
         manage.delete(repository, oldest, T0)
 
@@ -114,7 +117,8 @@ def test_a_killed_delete_is_not_corruption(months, tmp_path):
         except Killed:
             (target := tmp_path / f"target-{step}").mkdir()
             assert copy(months.repository(source), months.repository(target), lambda: T0).ok
-    assert step > 3 and not (source / "snapshots" / middle).exists()
+    assert step > 3
+    assert not (source / "snapshots" / middle).exists()
 
 
 def test_a_backup_in_progress_is_listed_and_no_problem_names_it(months):
@@ -125,7 +129,8 @@ def test_a_backup_in_progress_is_listed_and_no_problem_names_it(months):
     assert any(f"/{newest}" in str(problem) for problem in listed(repository).problems)
     repository.write_record(BEGUN, f"{newest}.00", {"begun_ns": T0, "tables": []})
     listing = listed(repository)
-    assert not listing.problems and not listing.backups[0].complete
+    assert not listing.problems
+    assert not listing.backups[0].complete
 
 
 @pytest.mark.parametrize("late", ["manifest", "."])
@@ -154,7 +159,8 @@ def test_copy_skips_a_backup_in_progress_and_reports_an_incomplete_one(months, t
     manifest.unlink()
     source.write_record(BEGUN, f"{newest}.00", {"begun_ns": T0, "tables": []})
     done = copy(source, target, lambda: T0)
-    assert done.ok and len(done.backups) == 2
+    assert done.ok
+    assert len(done.backups) == 2
     source.remove_record(BEGUN, f"{newest}.00")
     assert [type(error) for error in copy(source, target, lambda: T0).problems] == [Corrupt]
     manifest.write_bytes(data)

@@ -90,7 +90,9 @@ def test_sixty_weekly_copies_transfer_nothing_twice_and_keep_a_year(months, offs
         tables = (months.path / "snapshots" / newest.id).glob("*.table")
         table_bytes |= {path.name: path.stat().st_size for path in tables}
         done = copy(source, target, lambda: months.cluster.now_ns, backups_only=True)
-        assert done.ok and done.backups == (newest.id,) and not done.log_files
+        assert done.ok
+        assert done.backups == (newest.id,)
+        assert not done.log_files
         moved_bytes += done.moved_bytes
         # As in a weekly job, each run deletes what the one before has marked.
         expire(source, Keep(weekly_days=30), lambda: months.cluster.now_ns, confirm=True)
@@ -115,10 +117,13 @@ def test_what_expired_at_the_target_is_not_transferred_again_but_what_was_lost_i
     assert {path.partition("/")[0] for path in deleted} == {"snapshots", "wal"}
     kept = files_in(offsite)
     done = copy_now(months, offsite)
-    assert done.ok and not done.moved_bytes and files_in(offsite) == kept
+    assert done.ok
+    assert not done.moved_bytes
+    assert files_in(offsite) == kept
     min(offsite.glob("wal/*.wal")).unlink()
     shutil.rmtree(offsite / "snapshots" / ids(months.repository(offsite))[-1])
-    assert copy_now(months, offsite).ok and files_in(offsite) == kept
+    assert copy_now(months, offsite).ok
+    assert files_in(offsite) == kept
     oldest = manage.pin(months.repository(), ids(months.repository())[-1]).id
     assert copy_now(months, offsite).backups == (oldest,)
     assert Repository(offsite).verify().ok
@@ -168,7 +173,8 @@ def test_a_copy_that_is_overtaken_in_a_table_file_succeeds(months, offsite):
         with before_step(step, overtake):
             assert copy_now(months, offsite, backups_only=True, start_over=True).ok
         assert rows_at(offsite, until="latest") == rows_of_day(1)
-    assert overtaken and all(done.ok for done in overtaken)
+    assert overtaken
+    assert all(done.ok for done in overtaken)
 
 
 def unmount(offsite):

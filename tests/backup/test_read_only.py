@@ -21,10 +21,13 @@ def test_the_result_is_that_of_the_files(months, scope, is_full):
     else:
         storage.denied = {"put", "delete"}
     report = verify(repository, scope)
-    assert report.ok and report.not_recorded and bool(report.drill) == bool(scope.restore)
+    assert report.ok
+    assert report.not_recorded
+    assert bool(report.drill) == bool(scope.restore)
     storage.corrupt(f"tables/{min(repository.find('latest').tables)}", 20)
     report = verify(repository, scope)
-    assert report.not_recorded and {type(problem) for problem in report.problems} == {Corrupt}
+    assert report.not_recorded
+    assert {type(problem) for problem in report.problems} == {Corrupt}
     with pytest.raises(
         (AccessDenied, DiskFull, OSError)
     ):  # the leader checks a backup in order to record that

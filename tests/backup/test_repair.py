@@ -111,12 +111,15 @@ def test_one_check_fails_all_backups_and_one_backup_repairs_them(backups, offset
     flip(backups.shared, offset)
     damaged = backups.shared.read_bytes()
     assert not backups.check_one(backups.ids[1]).ok
-    assert backups.verified() == set() and backups.shared.read_bytes() == damaged
+    assert backups.verified() == set()
+    assert backups.shared.read_bytes() == damaged
     assert not any(timeline.windows for timeline in backups.repository.list().timelines)
     taken = backups.take()
     assert set(taken.repaired) == backups.verified() == set(backups.ids)
-    assert taken.moved_bytes < 1.1 * len(damaged) and backups.shared.stat().st_nlink == 4
-    assert backups.all_restore() and backups.take().moved_bytes < 10_000
+    assert taken.moved_bytes < 1.1 * len(damaged)
+    assert backups.shared.stat().st_nlink == 4
+    assert backups.all_restore()
+    assert backups.take().moved_bytes < 10_000
 
 
 def test_a_backup_stays_corrupt_until_all_its_files_are_repaired(backups):
@@ -128,14 +131,17 @@ def test_a_backup_stays_corrupt_until_all_its_files_are_repaired(backups):
     assert not backups.check_one(backup).ok
     flip(backups.shared, 20)
     assert backups.check_one(backups.ids[0]).ok
-    assert backups.ids[0] in backups.verified() and backup not in backups.verified()
+    assert backups.ids[0] in backups.verified()
+    assert backup not in backups.verified()
     assert backup in read_losses(backups.files()).backups  # the status relies on this record
-    assert backup in backups.take().repaired and backups.all_restore()
+    assert backup in backups.take().repaired
+    assert backups.all_restore()
 
 
 def test_a_backup_repairs_damage_that_it_finds_itself(backups):
     os.truncate(backups.shared, 1000)
-    assert set(backups.take().repaired) == set(backups.ids) and backups.all_restore()
+    assert set(backups.take().repaired) == set(backups.ids)
+    assert backups.all_restore()
 
 
 def test_an_older_snapshot_repairs_a_file_that_was_compacted_away(backups):
@@ -143,16 +149,19 @@ def test_an_older_snapshot_repairs_a_file_that_was_compacted_away(backups):
         backups.put_rows("k", 600)
     flip(backups.shared, 100_000)
     assert not backups.check_one(backups.ids[0]).ok
-    assert set(backups.take().repaired) >= set(backups.ids) and backups.all_restore()
+    assert set(backups.take().repaired) >= set(backups.ids)
+    assert backups.all_restore()
 
 
 def test_a_bad_sector_is_corruption_until_a_check_can_read_it(backups, bad_sectors):
     bad_sectors[backups.shared.stat().st_ino] = 100_000
     [problem] = backups.check_one(backups.ids[0]).problems
-    assert isinstance(problem, Corrupt) and problem.detail["path"].endswith(backups.shared.name)
+    assert isinstance(problem, Corrupt)
+    assert problem.detail["path"].endswith(backups.shared.name)
     assert backups.verified() == set()
     bad_sectors.clear()
-    assert backups.check_one(backups.ids[2]).ok and backups.verified() == set(backups.ids)
+    assert backups.check_one(backups.ids[2]).ok
+    assert backups.verified() == set(backups.ids)
     assert backups.take().moved_bytes < 10_000
 
 
@@ -182,7 +191,9 @@ def test_latest_survives_a_bad_sector_and_a_check_records_it(months, bad_sectors
     repository = Repository(months.path)
     assert repository.restore(months.root / "new", until="latest").rows == 4
     assert any(str(path) in problem.message for problem in repository.verify().problems)
-    assert repository.list().backups and read_losses(months.repository()).messages and path.exists()
+    assert repository.list().backups
+    assert read_losses(months.repository()).messages
+    assert path.exists()
 
 
 def test_a_lost_segment_with_a_cached_header_does_not_fail_the_listing(months):
@@ -247,7 +258,8 @@ def test_wrong_reads_make_a_copy_delete_nothing(months, is_shared):
     assert storage.objects[key] == intact
     storage.garbled.clear()
     assert copy(months.repository(), target, lambda: T0).ok
-    assert verify(target, CHECKSUMS).ok and not read_losses(target).backups
+    assert verify(target, CHECKSUMS).ok
+    assert not read_losses(target).backups
 
 
 def test_a_copy_from_the_second_site_repairs_the_first(months):
@@ -257,7 +269,8 @@ def test_a_copy_from_the_second_site_repairs_the_first(months):
     flip(Path(oldest.published.path, min(oldest.tables)), 20)
     assert not verify(first, ONE_BACKUP._replace(backup=oldest.id)).ok
     assert copy(second, first, lambda: T0).ok
-    assert verify(first, CHECKSUMS).ok and not read_losses(first).backups
+    assert verify(first, CHECKSUMS).ok
+    assert not read_losses(first).backups
 
 
 @pytest.mark.parametrize("capabilities", [FILE_SYSTEM, OBJECT_STORE], ids=["directory", "bucket"])
@@ -315,10 +328,12 @@ def test_no_wrong_read_of_the_source_overwrites_an_intact_object(months):
 def test_a_good_check_clears_all_backups_even_after_an_expiry(months):
     storage, repository = in_memory(months)
     storage.garbled = {f"tables/{share_newest_table(months, repository)}"}
-    assert not verify(repository, ONE_BACKUP).ok and len(read_losses(repository).backups) > 1
+    assert not verify(repository, ONE_BACKUP).ok
+    assert len(read_losses(repository).backups) > 1
     storage.garbled.clear()
     expire(repository, Keep(), lambda: read_checks(repository)[0].ended_ns + 2 * DAY, confirm=True)
-    assert verify(repository, ONE_BACKUP).ok and not read_losses(repository).backups
+    assert verify(repository, ONE_BACKUP).ok
+    assert not read_losses(repository).backups
 
 
 def test_damage_is_recorded_although_the_log_cannot_be_read(months):
@@ -380,7 +395,8 @@ def test_a_bad_sector_does_not_make_an_abandoned_timeline_expire(months, bad_sec
     months.pass_days(1)
     bad_sectors[last.stat().st_ino] = offset % last.stat().st_size
     expiry = expire(months.repository(), Keep(2, 2), lambda: T0, confirm=False)
-    assert expiry.marked and f"wal/{last.name}" not in expiry.marked
+    assert expiry.marked
+    assert f"wal/{last.name}" not in expiry.marked
 
 
 def test_a_bad_sector_in_the_log_of_the_target_is_one_problem_of_a_copy(months, bad_sectors):
@@ -392,9 +408,11 @@ def test_a_bad_sector_in_the_log_of_the_target_is_one_problem_of_a_copy(months, 
     assert not verify(target, FULL).ok
     months.pass_days(1)
     result = copy(months.repository(), target, lambda: T0)
-    assert result.backups and [type(problem) for problem in result.problems] == [Corrupt]
+    assert result.backups
+    assert [type(problem) for problem in result.problems] == [Corrupt]
     segment.rename(months.root / "moved")
-    assert copy(months.repository(), target, lambda: T0).ok and verify(target, FULL).ok
+    assert copy(months.repository(), target, lambda: T0).ok
+    assert verify(target, FULL).ok
 
 
 def test_the_leader_takes_a_seal_in_a_bad_sector_for_corrupt(months, bad_sectors):
@@ -416,4 +434,5 @@ def test_a_copy_keeps_the_part_of_a_corrupt_segment(months, bad_sectors, fault):
         flip(segment, -1)
     months.pass_days(1)
     assert copy(months.repository(), target, lambda: T0).backups
-    assert needed.exists() and not replaced.exists()
+    assert needed.exists()
+    assert not replaced.exists()

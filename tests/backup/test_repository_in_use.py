@@ -83,7 +83,8 @@ def test_a_list_requests_no_known_segment_from_a_bucket(tmp_path, repository, mo
     remember_log(repository)
     reads = count_calls(monkeypatch, S3Backend, "_get")
     assert list_backups(repository) == from_files
-    assert reads and not [name for name in reads if name.endswith(".wal")]
+    assert reads
+    assert not [name for name in reads if name.endswith(".wal")]
 
 
 @pytest.mark.parametrize("location", ["store"], indirect=True)
@@ -106,7 +107,8 @@ def test_copy_and_expire_do_not_list_the_log_for_each_file(tmp_path, monkeypatch
     for now_ns in (0, 7200 * SECOND):
         repository, keep = months.repository(), Keep(1, 1, 1)
         deleted = expire.expire(repository, keep, lambda at=now_ns: at, confirm=True).deleted
-    assert len(deleted) > 40 and listings["wal"] < 20
+    assert len(deleted) > 40
+    assert listings["wal"] < 20
 
 
 def test_a_later_pin_is_copied_too(tmp_path):
@@ -142,7 +144,8 @@ def test_a_part_becomes_a_segment_while_the_log_is_read(tmp_path, when):
     catalog = Catalog(Live(), wal)
     if part.exists():
         part.rename(finished)
-    assert check_log(catalog, bodies=True) == expected and not expected.problems
+    assert check_log(catalog, bodies=True) == expected
+    assert not expected.problems
     assert len(list(catalog.seals(catalog.files[0].timeline))) == len(catalog.files)
 
 
@@ -160,5 +163,7 @@ def test_a_cold_table_file_is_not_checked_and_not_reused(tmp_path):
     oldest = repository.backups()[-1]
     storage.cold |= {key for key in storage.objects if key.endswith(min(oldest.tables))}
     report = verify(repository, FULL)
-    assert report.ok and any(min(oldest.tables) in what for what in report.skipped)
-    assert create(repository, months.same_rows(oldest.id), 0).moved_bytes and not storage.cold
+    assert report.ok
+    assert any(min(oldest.tables) in what for what in report.skipped)
+    assert create(repository, months.same_rows(oldest.id), 0).moved_bytes
+    assert not storage.cold

@@ -75,7 +75,8 @@ def test_only_recent_segments_are_downloaded_and_each_once(name: str, bucket, ad
     assert admin(*COMMANDS[name]).code == 0
     assert bucket.requests <= RECENT + OVERHEAD
     downloads = {key: count for key, count in bucket.downloads.items() if key.endswith(".wal")}
-    assert set(downloads) <= set(segments(bucket)[-RECENT:]) and set(downloads.values()) == {1}
+    assert set(downloads) <= set(segments(bucket)[-RECENT:])
+    assert set(downloads.values()) == {1}
 
 
 @pytest.mark.parametrize("name", ["name", "search", "list"])
@@ -104,7 +105,8 @@ def test_a_drill_reads_the_log_once_and_in_parallel(bucket, admin) -> None:
     bucket.latency_s = 0.005
     assert admin("drill").code == 0
     assert bucket.requests <= SEGMENTS + 3 * RECENT + 4 * OVERHEAD
-    assert set(segments(bucket)) <= set(bucket.downloads) and bucket.peak > 1
+    assert set(segments(bucket)) <= set(bucket.downloads)
+    assert bucket.peak > 1
 
 
 @pytest.mark.parametrize("has_cache", [True, False])
@@ -144,7 +146,8 @@ def test_downloads_beyond_the_memory_limit(spills: bool, tmp_path: Path, monkeyp
     for name, data in files.items():
         spool.put(name, data)
     kept = {name: spool.get(name) for name in files if name in spool}
-    assert kept == (files if spills else {"4": files["4"]}) and not list(tmp_path.iterdir())
+    assert kept == (files if spills else {"4": files["4"]})
+    assert not list(tmp_path.iterdir())
     assert {name: b"".join(spool.pieces(name)) for name in kept} == kept
 
 

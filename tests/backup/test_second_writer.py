@@ -170,7 +170,8 @@ def test_the_plan_warns_a_node_that_will_write_to_its_source(tmp_path):
         return any("--as-new-cluster" in note for note in plan(months, request(months, **more)).notes)
 
     assert warns(protect=str(months.path))
-    assert not warns(protect=str(months.path), as_new_cluster=True) and not warns(protect="/elsewhere")
+    assert not warns(protect=str(months.path), as_new_cluster=True)
+    assert not warns(protect="/elsewhere")
 
 
 @pytest.mark.integration
@@ -213,8 +214,10 @@ def test_retiring_a_staging_timeline_resumes_retention(staged):
     assert other in expire_twice(months, Running(own)).held
     retire.retire(months.repository(), [other], T0)
     before = files_in(months.path)
-    assert expire_twice(months, Running(other)).held and files_in(months.path) == before
-    assert expire_twice(months).deleted and restored_rows(months) == months.cluster.rows
+    assert expire_twice(months, Running(other)).held
+    assert files_in(months.path) == before
+    assert expire_twice(months).deleted
+    assert restored_rows(months) == months.cluster.rows
     months.pass_days(3)
     expire_twice(months)
     assert {one.timeline for one in list_repository(months.repository(), KEEP, T0).backups} == {own}
@@ -237,5 +240,6 @@ def test_a_retired_parent_still_has_the_times_before_the_fork(staged):
     parent, child = months.cluster.manifest.history.timeline, staging.manifest.history.timeline
     assert standing_of(repository, child).problem.remedy.endswith(f" {parent}")
     retire.retire(repository, [str(parent)], T0)
-    assert standing_of(repository, child).problem is None and restored_rows(months) == staging.rows
+    assert standing_of(repository, child).problem is None
+    assert restored_rows(months) == staging.rows
     assert restored_rows(months, Target(TargetKind.TIME, "before", time_ns=before_ns)) == rows

@@ -112,7 +112,8 @@ def test_a_copy_replaces_a_corrupt_file_at_the_target(months, second, tmp_path, 
         corrupt(path)
     months.pass_days(1)
     assert Repository(months.path).copy_to(repo).ok
-    assert repo.verify().ok and repo.restore(tmp_path / "restored", until="latest").rows
+    assert repo.verify().ok
+    assert repo.restore(tmp_path / "restored", until="latest").rows
 
 
 def test_a_corrupt_history_file_that_the_source_cannot_replace_fails_the_copy(months, second):

@@ -65,15 +65,19 @@ def test_the_next_backup_moves_only_what_changed(
     assert second.json["content_digest"] != first.json["content_digest"]
     newest, before = repository.backups()
     assert (newest.id, before.id, before.name) == (second.json["id"], first.json["id"], "first")
-    assert newest.is_complete and before.is_complete and newest.rows == 20_000
-    assert not repository.read_records(BEGUN) and "info" in repository.read_records(CLUSTER)
+    assert newest.is_complete
+    assert before.is_complete
+    assert newest.rows == 20_000
+    assert not repository.read_records(BEGUN)
+    assert "info" in repository.read_records(CLUSTER)
     assert typed("archive-flush").code == 0
     for file in server.archive.iterdir():
         repository.write(f"wal/{file.name}", file.read_bytes())
     drilled = typed("drill", "--repo", location, "--format", "json")
     assert drilled.code == 0 and drilled.json["content_digest"] == second.json["content_digest"], drilled
     again = typed("backup-create", "--repo", location, "--name", "first")
-    assert again.code == 9 and len(repository.backups()) == 2
+    assert again.code == 9
+    assert len(repository.backups()) == 2
 
 
 def test_killed_backups_and_two_at_once_do_no_harm(server: Server, typed: Admin, tmp_path: Path) -> None:
@@ -93,11 +97,13 @@ def test_killed_backups_and_two_at_once_do_no_harm(server: Server, typed: Admin,
     both = [subprocess.Popen(command, env=environ, stdout=subprocess.PIPE) for _ in range(2)]
     assert [one.wait() for one in both if one.communicate()] == [0, 0]
     made = [backup for backup in repository.backups() if backup.is_complete]
-    assert made and all(backup.rows == 20_000 for backup in made)
+    assert made
+    assert all(backup.rows == 20_000 for backup in made)
     assert list(repository.read_records(BEGUN).values()) == [left]
     assert remove_leftovers(repository, left["begun_ns"] + 3600 * 10**9) == []
     assert len(remove_leftovers(repository, left["begun_ns"] + 86_400 * 10**9)) == 1
-    assert repository.backups() == made and not repository.read_records(BEGUN)
+    assert repository.backups() == made
+    assert not repository.read_records(BEGUN)
     assert typed("backup-verify", "--repo", repository.location).code == 0
 
 
@@ -116,9 +122,11 @@ def test_a_table_file_marked_for_deletion_gets_its_own_copy(
     for path in files:
         repository.remove(path)
     newest, before = repository.backups()
-    assert newest.is_complete and not before.is_complete
+    assert newest.is_complete
+    assert not before.is_complete
     verified = typed("backup-verify", newest.id, "--repo", location, "--format", "json")
-    assert verified.code == 0 and any(before.id in what for what in verified.json["skipped"])
+    assert verified.code == 0
+    assert any(before.id in what for what in verified.json["skipped"])
     assert typed("backup-verify", "--repo", location).code == 5
 
 

@@ -61,7 +61,9 @@ def assert_nothing_expires(months, running):
     before = files_in(months.path)
     for now_ns in (T0, T0 + DAY):
         done = expire(months.repository(), KEEP, lambda at=now_ns: at, confirm=True, running=running)
-        assert done.held and not done.marked and "timeline-retire" not in done.held
+        assert done.held
+        assert not done.marked
+        assert "timeline-retire" not in done.held
     assert files_in(months.path) == before
 
 
@@ -73,13 +75,17 @@ def test_a_lost_quorum_alone_changes_nothing(months, survivor):
 
 def test_reads_follow_the_repository_and_name_both_timelines(months, survivor, rehearsal):
     followed, [warning] = read(months, survivor)
-    assert followed == own(rehearsal) and followed in warning and survivor.timeline in warning
+    assert followed == own(rehearsal)
+    assert followed in warning
+    assert survivor.timeline in warning
     repository = months.repository()
     with diff(file_env(repository.files), repository, 1, "latest", None, "", running=survivor) as changes:
-        assert changes.until.timeline == followed and len(changes.warnings) == 1
+        assert changes.until.timeline == followed
+        assert len(changes.warnings) == 1
     for scope in (verify.QUICK, verify.ONE_BACKUP, verify.FULL):
         report = verify.verify(repository, scope, cluster=ClusterView(None, survivor))
-        assert report.ok and len(report.warnings) == 1
+        assert report.ok
+        assert len(report.warnings) == 1
 
 
 def test_a_read_is_silent_if_something_else_decides(months, survivor, rehearsal):
@@ -107,9 +113,11 @@ def test_in_a_conflict_reads_are_refused_and_checks_keep_the_side_of_the_node(mo
     with pytest.raises(WrongHistory):
         read(months, survivor)
     report = verify.verify(months.repository(), verify.FULL, cluster=ClusterView(None, survivor))
-    assert report.ok and report.backup.id == months.cluster.manifest.snapshot_id
+    assert report.ok
+    assert report.backup.id == months.cluster.manifest.snapshot_id
     [warning] = report.warnings
-    assert survivor.timeline in warning and own(rehearsal) in warning
+    assert survivor.timeline in warning
+    assert own(rehearsal) in warning
     outdated = Running(own(rehearsal), is_serving=False)
     assert manage.pin(months.repository(), "latest", running=outdated).id == report.backup.id
     listing = list_repository(months.repository(), KEEP, T0, report)
@@ -180,13 +188,15 @@ def test_a_mismatch_is_not_recorded_but_corruption_beside_it_is(months, node, er
     table.chmod(0o600)
     flip(table, 20)
     found, [check] = failures_and_records(offsite, node(months))
-    assert found == {error, Corrupt} and name in check.error
+    assert found == {error, Corrupt}
+    assert name in check.error
     assert "cluster" not in check.error
 
 
 def test_a_missing_end_is_recorded_in_the_configured_repository(months):
     found, [check] = failures_and_records(months.repository(), ahead(months))
-    assert found == {ArchiveGap} and check.error
+    assert found == {ArchiveGap}
+    assert check.error
 
 
 def test_the_missing_end_of_an_abandoned_timeline_is_not_recorded(months, rehearsal):

@@ -68,7 +68,8 @@ def test_a_copy_of_several_backups_warns_once(months, mount, tmp_path, caplog):
         back_up(months, source)
     assert not caplog.records
     result = copy(months.repository(source), months.repository(mount), lambda: 0)
-    assert result.ok and files_in(mount) == files_in(source)
+    assert result.ok
+    assert files_in(mount) == files_in(source)
     # One warning is about the links, and the other about the log that the source lacks.
     assert [record.module for record in caplog.records] == ["upload", "copy"]
 
@@ -79,7 +80,8 @@ def test_a_copy_of_the_log_is_refused_with_a_remedy_that_works(months, mount, co
     with pytest.raises(OSError if code == "EIO" else RefusedByState, match=r"hard links.*--backups-only"):
         copy(source, target, lambda: 0)
     assert not [path for path in mount.rglob("*") if path.is_file()]
-    assert copy(source, target, lambda: 0, backups_only=True).ok and not problems_in(target)
+    assert copy(source, target, lambda: 0, backups_only=True).ok
+    assert not problems_in(target)
 
 
 def test_a_new_encrypted_repository_is_refused(months, mount, tmp_path):

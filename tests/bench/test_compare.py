@@ -40,7 +40,8 @@ def test_a_shorter_latency_is_a_higher_ratio_and_the_worst_maximum_counts() -> N
     assert result.ratio == 2
     assert result.ratio_line().endswith("2.00x against etcd, p50_ms (0.50 of its)")
     ours = result.side(OURS)
-    assert ours is not None and ours.max_ms == 70
+    assert ours is not None
+    assert ours.max_ms == 70
 
 
 def test_the_json_of_a_result() -> None:
@@ -81,10 +82,12 @@ def test_one_side_alone_has_no_ratio() -> None:
 @pytest.mark.parametrize("name", benchmarks())
 def test_a_benchmark_says_what_it_measures(name: str) -> None:
     meaning = benchmarks()[name].description.splitlines()
-    assert len(meaning) == 1 and meaning[0].endswith(".")
+    assert len(meaning) == 1
+    assert meaning[0].endswith(".")
 
 
 def test_every_module_that_measures_is_in_the_catalog() -> None:
     files = Path(bench.__file__).parent.glob("*.py")
     measuring = {file.stem for file in files if "\ndef measure(" in file.read_text()}
-    assert measuring and measuring <= benchmarks().keys()
+    assert measuring
+    assert measuring <= benchmarks().keys()

@@ -18,7 +18,8 @@ def test_every_condition_has_the_outcome_of_the_recording(tmp_path):
     visits = log.writes // shop.WRITES_PER_VISIT
     assert log.size_bytes >= 5_000_000 / 8 > made.logs[RECORDED].size_bytes
     repo = neumann.Repository(made.root / LONGEST)
-    assert repo.verify().ok and len(list(repo.diff(*log.mistake))) == MISTAKES
+    assert repo.verify().ok
+    assert len(list(repo.diff(*log.mistake))) == MISTAKES
     with repo.open_at("latest") as past:
         assert {key: past.get(shop.ORDERS, key).revision for key in log.revisions} == log.revisions
         counts = {table: len(list(past.scan(table))) for table in past.tables()}

@@ -22,7 +22,8 @@ def test_every_named_benchmark_exists() -> None:
     text = PAGE.read_text()
     in_tables = set(re.findall(r"^\| (\w+) \|", text, re.MULTILINE)) - {"name"}
     in_lists = set(re.findall(r"^- `(\w+)[^`]*`:", text, re.MULTILINE))
-    assert in_tables and in_lists
+    assert in_tables
+    assert in_lists
     assert in_tables | in_lists <= benchmarks().keys()
 
 

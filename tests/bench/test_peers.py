@@ -49,7 +49,8 @@ def test_litestream(tmp_path):
     result = litestream.measure(Stage(tmp_path, rounds=1, quick=True))
     ours = result.to_json()["ours"]
     assert 0 < ours["updates_mb"] < ours["repository_mb"]
-    assert ours["restore_latest_s"] > 0 and ours["restore_time_s"] > 0
+    assert ours["restore_latest_s"] > 0
+    assert ours["restore_time_s"] > 0
     if is_installed("litestream"):
         assert len(result.ratio_line().splitlines()) == 5
     else:
@@ -62,7 +63,8 @@ def test_store_size(tmp_path_factory):
     root = tmp_path_factory.mktemp("b")
     result = store_size.measure(Stage(root, rounds=1, sides=(OURS,), megabytes=20))
     ours = result.to_json()["ours"]
-    assert 1 <= ours["restore_bytes_ratio"] <= 1.15 and ours["safe_bytes_ratio"] <= 1.3
+    assert 1 <= ours["restore_bytes_ratio"] <= 1.15
+    assert ours["safe_bytes_ratio"] <= 1.3
     assert store_size.measure(Stage(root, large=True, megabytes=20)).ratio > 0
 
 
@@ -77,5 +79,6 @@ def test_ycsb(tmp_path_factory):
 def test_aged_store(tmp_path):
     figures = aged_store.measure(Stage(tmp_path, quick=True, against="0.7.0")).to_json()
     assert figures["theirs"]["0.7.0_backup_worst"] > 3
-    assert figures["ours"]["tables_compacted"] <= 1.1 and figures["ours"]["backup_compacted"] <= 1.1
+    assert figures["ours"]["tables_compacted"] <= 1.1
+    assert figures["ours"]["backup_compacted"] <= 1.1
     assert figures["ours"]["written_ratio"] > 0

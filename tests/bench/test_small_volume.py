@@ -30,9 +30,11 @@ def test_the_recommended_volume_refuses_no_write(tmp_path: Path, workload: str) 
 @each_workload
 def test_an_undersized_volume_recovers_without_an_operator(tmp_path: Path, workload: str) -> None:
     week = run_week(tmp_path, workload, 200 * MB, 2**30)
-    assert week["longest_refusal_hours"] < 24 and not week["refuses_at_end"]
+    assert week["longest_refusal_hours"] < 24
+    assert not week["refuses_at_end"]
 
 
 def test_expiry_ends_the_refusals_on_a_volume_that_is_far_too_small(tmp_path: Path) -> None:
     week = run_week(tmp_path, "sessions", 200 * MB, 680 * MB)
-    assert 0 < week["longest_refusal_hours"] < 24 and not week["refuses_at_end"]
+    assert 0 < week["longest_refusal_hours"] < 24
+    assert not week["refuses_at_end"]

@@ -58,7 +58,9 @@ def test_what_wal_list_prints_is_what_a_restore_accepts(admin: Admin, cluster: C
     assert window["last_index"] == 6
     bounds_hold(admin, cluster, window, 4)
     text = admin("wal-list", "--wal-dir", cluster.archive).out
-    assert "recoverable  the beginning .. " in text and "PROBLEM" in text and "point" in text
+    assert "recoverable  the beginning .. " in text
+    assert "PROBLEM" in text
+    assert "point" in text
 
 
 def test_wal_list_shows_all_timelines_and_how_to_restore_a_superseded_one(
@@ -141,7 +143,8 @@ def test_an_empty_directory_fails_verification(admin: Admin, tmp_path: Path, clu
     (tmp_path / "unmounted").mkdir()
     for name in ("wal-verify", "wal-search"):
         ended = admin(name, "--wal-dir", tmp_path / "unmounted")
-        assert ended.code == 10 and "is it mounted?" in ended.err
+        assert ended.code == 10
+        assert "is it mounted?" in ended.err
     for path in segment_files(cluster.archive):
         path.unlink()
     assert admin("wal-verify", "--wal-dir", cluster.archive).code == 10, "nothing can be restored"
@@ -152,13 +155,15 @@ def test_two_clusters_and_a_missing_history(admin: Admin, cluster: Cluster, tmp_
     kept = history.read_bytes()
     history.unlink()
     ended = admin("wal-verify", "--wal-dir", cluster.archive)
-    assert ended.code == 4 and "its history file is missing" in ended.out
+    assert ended.code == 4
+    assert "its history file is missing" in ended.out
     history.write_bytes(kept)
     other = Cluster.fresh(DISK, str(tmp_path / "other"), 2, archive=cluster.archive)
     other.put("x", 1)
     other.seal()
     ended = admin("wal-verify", "--wal-dir", cluster.archive)
-    assert ended.code == 6 and "files of 2 clusters" in ended.out
+    assert ended.code == 6
+    assert "files of 2 clusters" in ended.out
 
 
 # --- wal-search ----------------------------------------------------------------------------------
@@ -190,7 +195,8 @@ def test_wal_search_finds_the_entry_that_deleted_a_row(admin: Admin, cluster: Cl
     assert search(admin, cluster, "--table", "u") == [(index, "put", "often")]
     assert [entry[0] for entry in search(admin, cluster, "--key", "often")] == [2, 5, 8, 11, index, index + 1]
     text = admin("wal-search", "--wal-dir", cluster.archive, "--table", "t", "--op", "delete").out
-    assert "3 of 4 rows of a batch" in text and "conditional" in text
+    assert "3 of 4 rows of a batch" in text
+    assert "conditional" in text
     back = ("wal-replay", "--wal-dir", cluster.archive, "--until-index", index, "--exclusive", "--dry-run")
     assert "batch of 4 rows" in admin(*back, "--format", "json").json["plan"]["not_taken"]["what"]
     assert re.search(rf"first: .*delete .* \(index {index}\)", admin(*back).out)
@@ -201,7 +207,8 @@ def test_wal_search_by_time_and_limit(admin: Admin, cluster: Cluster) -> None:
     window = ("--from", times[3], "--to", times[7])
     assert [entry[0] for entry in search(admin, cluster, *window)] == [4, 5, 7, 8]
     limited = admin("wal-search", "--wal-dir", cluster.archive, "--limit", 3, "--format", "json").json
-    assert len(limited["entries"]) == 3 and limited["more"] is True
+    assert len(limited["entries"]) == 3
+    assert limited["more"] is True
     assert "there are more" in admin("wal-search", "--wal-dir", cluster.archive, "--limit", 3).out
     assert "nothing found" in admin("wal-search", "--wal-dir", cluster.archive, "--key", "none").out
     assert admin("wal-search", "--wal-dir", cluster.archive, "--op", "drop").code == 2
@@ -211,7 +218,9 @@ def test_wal_search_reports_what_it_could_not_read(admin: Admin, cluster: Cluste
     files = segment_files(cluster.archive)
     files[1].unlink()
     ended = admin("wal-search", "--wal-dir", cluster.archive, "--key", "often", "--format", "json")
-    assert ended.code == 4 and len(ended.json["entries"]) == 3 and "4..6" in ended.json["wrong"][0]
+    assert ended.code == 4
+    assert len(ended.json["entries"]) == 3
+    assert "4..6" in ended.json["wrong"][0]
     files[2].write_bytes(files[2].read_bytes()[:-1])
     assert admin("wal-search", "--wal-dir", cluster.archive, "--key", "often").code == 5
 
@@ -225,7 +234,9 @@ def test_wal_push_and_its_refusals(admin: Admin, tmp_path: Path, monkeypatch: py
     archive = tmp_path / "archive"
     archive.mkdir()
     refused = admin("wal-push", node.segments[0], archive)
-    assert refused.code == 9 and "is it mounted?" in refused.err and refused.err.count("\n") == 1
+    assert refused.code == 9
+    assert "is it mounted?" in refused.err
+    assert refused.err.count("\n") == 1
     monkeypatch.chdir(tmp_path)
     assert admin("wal-push", node.history_path, "archive").code == 0
     first = admin("wal-push", node.segments[0], archive, "--format", "json")
@@ -237,7 +248,8 @@ def test_wal_push_and_its_refusals(admin: Admin, tmp_path: Path, monkeypatch: py
     assert admin("wal-push", node.segments[0], tmp_path / "nowhere").code == 10
     assert admin("wal-push", node.segments[0], "ftp://backup/archive").code == 2
     refused = admin("wal-push", "--begin", node.segments[0], tmp_path / "new/wal")
-    assert refused.code == 9 and f"wal-push --create {node.history_path}" in refused.err
+    assert refused.code == 9
+    assert f"wal-push --create {node.history_path}" in refused.err
     assert not (tmp_path / "new").exists()
     assert admin("wal-push", "--begin", node.history_path, tmp_path / "new/wal").code == 0
     assert admin("wal-push", "--begin", node.segments[0], tmp_path / "new/wal").code == 0
@@ -252,13 +264,15 @@ def test_archive_check_reads_back_what_was_archived(online: Admin, server: Serve
     assert online("cluster-status", "--wait", "10", "--for", "healthy").code == 0
     assert online("put", "t", "k", "1").code == 0
     believed = online("archive-check", "--timeout", "20")
-    assert believed.code == 0 and "not read back" in believed.out
+    assert believed.code == 0
+    assert "not read back" in believed.out
     done = online("archive-check", "--wal-dir", server.archive, "--format", "json")
     assert done.code == 0, done.err
     assert Path(done.json["read_back"]["path"]).parent == server.archive
     assert "read back" in online("archive-check", "--wal-dir", server.archive).out
     elsewhere = online("archive-check", "--wal-dir", tmp_path)
-    assert elsewhere.code == 4 and "is not there" in elsewhere.err
+    assert elsewhere.code == 4
+    assert "is not there" in elsewhere.err
     assert online("archive-check", "--wal-dir", tmp_path / "nowhere").code == 10
 
 
@@ -271,7 +285,8 @@ def test_archiving_does_not_begin_in_another_clusters_archive(
     listed = ("wal-list", "--wal-dir", server.archive, "--format", "json")
     points = online(*listed).json["restore_points"]
     refused = online("archive-check", "--begin", "--wal-dir", other.archive)
-    assert refused.code == 6 and other.manifest.history.cluster_id.hex() in refused.err
+    assert refused.code == 6
+    assert other.manifest.history.cluster_id.hex() in refused.err
     assert online(*listed).json["restore_points"] == points, "nothing was asked of the node"
     assert online("archive-check", "--begin", "--wal-dir", server.archive).code == 0
 
@@ -280,4 +295,5 @@ def test_archiving_does_not_begin_in_another_clusters_archive(
 def test_archive_stop_is_refused_while_a_command_is_set(online: Admin) -> None:
     assert online("archive-stop").code == 2
     refused = online("archive-stop", "--reason", "why not", "--yes")
-    assert refused.code == 9 and "would restart" in refused.err
+    assert refused.code == 9
+    assert "would restart" in refused.err

@@ -63,12 +63,14 @@ def test_preview_revert_and_undo_by_the_printed_commands(admin, run, db, tmp_pat
     undo = tmp_path / "undo.jsonl"
     preview = run("revert", "--from", since, "--to", "0 s ago", "--table", "orders", "--undo-file", undo)
     confirm = last_command(preview)
-    assert "total: 0 -> 7" in preview.out and "2 times" in preview.out
+    assert "total: 0 -> 7" in preview.out
+    assert "2 times" in preview.out
 
     db.put("orders", "later", 2)
     damaged = contents(db, "orders")
     assert admin(*confirm).code == ConditionFailed.exit_code
-    assert contents(db, "orders") == damaged and not undo.exists()
+    assert contents(db, "orders") == damaged
+    assert not undo.exists()
 
     done = admin(*confirm, "--skip-conflicts")
     assert contents(db, "orders") == {**good, "later": pack_value(2)}
@@ -98,7 +100,8 @@ def test_the_preview_tells_a_deleted_conflict_from_a_rewritten_one(run, db, opti
     preview = run("revert", "--from", since, "--to", until, "--table", "bills", *options)
     lines = {line.split()[0]: line for line in preview.out.splitlines() if line.startswith("bills/")}
     assert all("conflict" in line for line in lines.values())
-    assert "deleted" in lines["bills/gone"] and "deleted" not in lines["bills/fixed"]
+    assert "deleted" in lines["bills/gone"]
+    assert "deleted" not in lines["bills/fixed"]
 
 
 def test_an_edited_diff_is_reverted_without_loss(run, db, tmp_path):
@@ -211,7 +214,8 @@ def test_a_killed_revert_is_undone_with_its_pending_batch(run, db, root, tmp_pat
     killed = subprocess.run([sys.executable, "-c", KILLED_REVERT, *words], check=False)
     assert killed.returncode == -signal.SIGKILL
     assert (tmp_path / "undo.pending").stat().st_mode & 0o777 == 0o600
-    assert db.count("killed") == 3 and db.get("killed", "c").value == "good"
+    assert db.count("killed") == 3
+    assert db.get("killed", "c").value == "good"
     assert run("revert", "--input", undo, "--confirm", "--undo-file", tmp_path / "redo").code == 0
     assert [row.value for row in db.scan("killed")] == ["bad"] * 3
     assert not (tmp_path / "redo.pending").exists()
@@ -352,7 +356,8 @@ def test_a_preview_counts_its_fields_and_lists_the_rarest_conflicts_first(run, d
     revert = "revert", "--from", since, "--to", until, "--merge", "--limit=1"
     assert run(*revert, "--format=json").json["planned_by_field"] == {"staff": {"role": 4, "at": 1}}
     preview = run(*revert).out
-    assert 'staff/z  role: "owner"' in preview and "--field" in preview
+    assert 'staff/z  role: "owner"' in preview
+    assert "--field" in preview
 
 
 def test_the_command_for_a_value_survives_the_shell_and_reverts_only_its_line(admin, db, root, tmp_path):

@@ -56,7 +56,8 @@ def test_the_newest_files_are_missing(alone: Server, local_admin: Admin, tmp_pat
         ended = check(local_admin, name, alone.archive.parent, tmp_path / name)
         assert ended[0] == 0, ended
     status = local_admin("cluster-status")
-    assert status.code == 0 and f"{alone.archive.parent} is restorable up to 20" in status.out
+    assert status.code == 0
+    assert f"{alone.archive.parent} is restorable up to 20" in status.out
     newest = segment_files(str(alone.archive))[-1]
     kept = newest.read_bytes()
     newest.unlink()
@@ -81,7 +82,8 @@ def test_the_archive_of_another_cluster(
     (owner,) = Catalog(RealDisk(), str(other / "wal")).cluster_ids()
     for name in ("wal-verify", "verify-checksums", "backup"):
         code, output = check(local_admin, name, other, tmp_path / "drill")
-        assert code == 6 and owner.hex() in output
+        assert code == 6
+        assert owner.hex() in output
         assert "rejoin" not in output, "a mistyped --repo is no reason to replace the running cluster"
 
 
@@ -96,13 +98,16 @@ def test_a_new_location_without_the_start_of_the_log(
     alone.config.write_text(alone.config.read_text().replace(str(old.parent), str(repo)))
     assert local_admin("reload").code == 0
     refused = local_admin("archive-check")
-    assert refused.code == 4 and "a restore from" in refused.err and "alone can't begin" in refused.err
+    assert refused.code == 4
+    assert "a restore from" in refused.err
+    assert "alone can't begin" in refused.err
     assert local_admin("cluster-status").code == 1
     assert local_admin("snapshot").code == 0
     shutil.copytree(alone.data / "raft" / "snapshots", repo / "snapshots", symlinks=True)
     shutil.copy(next(old.glob("*.history")), repo / "wal")
     checked = local_admin("archive-check")
-    assert checked.code == 0 and "a new machine can restore from there" in checked.out
+    assert checked.code == 0
+    assert "a new machine can restore from there" in checked.out
     assert local_admin("cluster-status").code == 0
 
 
@@ -119,7 +124,8 @@ def test_a_dry_run_does_not_count_the_snapshots_of_this_node(
     assert local_admin(*replay, "--dry-run").code == 0
     segment_files(str(alone.archive))[0].unlink()
     refused = local_admin(*replay, "--dry-run")
-    assert refused.code == 4 and "alone is not enough for another machine" in refused.err
+    assert refused.code == 4
+    assert "alone is not enough for another machine" in refused.err
     assert local_admin(*replay, "--yes").code == 0
 
 
@@ -141,7 +147,8 @@ def test_a_cluster_status_does_not_wait_for_a_repository_that_hangs(
     monkeypatch.setattr("neumann.cli.status._READ_TIMEOUT_S", 0.05)
     monkeypatch.setattr("neumann.cli.status._read_repo", lambda call, status: time.sleep(5))
     status = local_admin("cluster-status")
-    assert status.code == 0 and "not read within 0.05 s" in status.out
+    assert status.code == 0
+    assert "not read within 0.05 s" in status.out
 
 
 def test_a_stopped_node_knows_what_was_archived(alone: Server, local_admin: Admin, tmp_path: Path) -> None:
@@ -187,7 +194,8 @@ def test_a_copy_of_the_cluster_has_archived_other_rows(
 
     restore = ("wal-replay", "--until", "latest", "--node-id", "drill", "--to")
     good = local_admin(*restore, tmp_path / "good", "--repo", repo)
-    assert good.code == 0 and "the running cluster has the same 3 rows" in good.err
+    assert good.code == 0
+    assert "the running cluster has the same 3 rows" in good.err
     monkeypatch.setattr("neumann.backup.restore.prepare.check_rows", lambda path, catalog, expected: None)
     bad = local_admin(*restore, tmp_path / "bad", "--repo", other)
     assert bad.code == 6 and "3 rows, but not the 3 of the cluster" in bad.err, bad

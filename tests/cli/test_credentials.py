@@ -47,7 +47,9 @@ def test_a_renewal_never_replaces_the_authority(tmp_path, mistake):
             node = "ca"
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
     ended = run([ADMIN, "cert-create", "--dir", tmp_path, f"{node}=127.0.0.1"])
-    assert ended.code == 2 and "ca.key" in ended.err and len(ended.err.splitlines()) == 1
+    assert ended.code == 2
+    assert "ca.key" in ended.err
+    assert len(ended.err.splitlines()) == 1
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
@@ -65,7 +67,8 @@ def test_no_token_is_added_to_a_file_in_utf_16(tmp_path):
     tokens = tmp_path / "tokens"
     tokens.write_text("# our programs\n", encoding="utf-16")
     ended = run([ADMIN, "token-create", "shop", "write", "--tokens-file", tokens])
-    assert ended.code == 2 and "UTF-8" in ended.err
+    assert ended.code == 2
+    assert "UTF-8" in ended.err
     assert tokens.read_text(encoding="utf-16") == "# our programs\n"
 
 

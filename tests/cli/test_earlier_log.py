@@ -52,7 +52,8 @@ def test_the_default_start_warns_of_earlier_nights(admin, log, runs, selection):
 
 def test_the_command_warns_for_a_field_but_not_for_a_table_or_a_new_run(admin, history, runs):
     assert follow(admin, history("--field=x", "--", "-t").err) == "abc"
-    assert not history("--", "-t").err and not history(f"--writer=job.py:{runs[-1]}").err
+    assert not history("--", "-t").err
+    assert not history(f"--writer=job.py:{runs[-1]}").err
 
 
 def test_a_revert_in_python_warns_if_it_selects_a_field(log, runs, tmp_path):
@@ -96,7 +97,8 @@ def test_two_bounds_get_no_advice_of_an_earlier_start(log, history):
     assert not log.repo().history(writer="shop.py", since=since, until=until).warnings
     for words in (["--to", until], ["--to", until, "t"], ["--to=latest", "--writer=shop.py"]):
         ended = history("--from", since, *words)
-        assert not ended.err and not re.search(rf"--from(?! {since} )", ended.out)
+        assert not ended.err
+        assert not re.search(rf"--from(?! {since} )", ended.out)
 
 
 def test_a_young_store_logs_no_warning(log, caplog):

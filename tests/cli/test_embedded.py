@@ -69,7 +69,8 @@ def test_reading_only_a_snapshot_warns_despite_quiet(admin, stopped):
     with neumann.sync.open(stopped):
         for words in (("get", "t", "kept"), ("export", "t"), ("query", "SELECT 1")):
             ended = admin(*words, "--data-dir", stopped, "--quiet")
-            assert ended.code == 0 and ended.err.startswith("warning")
+            assert ended.code == 0
+            assert ended.err.startswith("warning")
 
 
 def test_a_member_with_peers_is_not_taken_for_a_whole_store(admin, tmp_path):

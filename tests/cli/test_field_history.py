@@ -123,9 +123,11 @@ def test_a_rare_value_in_steady_traffic_keeps_its_line(log, history):
 def test_a_sample_has_the_path_inside_a_map_and_an_unknown_field_is_named(log, history):
     update(log, 0, {"prefs": {"lang": "de"}}, [{"prefs": {"lang": lang}, "a=b": 1} for lang in "ab"])
     [(_, text, _)] = lines_of(history("t", "--field=prefs"))
-    assert 'prefs.lang: "de"' in text and "a=b" not in text
+    assert 'prefs.lang: "de"' in text
+    assert "a=b" not in text
     [(count, _, options)] = lines_of(history("t", "--field=a=b"))
-    assert count == 2 and "--where" not in options
+    assert count == 2
+    assert "--where" not in options
     note = history("t", "--field=prefs.lang").err
     assert all(repr(name) in note for name in ("prefs.lang", "prefs", "a=b"))
 
@@ -139,7 +141,8 @@ def test_workers_share_their_lines_and_omitted_lines_are_named(log, history):
     for _ in range(8):
         update(log, log.open("site"), {}, [{"logins": 1}, {"theme": 1}] * 2 + [{"role": None}])
     summary = history("--writer=site")
-    assert [count for count, _, _ in lines_of(summary)] == [16, 16, 8] and "--field" in summary.out
+    assert [count for count, _, _ in lines_of(summary)] == [16, 16, 8]
+    assert "--field" in summary.out
     assert re.search(r"t: .*updated role, theme", history("--writer=site", "--limit=1").out)
 
 

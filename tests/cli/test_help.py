@@ -46,7 +46,8 @@ def test_an_example_is_a_call_of_its_command(name: str) -> None:
 
 def test_help(admin: Admin) -> None:
     short, text = admin("--help").out, admin("--help-all").out
-    assert len(short.splitlines()) <= 25 and "--help-all" in short
+    assert len(short.splitlines()) <= 25
+    assert "--help-all" in short
     assert all(f"\n  {name} " in short and name in group.commands for name in COMMON)
     assert {"history", "revert"} <= set(COMMON)  # Every step of an undo.
     runbook = ["cluster-info", "cluster-status", "init-cluster", "pause-writes", "resume-writes", "stats"]
@@ -182,7 +183,8 @@ def test_every_command_speaks_json(server: Server, archived: Path, online: Admin
 def test_the_completion_script_calls_this_program(admin: Admin, shell: str) -> None:
     printed = admin("completion", shell)
     assert printed.code == 0
-    assert COMPLETION_VARIABLE in printed.out and "neumann-admin" in printed.out
+    assert COMPLETION_VARIABLE in printed.out
+    assert "neumann-admin" in printed.out
 
 
 @pytest.mark.integration
@@ -240,12 +242,15 @@ def test_no_bar_is_drawn_into_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(("done", "of", "cells"), [(0, 10, 0), (10, 10, 20), (11, 10, 20), (0, 0, 20)])
 def test_a_bar_stays_within_its_ends(done: int, of: int, cells: int) -> None:
     drawn = output.bar("x", done, of, 1.0)
-    assert drawn.count("#") == cells and drawn.count(".") >= 20 - cells
+    assert drawn.count("#") == cells
+    assert drawn.count(".") >= 20 - cells
 
 
 def test_the_bar_of_a_busy_day_fits_a_line_with_its_time_left() -> None:
     drawn = output.bar("finding the writers", 40_000_000, 80_000_000, 600.0)
-    assert len(drawn) < 80 and "#." in drawn and "10 min" in drawn
+    assert len(drawn) < 80
+    assert "#." in drawn
+    assert "10 min" in drawn
 
 
 def test_a_bar_of_unknown_length_is_a_number() -> None:
@@ -256,7 +261,8 @@ def test_a_bar_of_unknown_length_is_a_number() -> None:
 def test_verify_checksums_reports_progress(server: Server, archived: Path) -> None:
     progress: list[tuple[int, int]] = []
     verify_directory(RealDisk(), str(server.data), lambda done, of: progress.append((done, of)))
-    assert progress == sorted(progress) and progress[-1][0] > 0
+    assert progress == sorted(progress)
+    assert progress[-1][0] > 0
     assert {of for _, of in progress} == {progress[0][1]} != {0}
 
 

@@ -26,7 +26,8 @@ def test_a_node_serves_while_its_log_is_not_writable(tmp_path: Path) -> None:
     try:
         deadline = time.monotonic() + 20
         while not server.serves():
-            assert process.poll() is None and time.monotonic() < deadline
+            assert process.poll() is None
+            assert time.monotonic() < deadline
             time.sleep(0.02)
     finally:
         process.terminate()
@@ -107,7 +108,8 @@ def test_a_configuration_in_a_code_page_names_the_line(
     file = tmp_path / "config.toml"
     file.write_bytes('[node]\nid = "n1" # für uns\n'.encode("cp1252"))
     ended = run_admin(("config-check", file), {}, monkeypatch)
-    assert ended.code == 2 and f"{file}: line 2 is not UTF-8: save it as UTF-8" in ended.err
+    assert ended.code == 2
+    assert f"{file}: line 2 is not UTF-8: save it as UTF-8" in ended.err
 
 
 def test_names_in_the_environment_without_effect_are_reported(
@@ -120,7 +122,8 @@ def test_names_in_the_environment_without_effect_are_reported(
     environ = {"PATH": "/usr/bin:/bin", "NEUMANN_DATA_DIR": "/data"}
     words = [NEUMANN, "--config", file, "--check-config"]
     ended = subprocess.run(words, env=environ, capture_output=True, text=True)
-    assert ended.returncode == 2 and "did you mean NEUMANN_NODE__DATA_DIR?" in ended.stderr
+    assert ended.returncode == 2
+    assert "did you mean NEUMANN_NODE__DATA_DIR?" in ended.stderr
 
 
 @pytest.mark.parametrize("added", ["[wal\n", "[wal]\narchive_comand = 'cp'\n", "# f\xfcr uns\n"])
@@ -131,7 +134,8 @@ def test_a_broken_configuration_does_not_hide_a_running_node(
     broken = tmp_path / "config.toml"
     broken.write_bytes(server.config.read_bytes() + added.encode("latin-1"))
     ended = run_admin(("stats", "--config", broken), {}, monkeypatch)
-    assert ended.code == 0 and f"trying the node at {server.admin_url.removeprefix('http://')}" in ended.err
+    assert ended.code == 0
+    assert f"trying the node at {server.admin_url.removeprefix('http://')}" in ended.err
     assert run_admin(("stats", "--config", tmp_path / "none"), {}, monkeypatch).code == 2
     assert run_admin(("fsck", "--config", broken), {}, monkeypatch).code == 2
 

@@ -76,7 +76,8 @@ def test_the_most_recent_backup_of_any_side_is_checked_and_pinned_but_not_delete
         backup = site.run(side)
         checked = site.admin("backup-verify")
         [warning] = checked.json["warnings"]
-        assert (checked.code, checked.json["id"]) == (0, backup) and warning in checked.err
+        assert (checked.code, checked.json["id"]) == (0, backup)
+        assert warning in checked.err
         assert site.admin("backup-pin", "latest").json["id"] == backup
         assert warning in caplog.messages
         before = files_in(site.repo)

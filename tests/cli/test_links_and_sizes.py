@@ -109,10 +109,8 @@ def test_a_sparse_file_takes_no_memory(data: Path) -> None:
             file.truncate(HOLE_BYTES)
         verified = admin("verify-checksums", "--data-dir", data)
         assert verified.code == 5, verified
-        assert (
-            path.name in verified.out + verified.err
-            and "too many for what it is" in verified.out + verified.err
-        )
+        assert path.name in verified.out + verified.err
+        assert "too many for what it is" in verified.out + verified.err
         path.unlink()
 
 

@@ -83,7 +83,8 @@ def test_wal_list_names_a_gap(admin: Admin, archive: Path) -> None:
     assert (len(intact["windows"]), intact["wrong"]) == (1, [])
     sorted(archive.glob("*.wal"))[1].unlink()
     holed = admin("wal-list", "--wal-dir", archive, "--format", "json").json
-    assert len(holed["log"]) == 2 and len(holed["windows"]) == 1
+    assert len(holed["log"]) == 2
+    assert len(holed["windows"]) == 1
     assert "missing from the archive" in holed["wrong"][0]
     assert "PROBLEM" in admin("wal-list", "--wal-dir", archive).out
 
@@ -176,8 +177,10 @@ def test_the_plan_of_a_new_cluster_names_it(admin: Admin, archive: Path, tmp_pat
     old = admin(*words, *options, "--dry-run", "--format", "json").json["plan"]["cluster_id"]
     result, _, steps = admin(*words, *options).out.partition("\nnext ")
     report = {line[:10].rstrip(): line[11:] for line in result.splitlines()}
-    assert re.match("cluster [0-9a-f]{32}, timeline 1-", report["is now"]) and old not in report["is now"]
-    assert "archive-check --begin" in steps and "join" not in steps
+    assert re.match("cluster [0-9a-f]{32}, timeline 1-", report["is now"])
+    assert old not in report["is now"]
+    assert "archive-check --begin" in steps
+    assert "join" not in steps
 
 
 @pytest.mark.parametrize(
@@ -244,7 +247,8 @@ def test_a_restore_refuses_a_foreign_directory(admin: Admin, archive: Path, tmp_
     (root / "store/shop.db").touch()
     before = sorted(root.rglob("*"))
     ended = admin("restore", "--wal-dir", archive, "--until", "latest", "--data-dir", root, "--node-id", "n1")
-    assert ended.code == 9 and sorted(root.rglob("*")) == before
+    assert ended.code == 9
+    assert sorted(root.rglob("*")) == before
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root changes owners")
@@ -283,11 +287,13 @@ def test_rejoin_sets_the_state_aside(admin: Admin, data: Path) -> None:
     assert "--yes" in unsure.err
     assert (data / "raft/vote").exists()
     alone = admin("rejoin", "--data-dir", data, "--yes")
-    assert alone.code == 9 and "only voter" in alone.err
+    assert alone.code == 9
+    assert "only voter" in alone.err
     assert (data / "raft/vote").exists()
     make_one_of_two(data)
     ended = admin("rejoin", "--data-dir", data, "--yes", "--format", "json")
-    assert ended.code == 0 and ended.json["bytes"] > 0
+    assert ended.code == 0
+    assert ended.json["bytes"] > 0
     assert not (data / "raft").exists()
     assert (Path(ended.json["path"]) / "raft/vote").exists()
     assert admin("rejoin", "--data-dir", data, "--yes").code == 10

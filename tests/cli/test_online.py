@@ -40,7 +40,8 @@ def test_common_options_before_the_command(server: Server, monkeypatch: pytest.M
     words = ("--admin", server.admin_url, "--quiet", "--format=json", "tables", "--stale")
     assert "tables" in run_admin(words, {}, monkeypatch).json
     misplaced = run_admin(("--stale", "tables"), {}, monkeypatch)
-    assert misplaced.code == 2 and "--stale" in misplaced.err
+    assert misplaced.code == 2
+    assert "--stale" in misplaced.err
 
 
 def test_tables(online: Admin) -> None:
@@ -71,7 +72,8 @@ def test_a_value_above_every_limit(online: Admin) -> None:
     """Bug: 200 MB were sent for 15 s, and then the connection broke."""
     refused = online("put", "t", "k", "--format", "json", stdin=b'"' + b"x" * (17 << 20) + b'"')
     assert (refused.code, refused.out) == (2, "")
-    assert refused.error["code"] == "too_large" and "16777216" in refused.error["error"]
+    assert refused.error["code"] == "too_large"
+    assert "16777216" in refused.error["error"]
 
 
 def test_a_value_from_a_file_as_windows_saves_it(online: Admin) -> None:
@@ -131,7 +133,8 @@ def test_cluster_info_on_another_host(
         assert written["cluster_id"] == online().json["cluster_id"]
         assert not (tmp_path / "metadata.json.tmp").exists()
         refused = online("--output", f"{remotes.ALIAS}:{tmp_path}/missing/x")
-        assert refused.code == 1 and "missing/x" in refused.err
+        assert refused.code == 1
+        assert "missing/x" in refused.err
 
 
 @pytest.mark.integration
@@ -196,7 +199,8 @@ def test_pause_and_resume(online: Admin) -> None:
 def test_restore_point_and_flush(online: Admin, server: Server) -> None:
     online("cluster-status", "--wait", "10", "--for", "healthy")
     named = online("restore-point", "here", "--format", "json")
-    assert named.code == 0 and named.json["archived"] is True
+    assert named.code == 0
+    assert named.json["archived"] is True
     assert online("restore-point", "there", "--no-wait").code == 0
     assert online("restore-point", "here").code == 9
     flushed = online("archive-flush", "--timeout", "20", "--format", "json")
@@ -228,7 +232,8 @@ def test_a_restore_over_a_running_server_is_refused(online: Admin, server: Serve
     refused = online(*words)
     assert refused.code == 7
     last_copy = online("rejoin", "--config", server.config, "--yes")
-    assert last_copy.code == 9 and "only voter" in last_copy.err
+    assert last_copy.code == 9
+    assert "only voter" in last_copy.err
     assert online("put", "t", "still", "1").code == 0
 
 
@@ -236,15 +241,20 @@ def test_a_restore_over_a_running_server_is_refused(online: Admin, server: Serve
 def test_members_are_added_listed_and_removed(online: Admin) -> None:
     assert online("member-promote", "n9").code == 10
     only = online("member-remove", "n1")
-    assert only.code == 9 and "only voter" in only.err
+    assert only.code == 9
+    assert "only voter" in only.err
     added = online("member-add", "n9=127.0.0.1:9")
-    assert added.code == 0 and "has not joined yet" in added.out and "start n9" in added.out
+    assert added.code == 0
+    assert "has not joined yet" in added.out
+    assert "start n9" in added.out
     assert online("member-add", "n9=127.0.0.1:9").code == 9
     assert online("member-promote", "n9").code == 9
     listed = online("member-list", "--format", "json").json
     assert [(line["node_id"], line["joined"]) for line in listed["members"]] == [("n1", True), ("n9", False)]
     removed = online("member-remove", "n9")
-    assert removed.code == 0 and "removed  n9" in removed.out.splitlines()
+    assert removed.code == 0
+    assert "removed  n9" in removed.out.splitlines()
     own = f"n1={listed['members'][0]['address']}"
-    assert f'peers = ["{own}", "n9=127.0.0.1:9"]' in added.out and f'peers = ["{own}"]' in removed.out
+    assert f'peers = ["{own}", "n9=127.0.0.1:9"]' in added.out
+    assert f'peers = ["{own}"]' in removed.out
     assert online("leader-transfer", "--to", "n1").out.startswith("n1 is the leader")

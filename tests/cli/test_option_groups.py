@@ -21,4 +21,5 @@ def test_the_usual_option_comes_first_and_each_is_listed_once(name, first):
     groups = [re.findall(r"(?m)^  (?!--help)(--[\w-]+)", section) for section in sections]
     declared = [one.opts[0] for one in group.commands[name].params if isinstance(one, click.Option)]
     assert sorted(option for options in groups for option in options) == sorted(declared)
-    assert groups[0][0] == first and max(map(len, groups)) <= 10
+    assert groups[0][0] == first
+    assert max(map(len, groups)) <= 10

@@ -42,11 +42,13 @@ def test_the_wrong_port_names_the_other_one(tmp_path, monkeypatch, has_tls):
             neumann.sync.connect(http_address, timeout_s=2, **node.access),
         ):
             pass
-        assert "[node] listen" in caught.value.remedy and "ca_file" not in str(caught.value)
+        assert "[node] listen" in caught.value.remedy
+        assert "ca_file" not in str(caught.value)
         options = "--admin", f"{scheme}://{node.address}", "--format", "json"
         for words in (["status"], ["put", "t", "k", "1"], ["watch", "t"]):
             error = run_admin([*words, *options], node.environ, monkeypatch).error
-            assert error["code"] == Unavailable.code and "admin_listen" in error["remedy"]
+            assert error["code"] == Unavailable.code
+            assert "admin_listen" in error["remedy"]
 
 
 @pytest.mark.parametrize(
@@ -80,7 +82,9 @@ def test_a_wrong_command_or_option(admin, line, meant):
 )
 def test_a_similar_word_of_another_meaning_gets_no_suggestion(admin, line):
     ended = admin(*line.split())
-    assert ended.code == BadInput.exit_code and "--help" in ended.err and "?" not in ended.err
+    assert ended.code == BadInput.exit_code
+    assert "--help" in ended.err
+    assert "?" not in ended.err
 
 
 @pytest.mark.parametrize(("option", "code"), [("--help", 0), ("--version", 0), ("-x", BadInput.exit_code)])
@@ -91,7 +95,8 @@ def test_an_option_after_two_dashes_is_not_taken_for_a_command(admin, option, co
 @pytest.mark.parametrize("line", ["status --since 5", "leader-transfer --until 5"])
 def test_no_bound_is_suggested_for_a_command_without_a_range(admin, line):
     ended = admin(*line.split())
-    assert ended.code == BadInput.exit_code and not re.search(r"--(from|to)\b", ended.err)
+    assert ended.code == BadInput.exit_code
+    assert not re.search(r"--(from|to)\b", ended.err)
 
 
 @pytest.mark.parametrize("name", group.commands)
@@ -103,7 +108,8 @@ def test_help_lists_the_own_options_first(admin, name):
     listed, common = options(name), options("completion")
     assert len(listed) == len(set(listed))
     is_common = [option in common for option in listed if option != "--data-dir"]
-    assert any(is_common) and is_common == sorted(is_common)
+    assert any(is_common)
+    assert is_common == sorted(is_common)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +176,9 @@ def test_a_row_names_its_value_and_stays_a_tuple(kind):
 )
 def test_a_name_in_place_of_a_time_leads_to_the_right_form(admin, tmp_path, until, hint):
     ended = admin("restore", "--repo", tmp_path, "--data-dir", tmp_path / "data", "--until", until)
-    assert ended.code == BadInput.exit_code and hint in ended.err and "latest" in ended.err
+    assert ended.code == BadInput.exit_code
+    assert hint in ended.err
+    assert "latest" in ended.err
 
 
 @pytest.mark.parametrize(
@@ -192,7 +200,9 @@ def test_a_target_with_more_digits_than_python_converts_is_refused(admin, log, c
 def test_the_help_of_the_server_has_its_ports_an_example_and_valid_variables():
     text = parser().format_help()
     config = load("", environ=dict(re.findall(r"(NEUMANN_\w+)=([\w/]+)", text)))
-    assert config.backup.protect and config.node.listen in text and config.node.admin_listen in text
+    assert config.backup.protect
+    assert config.node.listen in text
+    assert config.node.admin_listen in text
     (example,) = re.findall(r"^  neumann (.*)", text, re.MULTILINE)
     assert parser().parse_args(example.split()).bootstrap
 
@@ -215,9 +225,11 @@ def test_a_first_snapshot_and_backup(tmp_path):
         cluster.start("--bootstrap")
         node = cluster["n1"]
         refused = node.request("GET", "/admin/snapshot")
-        assert refused.status == 405 and "POST" in refused.body["remedy"]
+        assert refused.status == 405
+        assert "POST" in refused.body["remedy"]
         refused = node.request("PUT", "/kv/foo", 1)
-        assert refused.status == 405 and "PUT /kv/TABLE/KEY" in refused.body["remedy"]
+        assert refused.status == 405
+        assert "PUT /kv/TABLE/KEY" in refused.body["remedy"]
 
         node.must_request("PUT", "/kv/t/k", 1)
         (tmp_path / "repo").mkdir()
@@ -244,7 +256,8 @@ def test_mkdir_is_advised_only_for_a_repository_that_may_be_new(
     os.mkdir("mnt")
     os.symlink("mnt/new", "link")
     ended = admin(*line.split(), "--admin", "127.0.0.1:1", "--format", "json")
-    assert ended.code and ("mkdir " in ended.error["remedy"]) == is_advised
+    assert ended.code
+    assert ("mkdir " in ended.error["remedy"]) == is_advised
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["link", "mnt"]
 
 
@@ -278,7 +291,9 @@ def test_a_drill_without_disk_space_names_tmpdir(admin, tmp_path, monkeypatch):
         db.backup(tmp_path / "repo")
     monkeypatch.setattr("neumann.env.disk.RealDisk.free_bytes", lambda disk, path: 1024)
     remedy = admin("drill", "--repo", tmp_path / "repo", "--format", "json").error["remedy"]
-    assert "TMPDIR" in remedy and "--to" not in remedy and "aside-delete" not in remedy
+    assert "TMPDIR" in remedy
+    assert "--to" not in remedy
+    assert "aside-delete" not in remedy
 
 
 @pytest.fixture(scope="module")
@@ -347,7 +362,8 @@ def test_a_lost_log_is_not_taken_for_one_that_was_never_archived(admin, tmp_path
 @pytest.mark.parametrize("line", ["export t --data-dir data", "export t --repo repo --until-name tuesday"])
 def test_the_advised_commands_need_neither_a_node_nor_a_log(newcomer, line):
     ended = newcomer(line)
-    assert ended.code == 0 and "tuesday" in ended.out
+    assert ended.code == 0
+    assert "tuesday" in ended.out
 
 
 def test_the_first_listing_says_once_why_nothing_expires(newcomer):

@@ -76,7 +76,8 @@ def test_a_hidden_field_is_pointed_out(online, admin, cities):
     sql = "SELECT key FROM cities WHERE time = 'CET'"
     for run, words in ((online, ()), (admin, ("--data-dir", cities.data))):
         ended = run("query", sql, "--quiet", *words)
-        assert ended.code == 0 and "_time" in ended.err
+        assert ended.code == 0
+        assert "_time" in ended.err
         assert len(run("query", sql, "--format=json", *words).json["warnings"]) == 1
     ended = online("query", sql.replace("time", "_time"), "--quiet")
     assert (ended.out.split(), ended.err) == (["key", "berlin"], "")

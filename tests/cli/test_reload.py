@@ -93,7 +93,8 @@ def test_what_a_start_would_refuse_changes_nothing(
     edit(server, old, new)
     refused = online("reload")
     assert (refused.code, refused.out) == (2, "")
-    assert expected in refused.err and refused.err.count("\n") == 1
+    assert expected in refused.err
+    assert refused.err.count("\n") == 1
     refusals = server.log.read_text().count("stays as it was")
     os.kill(server.process.pid, signal.SIGHUP)
     wait_until(lambda: server.log.read_text().count("stays as it was") > refusals)
@@ -102,7 +103,8 @@ def test_what_a_start_would_refuse_changes_nothing(
     server.config.rename(server.config.with_suffix(".away"))
     missing = online("reload")
     server.config.with_suffix(".away").rename(server.config)
-    assert missing.code == 2 and "can't be read" in missing.err
+    assert missing.code == 2
+    assert "can't be read" in missing.err
 
 
 def test_a_new_token_is_needed_immediately(online: Admin, server: Server, tmp_path: Path) -> None:

@@ -102,8 +102,10 @@ def test_a_second_rollback_to_one_point_is_not_promised(restore, option, directo
     preview = restore(f"{line} --dry-run --format json").json
     in_python = neumann.Repository("repo").restore(directory, until="latest", dry_run=True)
 
-    assert "will change nothing" in last_line and remedy in last_line
-    assert preview["refusal"] is None and remedy in preview["plan"]["notes"][-1]
+    assert "will change nothing" in last_line
+    assert remedy in last_line
+    assert preview["refusal"] is None
+    assert remedy in preview["plan"]["notes"][-1]
     assert "again=True" in in_python.notes[-1]
     assert restore(f"{line} --format json").json["restored"]["already"]
     assert restore(f"--data-dir {directory} --again --dry-run").out.endswith("will reach this point\n")

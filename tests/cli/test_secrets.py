@@ -84,4 +84,5 @@ def test_a_malformed_token_file_is_refused_without_quoting_it(admin, tmp_path):
     """Bug: the whole output of token-create in the file gave a traceback with the token."""
     (tmp_path / "token").write_text(f"token {MARKER}\nline app read\n")
     ended = admin("tables", "--admin", "http://127.0.0.1:1", "--token-file", tmp_path / "token")
-    assert ended.code == 2 and MARKER not in ended.err
+    assert ended.code == 2
+    assert MARKER not in ended.err

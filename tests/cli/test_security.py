@@ -35,7 +35,9 @@ def test_what_is_unwise_is_named(tmp_path: Path) -> None:
         configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True, token_file=str(token))
     )
     assert [line.partition(" ")[0] for line in warnings] == ["insecure", "other", "the"]
-    assert "port 7878 can" in warnings[0] and f"chmod 600 {token}" in warnings[1] and "openssl" in warnings[2]
+    assert "port 7878 can" in warnings[0]
+    assert f"chmod 600 {token}" in warnings[1]
+    assert "openssl" in warnings[2]
     token.write_text("0123456789abcdef\n")
     token.chmod(0o600)
     assert insecure_settings(configured(token_file=str(token))) == []

@@ -42,7 +42,8 @@ def test_a_wait_includes_the_check_of_the_repository(
     monkeypatch.setattr(status, "_read_repo", read_then_repair)
     monkeypatch.setattr(status, "_REPOSITORY_POLL_S", 0.01)
     waited = local_admin(command, "--wait", "30")
-    assert waited.code == 0 and waited.out.startswith(start)
+    assert waited.code == 0
+    assert waited.out.startswith(start)
     assert [result["is_good"] for result in results] == [False, True]
 
 
@@ -78,8 +79,10 @@ def test_a_node_without_an_archive_shows_that_and_its_published_snapshot(admin, 
         cluster.wait_for(has_newer_snapshot, "a snapshot that is not published")
         for command in ("status", "cluster-status"):
             ended = admin(command, "--admin", node.admin_url)
-            assert ended.code == 0 and ended.out.splitlines()[0].endswith(", no archive")
-            assert f" {published}, published " in ended.out and "[backup] protect" in ended.out
+            assert ended.code == 0
+            assert ended.out.splitlines()[0].endswith(", no archive")
+            assert f" {published}, published " in ended.out
+            assert "[backup] protect" in ended.out
         assert "archive" not in node.status()["reason"]
 
 
@@ -91,7 +94,9 @@ def test_what_a_node_does_not_report_is_not_called_absent(admin, monkeypatch, co
     )
     monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
     printed = admin(command).out
-    assert "DOWN" in printed and "snapshot" not in printed and "archive" not in printed
+    assert "DOWN" in printed
+    assert "snapshot" not in printed
+    assert "archive" not in printed
 
 
 @pytest.mark.parametrize("command", ["status", "cluster-status"])
@@ -100,7 +105,8 @@ def test_an_archive_that_is_starting_is_not_called_absent(admin, monkeypatch, co
     reply = Reply(200, leader_status(**setup), {})
     monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
     printed = admin(command).out
-    assert "nothing is archived yet" in printed and "no archive" not in printed
+    assert "nothing is archived yet" in printed
+    assert "no archive" not in printed
 
 
 @pytest.mark.parametrize("body", [{}, None])

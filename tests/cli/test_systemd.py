@@ -64,7 +64,8 @@ def test_a_status_is_one_line_that_systemd_accepts(notifications):
         "a\nMAINPID=1 \udcff" + "\N{FLOPPY DISK}" * 5000
     )
     message = notifications.recv(100_000)
-    assert len(message) < 4096 and len(message.decode().splitlines()) == 1
+    assert len(message) < 4096
+    assert len(message.decode().splitlines()) == 1
 
 
 def test_the_journal_gets_the_priority_of_each_line(tmp_path):

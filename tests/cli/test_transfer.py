@@ -184,7 +184,9 @@ def test_a_refused_row_harms_no_other(db: neumann.sync.Store, online: Admin, tmp
 def test_a_missing_table_is_an_error(online: Admin, db: neumann.sync.Store, tmp_path: Path) -> None:
     db.put("there", "k", 1)
     ended = online("export", "their", "--output", tmp_path / "file")
-    assert ended.code == 10 and "their has no rows" in ended.err and "there" in ended.err
+    assert ended.code == 10
+    assert "their has no rows" in ended.err
+    assert "there" in ended.err
     assert [*tmp_path.iterdir()] == []
     assert online("export", "there", "--prefix", "x").code == 10
 
@@ -233,7 +235,8 @@ def test_a_broken_import_does_no_harm(tmp_path: Path) -> None:
             wait_until(lambda: db.get("t", "k01000") is not None)
             importing.send_signal(signal.SIGINT)
             _, stderr = importing.communicate(timeout=30)
-            assert importing.returncode and "rows written; run it again for the rest" in stderr
+            assert importing.returncode
+            assert "rows written; run it again for the rest" in stderr
             assert 1000 < len(packed(db, "t")) < count
             must(words[:-2])
             assert {row.key: row.value for row in db.scan("t")} == rows
@@ -295,15 +298,18 @@ def test_a_data_row_is_never_the_header(online, db):
         assert (load(online, data, *words).code, stored(db, "csv")) == (2, {}), data
     assert load(online, 'key,value\na,car;key;door\nb,"x\ny|key|z"\n').code == 0
     assert stored(db, "csv") == {"a": "car;key;door", "b": "x\ny|key|z"}
-    assert load(online, "Places, 2024\nkey;n\nc;1\n").code == 0 and db.get("csv", "c").value == {"n": 1}
+    assert load(online, "Places, 2024\nkey;n\nc;1\n").code == 0
+    assert db.get("csv", "c").value == {"n": 1}
 
 
 def test_a_decimal_comma_is_never_guessed(online: Admin, db: neumann.sync.Store) -> None:
     db.delete_all("csv")
     prices = "key;price\na;3,5\nb;1.234,56\nc;7\n"
     refused = load(online, prices)
-    assert refused.code == 2 and list(db.scan("csv")) == []
-    assert "line 2, price" in refused.err and "--decimal" in refused.err
+    assert refused.code == 2
+    assert list(db.scan("csv")) == []
+    assert "line 2, price" in refused.err
+    assert "--decimal" in refused.err
     imported = []
     for words in (("--decimal", ","), ("--text", "price")):
         assert load(online, prices, *words).code == 0
@@ -355,9 +361,11 @@ def test_csv_that_can_not_be_read(online: Admin, db: neumann.sync.Store) -> None
     ]
     assert short.out == "1 row written\n"
     open_quote = load(online, 'key,a\nk1,1\nk2,"2\nk3,3\nk4,"4"\nk5,5\n')
-    assert "line 3: invalid CSV" in open_quote.err and open_quote.out == "4 rows written\n"
+    assert "line 3: invalid CSV" in open_quote.err
+    assert open_quote.out == "4 rows written\n"
     latin = load(online, "key,n\na,Köln\nb,Ulm\n".encode("cp1252"))
-    assert "line 2: a,K?ln is not UTF-8; --encoding" in latin.err and latin.out == "1 row written\n"
+    assert "line 2: a,K?ln is not UTF-8; --encoding" in latin.err
+    assert latin.out == "1 row written\n"
     assert load(online, "key,n\na,Köln\n".encode("cp1252"), "--encoding", "cp1252").code == 0
     assert [row.value for row in db.scan("csv", prefix="a")] == [{"n": "Köln"}]
     assert load(online, "").code == load(online, "key,n\n").code == 2
@@ -415,11 +423,13 @@ def test_text_stays_text_in_a_spreadsheet_and_comes_back(online, db, tmp_path):
     assert online("export", "formulas", "--output", file).code == 0
     with file.open(newline="") as text:
         header, *lines = csv.reader(text)
-    assert header == ["key", "note", "'=header", "n"] and len(lines) == len(rows)
+    assert header == ["key", "note", "'=header", "n"]
+    assert len(lines) == len(rows)
     assert {line[3] for line in lines} == {"-5"}
     assert not [cell for line in lines for cell in line[:3] if cell.startswith(tuple("=+-@\t\r"))]
     ended = online("import", file, "--table", "formulas back", "--format", "json")
-    assert ended.code == 0 and stored(db, "formulas back") == rows
+    assert ended.code == 0
+    assert stored(db, "formulas back") == rows
     assert len(reported(ended, "warning")) == 3, "the header, the keys and the notes"
 
 
@@ -443,7 +453,8 @@ def test_an_export_does_not_steer_a_terminal(server, db, words):
     assert subprocess.run(command, stdout=theirs, check=False).returncode == 0
     shown = os.read(ours, 4096).decode().replace("\r\n", "")
     os.close(ours), os.close(theirs)
-    assert "title" in shown and shown.isprintable()
+    assert "title" in shown
+    assert shown.isprintable()
 
 
 def test_a_locale_without_utf_8_loses_no_character(server, db):
@@ -464,7 +475,9 @@ def test_duplicate_keys_are_reported_with_their_lines(online, db, words, winner)
     data = b"key,state\nPortland,OR\nSalem,OR\nPortland,ME\n"
     ended = online("import", "-", "--table", "twice", "--format", "json", "--quiet", *words, stdin=data)
     [(line, message)] = reported(ended, "warning")
-    assert (ended.code, line) == (0, 4) and "Portland" in message and "line 2" in message
+    assert (ended.code, line) == (0, 4)
+    assert "Portland" in message
+    assert "line 2" in message
     assert stored(db, "twice").get("Portland") == (winner and {"state": winner})
 
 
@@ -489,7 +502,8 @@ def test_a_number_that_changes_is_reported(online, cell, is_lossy):
 def test_the_index_column_of_pandas_and_r(online, db, data):
     db.delete_all("csv")
     ended = load(online, data, "--format", "json")
-    assert ended.code == 0 and len(reported(ended, "warning")) == 1
+    assert ended.code == 0
+    assert len(reported(ended, "warning")) == 1
     assert stored(db, "csv") == {"a": {"n": 1}, "b": {"n": 2}}
 
 
@@ -507,7 +521,8 @@ def test_fractions_that_stay_text_are_reported(online, db, cells):
     db.delete_all("csv")
     data = "key,rate\na,{}\nb,{}\n".format(*cells)
     [note] = load(online, data).err.splitlines()
-    assert "column rate" in note and "--overwrite" in note
+    assert "column rate" in note
+    assert "--overwrite" in note
     assert tuple(row["rate"] for row in stored(db, "csv").values()) == cells
     assert load(online, data, "--text", "rate").err == ""
 
@@ -568,7 +583,9 @@ def test_a_workbook_gets_one_line(online):
     with zipfile.ZipFile(workbook, "w") as archive:
         archive.writestr("xl/workbook.xml", "<workbook/>")
     ended = online("import", "-", stdin=workbook.getvalue())
-    assert ended.code == 2 and len(ended.err.splitlines()) == 1 and "save it as CSV" in ended.err
+    assert ended.code == 2
+    assert len(ended.err.splitlines()) == 1
+    assert "save it as CSV" in ended.err
 
 
 @pytest.mark.parametrize(
@@ -600,7 +617,8 @@ def test_an_export_is_private(online, db, tmp_path, old, new):
         assert online("export", "private", "--output", file).code == 0
     finally:
         os.umask(umask)
-    assert stat.S_IMODE(file.stat().st_mode) == new and [*tmp_path.iterdir()] == [file]
+    assert stat.S_IMODE(file.stat().st_mode) == new
+    assert [*tmp_path.iterdir()] == [file]
 
 
 # --- rows that expire ----------------------------------------------------------------------------
@@ -623,7 +641,9 @@ def test_rows_keep_their_remaining_time(online, db, tmp_path, name):
     assert online("import", tmp_path / name, "--table", f"{name} back").code == 0
     assert stored(db, f"{name} back") == stored(db, name)
     left = remaining(online, f"{name} back")
-    assert left["rewritten"] is None and 3500 < left["expiring"] < 3600 and 7100 < left["extended"] < 7200
+    assert left["rewritten"] is None
+    assert 3500 < left["expiring"] < 3600
+    assert 7100 < left["extended"] < 7200
 
 
 def test_an_imported_row_expires(online, db):

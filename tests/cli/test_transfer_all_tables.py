@@ -46,7 +46,8 @@ def test_lifetimes_survive_in_an_empty_store_and_in_the_same_one(admin, tmp_path
         for directory, store in ((empty, other), (same, db)):
             ended = admin("import", path, "--overwrite", "--batch", 1, "--data-dir", directory)
             assert export_all(admin, directory, tmp_path / "after.jsonl") == pytest.approx(before, rel=0.1)
-            assert ended.code == 0 and ended.err.count(EXPIRY_TABLE) == 1
+            assert ended.code == 0
+            assert ended.err.count(EXPIRY_TABLE) == 1
             assert [one.value for one in store.queue("mail").jobs("running")] == ["running"]
             with store.queue("mail").take(wait_s=30) as waiting:
                 assert waiting.value == "waiting"

@@ -81,7 +81,8 @@ def test_usage(admin: Admin, words: tuple[str, ...]) -> None:
 def test_a_misspelt_command_never_suggests_a_restore(admin: Admin) -> None:
     for word in ("backup-restor", "backup-store", "back-restore"):
         ended = admin(word)
-        assert ended.code == 2 and "backup-restore" not in ended.err
+        assert ended.code == 2
+        assert "backup-restore" not in ended.err
 
 
 @pytest.mark.integration

@@ -195,7 +195,8 @@ def test_other_rows_at_the_same_index_are_corruption_that_checksums_miss(
     assert admin("verify-checksums", "--data-dir", data).code == 0
     rows = admin("verify-checksums", "--data-dir", data, "--against", file)
     assert rows.code == 5
-    assert "7 rows" in rows.err and rows.err.count("\n") == 1
+    assert "7 rows" in rows.err
+    assert rows.err.count("\n") == 1
     layout = admin("verify-checksums", "--data-dir", data, "--against", manifest)
     assert layout.code == 5
     assert "layout digest" in layout.err
@@ -251,7 +252,8 @@ def test_a_restore_is_compared_with_its_report_and_its_source(
     assert admin("verify-checksums", "--data-dir", target).code == 0
     noted = admin("verify-checksums", "--data-dir", target, "--content")
     assert noted.code == 5
-    assert "raft/restored" in noted.out and "restore --again" in noted.out
+    assert "raft/restored" in noted.out
+    assert "restore --again" in noted.out
 
 
 # --- a repository -------------------------------------------------------------------------------------
@@ -309,8 +311,10 @@ def test_a_snapshot_without_its_manifest_in_a_repository(admin: Admin, repo: Pat
     ended = admin("verify-checksums", "--repo", repo, "--format", "json")
     assert ended.code == 5
     [corruption] = ended.json["damage"]
-    assert corruption["path"] == str(manifest.parent) and "its manifest is missing" in corruption["message"]
-    assert ended.json["scope"]["log"]["files"] and len(ended.json["snapshots"]) == 2
+    assert corruption["path"] == str(manifest.parent)
+    assert "its manifest is missing" in corruption["message"]
+    assert ended.json["scope"]["log"]["files"]
+    assert len(ended.json["snapshots"]) == 2
 
 
 def test_a_repository_that_holds_nothing(admin: Admin, tmp_path: Path) -> None:
@@ -328,7 +332,9 @@ def test_a_repository_that_has_lost_the_log_of_its_snapshots(admin: Admin, repo:
     for path in (repo / "wal").iterdir():
         path.unlink()
     ended = admin("verify-checksums", "--repo", repo)
-    assert ended.code == 10 and "holds no log" in ended.out and "is it mounted" in ended.out
+    assert ended.code == 10
+    assert "holds no log" in ended.out
+    assert "is it mounted" in ended.out
     assert admin("wal-verify", "--repo", repo).code == 10
 
 
@@ -389,7 +395,8 @@ def test_a_running_node_reads_its_own_files(
     (tmp_path / "stats").write_text(online("stats", "--format", "json").out)
     ended = verify_node(admin, server, "--content", "--format", "json")
     assert (ended.code, ended.json["damage"]) == (0, [])
-    assert ended.json["scope"]["log"]["files"] and ended.json["scope"]["tables"]["bytes"]
+    assert ended.json["scope"]["log"]["files"]
+    assert ended.json["scope"]["tables"]["bytes"]
     assert len(ended.json["not_read"]) == 1  # the open segment
     stats = json.loads((tmp_path / "stats").read_text())
     assert ended.json["content"]["content_digest"] == stats["content_digest"]
@@ -439,7 +446,8 @@ def test_a_file_that_a_running_node_cant_read(admin: Admin, tmp_path: Path) -> N
         table.symlink_to("/proc/self/mem")  # reading it gives EIO: the test needs no broken disk
         ended = verify_node(admin, server)
         assert ended.code == 5
-        assert f"{table}: can't be read" in ended.out and "no corruption" not in ended.out
+        assert f"{table}: can't be read" in ended.out
+        assert "no corruption" not in ended.out
         table.unlink()
         (tmp_path / "kept").rename(table)
         assert verify_node(admin, server).code == 0

@@ -40,7 +40,8 @@ def test_programs_runs_and_sessions_without_a_name(log):
     assert repo.history("mistyped", writer="job.py").notes
     assert {change.writer for change in repo.diff(0)} == {None}
     [several] = repo.history(writer="job.py").warnings
-    assert names[0] in several and names[1] in several
+    assert names[0] in several
+    assert names[1] in several
     assert not repo.history(writer=names[0]).warnings
     with pytest.raises(BadInput) as refusal:
         repo.history(writer="job")
@@ -186,7 +187,8 @@ def test_a_session_whose_name_is_lost_is_selected_by_its_number(log, fault):
     log.write(old, Put("t", "a", 1))
     log.write(log.open("job.py"), Put("t", "b", 1))
     changes = log.repo().history(writer="job.py", since=since)
-    assert keys(changes) == "b" and f"unnamed:{old}" in changes.warnings[0]
+    assert keys(changes) == "b"
+    assert f"unnamed:{old}" in changes.warnings[0]
     assert keys(log.repo().history(writer=f"unnamed:{old}", since=since)) == "a"
     with pytest.raises(BadInput) as refusal:
         log.repo().history(writer=f"job.py:{old}", since=since)
@@ -215,7 +217,8 @@ def test_the_command_shows_the_time_left(log, is_terminal):
     with open(ours, "rb", buffering=0) as errors, open(theirs, "wb"):
         assert b" left" not in subprocess.check_output(words, stderr=theirs)
         shown = errors.read(65536)
-    assert b" left" in shown and (b"\x1b[K" in shown) == is_terminal
+    assert b" left" in shown
+    assert (b"\x1b[K" in shown) == is_terminal
 
 
 @pytest.mark.integration
@@ -235,7 +238,9 @@ def test_unnamed_includes_the_http_clients_that_sent_no_name(log):
         log.write(session, Put("t", key, 1))
     changes = log.repo().history(writer="unnamed")
     [listed] = changes.warnings
-    assert keys(changes) == "abc" and names[0] in listed and names[1] in listed
+    assert keys(changes) == "abc"
+    assert names[0] in listed
+    assert names[1] in listed
     assert keys(log.repo().history(writer="unnamed:0")) == "a"
     assert keys(log.repo().history(writer=names[0])) == "b"
 

@@ -47,9 +47,11 @@ def test_a_sync_result_is_true_while_it_has_a_row_and_keeps_that_row(db):
 
 def test_a_truth_test_does_not_move_the_cursor(db):
     rows = db.find("t")
-    assert rows and rows.cursor == ""
+    assert rows
+    assert rows.cursor == ""
     next(rows)
-    assert rows and [row.key for row in db.find("t", after=rows.cursor)] == ["b"]
+    assert rows
+    assert [row.key for row in db.find("t", after=rows.cursor)] == ["b"]
 
 
 def test_nothing_happens_before_the_first_row_is_taken(db):
@@ -72,7 +74,8 @@ def test_a_sync_typed_scan_continues_after_a_row_that_does_not_fit(db):
 def test_a_sync_result_works_as_the_generator_of_earlier_releases(db):
     for rows in results(db, "t"):
         assert isinstance(rows, Generator)
-        assert rows.send(None).key == "a" and rows
+        assert rows.send(None).key == "a"
+        assert rows
         with pytest.raises(LookupError):
             rows.throw(LookupError())
         assert list(rows) == []

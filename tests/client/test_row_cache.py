@@ -56,7 +56,8 @@ def test_a_response_that_a_write_has_overtaken_is_not_served():
     cache = filled(page, "")
     keep = cache.expect("t", "a", False)
     page.node.note([command.put("t", "a", b"\x02")], 6, 60)
-    assert keep(ROW) == ROW and cache.find("t", "a", False) is MISS
+    assert keep(ROW) == ROW
+    assert cache.find("t", "a", False) is MISS
 
 
 def write(page, cache, own, before=(), after=()):
@@ -186,4 +187,5 @@ def test_memory_stays_within_the_limit_and_a_hot_row_stays(value_bytes):
 
 def test_a_limit_of_zero_requests_no_page():
     cache = RowCache(lambda: pytest.fail("requested"), 0)
-    assert cache.expect("t", "a", False)(ROW) == ROW and cache.find("t", "a", False) is MISS
+    assert cache.expect("t", "a", False)(ROW) == ROW
+    assert cache.find("t", "a", False) is MISS

@@ -445,7 +445,8 @@ def test_a_key_at_its_default_counts_as_set_from_every_source() -> None:
         config.from_names("n1", {"keep_full_days": 30}, "open"),
     ):
         for kept in (named, replace(named, wal=WalConfig()), config.changes(unset, named).config):
-            assert kept.is_set("backup", "keep_full_days") and not kept.is_set("backup", "keep_min")
+            assert kept.is_set("backup", "keep_full_days")
+            assert not kept.is_set("backup", "keep_min")
         assert not config.changes(named, unset).config.is_set("backup", "keep_full_days")
 
 

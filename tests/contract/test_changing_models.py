@@ -219,7 +219,8 @@ def test_sql_warns_of_a_compared_decimal_but_not_of_a_correct_statement(db, name
     for _ in range(2):
         assert db.query(f"SELECT max(amount) {rest}").rows == [("9.50",)]
         assert db.query(f'SELECT count(*) FROM "{name}" WHERE amount > 100').rows == [(2,)]
-    assert caplog.text.count('CAST("amount"') == 1 and "refunded" not in caplog.text
+    assert caplog.text.count('CAST("amount"') == 1
+    assert "refunded" not in caplog.text
 
 
 def test_an_opened_table_exists_for_sql(db, name):

@@ -83,10 +83,12 @@ def test_the_leases_of_a_closed_handle_expire_while_their_blocks_run(open_handle
     job = blocks.enter_context(handle.queue(name).take(lease_s=1, backoff_s=0))
     held = blocks.enter_context(handle.lock(name, ttl=1))
     handle.close()
-    assert held.is_lost and job.is_lost
+    assert held.is_lost
+    assert job.is_lost
     other = open_handle()
     with other.lock(name, wait_s=WAIT_S), other.queue(name).take(wait_s=WAIT_S) as again:
-        assert again.id == job.id and again.attempts > job.attempts
+        assert again.id == job.id
+        assert again.attempts > job.attempts
         with pytest.raises((LockLost, Unavailable)):
             blocks.close()
 
@@ -111,4 +113,5 @@ def test_close_leaves_the_leases_of_other_handles(open_handle, db, name):
     db.queue(name).put("work")
     with db.lock(name) as held, db.queue(name).take() as job:
         open_handle().close()
-        assert not held.is_lost and not job.is_lost
+        assert not held.is_lost
+        assert not job.is_lost

@@ -120,6 +120,8 @@ def test_held_is_still_a_pair(db):
     with db.lock("pair") as held:
         name, number = held
         copy = pickle.loads(pickle.dumps(held))
-        assert held == copy == neumann.Held(name, number) and repr(held) == repr(copy)
-        assert not held.is_lost and copy.is_lost
+        assert held == copy == neumann.Held(name, number)
+        assert repr(held) == repr(copy)
+        assert not held.is_lost
+        assert copy.is_lost
     assert held.is_lost

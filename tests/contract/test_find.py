@@ -77,7 +77,8 @@ def test_a_cursor_follows_the_last_row_that_was_yielded(db, name):
     assert keys(find(after=cursor)) == db.transact(lambda tx: keys(find(tx, after=cursor))) == "ac"
     assert keys(find(after=cursor, reverse=True)) == "b"
     empty = find(after=cursor, stop=3)
-    assert keys(empty) == "" and empty.cursor == cursor
+    assert keys(empty) == ""
+    assert empty.cursor == cursor
 
     for table, where, order_by, after in (
         (f"{name}2", {"open": True}, "at", cursor),
@@ -102,7 +103,8 @@ def test_names_from_other_query_languages_are_refused_only_if_they_are_mistakes(
         ):
             with pytest.raises(BadInput) as caught:
                 call()
-            assert caught.value.detail["field"] == field and caught.value.remedy
+            assert caught.value.detail["field"] == field
+            assert caught.value.remedy
     for field in ("-size", "address.zip", "age.years", "age__unit", "size__gt"):
         assert db.count(name, {field: 1}) == 0
 

@@ -122,12 +122,14 @@ def test_a_condition_that_fails_is_named(db):
 def test_an_update_makes_the_new_value_of_the_old_one(db, variant):
     assert db.update("updated", "n", lambda old: [old]) == [None]
     assert db.update("updated", "n", lambda old: [old]) == [[None]]
-    assert (row := db.get("updated", "n")) is not None and row.value == [[None]]
+    assert (row := db.get("updated", "n")) is not None
+    assert row.value == [[None]]
     with pytest.raises(ZeroDivisionError):
         db.update("updated", "n", lambda old: 1 / 0)
     with pytest.raises(BadInput, match="updated/n") as refused:
         db.update("updated", "n", lambda old: old.append(1))
-    assert refused.value.remedy and db.get("updated", "n") == row
+    assert refused.value.remedy
+    assert db.get("updated", "n") == row
     if variant.api == "sync":  # The function of an async update cannot call the store.
         with pytest.raises(BadInput):
             db.update("updated", "n", lambda old: db.update("updated", "n", str))
@@ -153,10 +155,12 @@ def test_all_rows_are_deleted_in_batches(db):
     db.put("emptied behind it", "k", 1)
     progress = list[int]()
     assert db.delete_all("emptied", prefix="a/", progress=progress.append) == 1100 == progress[-1]
-    assert len(progress) == 2 and progress[0] < 1100
+    assert len(progress) == 2
+    assert progress[0] < 1100
     assert next(db.scan("emptied")).key == "b/0000"
     assert db.delete_all("emptied") == 1100
-    assert db.delete_all("emptied") == 0 and "emptied" not in db.tables()
+    assert db.delete_all("emptied") == 0
+    assert "emptied" not in db.tables()
     assert db.get("emptied behind it", "k") is not None
 
 

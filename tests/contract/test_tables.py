@@ -55,7 +55,8 @@ ANN = User(**FIELDS)
 def test_a_model_is_stored_as_a_plain_map(db, model):
     users, ann = db.table(model.__name__, model), model(**FIELDS, visits={1: [NOON]})
     revision = users.put("ann", ann, if_absent=True)
-    assert users.get("ann")[:4] == (users.name, "ann", ann, revision) and users.get("bob") is None
+    assert users.get("ann")[:4] == (users.name, "ann", ann, revision)
+    assert users.get("bob") is None
     assert db.get(users.name, "ann").value == {
         "id": str(UUID(int=7)),
         "joined": "2026-01-02T12:00:00Z",
@@ -104,7 +105,8 @@ def test_other_models_are_refused(db, model):
 def test_a_plain_put_names_the_field_that_it_refuses(db):
     with pytest.raises(BadInput) as raised:
         db.put("plain", "ann", {"name": "ann", "visits": [{"at": 1}, {"at": NOON}]})
-    assert raised.value.detail == {"field": "visits[1].at"} and "db.table(" in raised.value.remedy
+    assert raised.value.detail == {"field": "visits[1].at"}
+    assert "db.table(" in raised.value.remedy
     cycle = []
     cycle.append(cycle)
     with pytest.raises(BadInput):

@@ -67,7 +67,8 @@ def test_a_copy_of_a_job_has_its_fields_but_no_lease(db, name):
     with db.queue(name, Mail).take() as job:
         copy = pickle.loads(pickle.dumps(job))
         assert asdict(copy) == asdict(job)
-        assert copy.is_lost and not job.is_lost
+        assert copy.is_lost
+        assert not job.is_lost
         with pytest.raises(BadInput):
             db.transact(lambda tx: tx.complete(copy))
 

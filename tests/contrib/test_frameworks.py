@@ -41,9 +41,13 @@ def cache(request, tmp_path_factory, free_ports):
 def test_the_cache_holds_any_value(cache):
     values = {"none": None, "flag": True, "huge": 2**70, "bytes": b"x", "time": LATER, "zero": 0}
     cache.set_many(values, timeout=10**12)
-    assert cache.get_many([*values, "missing"]) == values and cache.get("flag") is True
-    assert not cache.add("none", 1) and not cache.add("none", 1, timeout=0) and cache.get("none", 5) is None
-    assert cache.add("new", 1, timeout=0) and "new" not in cache
+    assert cache.get_many([*values, "missing"]) == values
+    assert cache.get("flag") is True
+    assert not cache.add("none", 1)
+    assert not cache.add("none", 1, timeout=0)
+    assert cache.get("none", 5) is None
+    assert cache.add("new", 1, timeout=0)
+    assert "new" not in cache
     assert [cache.delete("zero"), cache.delete("zero"), cache.touch("zero")] == [True, False, False]
     cache.clear()
     assert cache.get_many(values) == {}
@@ -55,7 +59,8 @@ def test_increments_are_atomic_and_keep_the_timeout(cache):
     with ThreadPoolExecutor(4) as threads:
         assert sorted(threads.map(lambda _: asyncio.run(cache.aincr("hits")), range(20))) == [*range(1, 21)]
     cache.set("forever", 1, timeout=600)
-    assert cache.touch("forever", None) and cache.touch("hits", 0.3)
+    assert cache.touch("forever", None)
+    assert cache.touch("hits", 0.3)
     with pytest.raises(ValueError):
         while True:
             cache.incr("hits")
@@ -161,10 +166,12 @@ def test_the_job_store_keeps_jobs_in_the_order_of_their_times(tmp_path):
         scheduler.remove_job("b")
         with pytest.raises(JobLookupError):
             store.remove_job("b")
-        assert store.lookup_job("b") is None and store.get_next_run_time() == LATER + timedelta(2)
+        assert store.lookup_job("b") is None
+        assert store.get_next_run_time() == LATER + timedelta(2)
         scheduler.remove_all_jobs()
         scheduler.shutdown()
-        assert db.tables() == [] and store.get_next_run_time() is None
+        assert db.tables() == []
+        assert store.get_next_run_time() is None
 
 
 @pytest.fixture

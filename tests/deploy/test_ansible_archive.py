@@ -36,7 +36,8 @@ def test_a_missing_mount_fails_the_check_but_a_corrupt_backup_does_not(tmp_path)
         archive.read_repository(admin, str(repository), "another cluster")
     with pytest.raises(archive.CheckFailed) as raised:
         archive.read_repository(admin, str(mount_point), cluster_id)
-    assert raised.value.code == 10 and not list(mount_point.iterdir())
+    assert raised.value.code == 10
+    assert not list(mount_point.iterdir())
 
 
 def test_a_hanging_command_fails_the_check_but_a_backlog_does_not(tmp_path):

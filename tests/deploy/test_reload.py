@@ -37,8 +37,10 @@ def test_a_reload_applies_a_replaced_token_and_reports_a_refusal(tmp_path):
 
         token.write_text(FRESH)
         assert reload(node) == 0
-        assert accepts(node, FRESH) and not accepts(node, LEAKED)
+        assert accepts(node, FRESH)
+        assert not accepts(node, LEAKED)
 
         node.config.write_text(node.config.read_text() + "unknown = 1\n")
         assert reload(node) != 0
-        assert accepts(node, FRESH) and not accepts(node, LEAKED)
+        assert accepts(node, FRESH)
+        assert not accepts(node, LEAKED)

@@ -202,7 +202,8 @@ def test_a_close_beside_an_exiting_worker_is_the_last(tmp_path, start):
     closing("db.wait_protected()")
     exiting("db.put('t', 'k', 1)")
     exiting.send("sys.exit()")
-    assert exiting.reply() == "exiting" and not is_uploaded(tmp_path / "repo", "k")
+    assert exiting.reply() == "exiting"
+    assert not is_uploaded(tmp_path / "repo", "k")
     closing("db.close()")
     assert is_uploaded(tmp_path / "repo", "k")
 
@@ -220,7 +221,8 @@ def test_the_upload_outlasts_a_short_outage_and_its_node_process(tmp_path, start
     if stop_signal is not None:
         os.kill(node_pid(tmp_path / "data"), stop_signal)
     outage.end()
-    assert worker.reply() == "exiting" and is_uploaded(tmp_path / "repo", "k")
+    assert worker.reply() == "exiting"
+    assert is_uploaded(tmp_path / "repo", "k")
 
 
 def test_a_node_process_of_an_earlier_release_is_not_asked(tmp_path, tmp_path_factory):

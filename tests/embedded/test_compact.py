@@ -44,7 +44,8 @@ def test_erasing_as_the_security_guide_describes_it(tmp_path):
         db.put("users", "replaced", "anonymous")
         assert db.compact().pinned_bytes
     assert not files_with(tmp_path / "store", secret)
-    assert files_with(tmp_path / "raft/wal", secret) and files_with(tmp_path / "raft/snapshots", secret)
+    assert files_with(tmp_path / "raft/wal", secret)
+    assert files_with(tmp_path / "raft/snapshots", secret)
 
     short = {"retain_entries": 0, "keep_newest": 1, "keep_hourly_days": 0, "keep_age_min_s": 0}
     with neumann.sync.open(tmp_path, timeout_s=60, **short) as db:
@@ -59,7 +60,8 @@ def test_an_empty_store_and_one_without_live_rows(tmp_path):
         db.snapshot()
         db.delete_all("t")
         result = db.compact()
-        assert result.bytes_before > MB and result.bytes_after == 0
+        assert result.bytes_before > MB
+        assert result.bytes_after == 0
 
 
 def test_a_few_deleted_large_rows_among_many_small_ones_are_freed(tmp_path):

@@ -167,7 +167,8 @@ def test_a_refused_open_leaves_the_node_running(tmp_path):
         ):
             with pytest.raises(error):
                 neumann.sync.open(data, **settings)
-            assert db.get("t", "k").value == 1 and node_pid(data) == first
+            assert db.get("t", "k").value == 1
+            assert node_pid(data) == first
         with neumann.sync.open(data, listen=listen, retain_entries=50_000):  # the node's own port is free
             assert node_pid(data) != first
 
@@ -183,7 +184,8 @@ def test_a_refused_open_leaves_a_member_running(tmp_path):
         peers = settings["a"]["peers"] | {"a": elsewhere}
         with pytest.raises(Unavailable):
             neumann.sync.open(tmp_path / "a", node_id="a", listen=elsewhere, peers=peers)
-        assert a("db.get('t', 'k').value") == 1 and node_pid(tmp_path / "a") == first
+        assert a("db.get('t', 'k').value") == 1
+        assert node_pid(tmp_path / "a") == first
 
 
 @pytest.mark.parametrize(
@@ -232,7 +234,8 @@ def test_deleted_sockets_are_created_again_by_the_same_node(tmp_path):
             with neumann.sync.open(data, shared=True) as second:
                 second.put("t", "k", number)
             must([BIN / "neumann-admin", "--data-dir", data, "cluster-status"])
-            assert db.get("t", "k").value == number and node_pid(data) == first
+            assert db.get("t", "k").value == number
+            assert node_pid(data) == first
         delete_under_node(data, ".run")
         wait_until(lambda: node_pid(data) not in (0, first), "the node is restarted")
         assert db.get("t", "k").value == 1
@@ -263,7 +266,8 @@ def test_a_store_that_another_worker_has_open_is_not_replaced(tmp_path):
         with neumann.sync.open(tmp_path / "stray", **settings) as stray:
             stray.delete("t", "k")
         with neumann.sync.open(data, **settings) as new:
-            assert new.get("t", "k").value == 1 and not list(data.glob("aside/*"))
+            assert new.get("t", "k").value == 1
+            assert not list(data.glob("aside/*"))
             app.process.kill()
 
 
@@ -279,9 +283,11 @@ def test_beside_an_application_of_0_3_0(tmp_path):
         first = node_pid(data)
         with pytest.raises(Unavailable):
             neumann.sync.open(data, shared=True, node_id="typo")
-        assert old("db.get('t', 'k')") is None and node_pid(data) == first
+        assert old("db.get('t', 'k')") is None
+        assert node_pid(data) == first
         with neumann.sync.open(data, shared=True):
-            assert old("db.get('t', 'k')") is None and node_pid(data) != first
+            assert old("db.get('t', 'k')") is None
+            assert node_pid(data) != first
         with neumann.sync.open(data, protect=repository, restore_if_missing=True) as new:
             assert new.get("t", "k").value == 1
         old("db.close()")
@@ -302,7 +308,8 @@ def foreign():
 def test_root_runs_no_node_in_the_directory_of_another_user(foreign, settings):
     with pytest.raises(RefusedByState) as raised:
         neumann.sync.open(foreign, **settings)
-    assert raised.value.detail["owner"] == NOBODY and not list(foreign.iterdir())
+    assert raised.value.detail["owner"] == NOBODY
+    assert not list(foreign.iterdir())
 
 
 def test_a_store_that_root_has_created_stays_usable_in_any_directory(foreign):
@@ -337,7 +344,8 @@ def test_root_only_attaches_to_the_node_of_another_user(foreign):
                 script.put("t", "k", 1)
         with pytest.raises(RefusedByState):
             neumann.sync.open(foreign, shared=True, retain_entries=60_000)
-        assert service("db.get('t', 'k').value") == 1 and node_pid(foreign) == first
+        assert service("db.get('t', 'k').value") == 1
+        assert node_pid(foreign) == first
         with neumann.sync.open(foreign, shared=True, retain_entries=50_000, timeout_s=0.5) as script:
             service.process.kill()
             service.process.wait()

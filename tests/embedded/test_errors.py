@@ -93,7 +93,8 @@ def test_the_status_without_a_quorum_is_down(tmp_path):
 
     with neumann.sync.open(tmp_path / "a", wait_s=0, **settings["a"]) as db:
         for status in (db.status(), asyncio.run(remote_status())):
-            assert status.verdict == "DOWN" and status.remedy
+            assert status.verdict == "DOWN"
+            assert status.remedy
         with neumann.sync.open(tmp_path / "b", **settings["b"]):
             wait_until(lambda: db.status().verdict != "DOWN", "the cluster has formed")
         wait_until(lambda: db.status().verdict == "DOWN", "the quorum is lost")

@@ -47,7 +47,8 @@ async def test_another_thread_never_sees_rows_of_a_frame_that_is_being_applied(t
         old = await db.get("t", "old")
         monkeypatch.setattr(applier, "apply_data", observed)
         await db.batch([Put("t", "new", 1), neumann.Delete("t", "gone")])
-    assert seen[:2] == [COLD, COLD] and seen[2][1] == old.revision
+    assert seen[:2] == [COLD, COLD]
+    assert seen[2][1] == old.revision
 
 
 def test_a_read_in_another_thread_sees_every_acknowledged_write(tmp_path):
@@ -72,7 +73,8 @@ def test_a_read_in_another_thread_sees_every_acknowledged_write(tmp_path):
         finally:
             acknowledged[0] = None
             reader.join()
-    assert not stale and len(set(reads)) > 1
+    assert not stale
+    assert len(set(reads)) > 1
 
 
 async def test_polling_a_row_lets_other_tasks_run(tmp_path):
@@ -186,7 +188,8 @@ async def test_a_lone_write_that_fails_stops_the_node(
             patch.setattr(os, call, failing)
             with pytest.raises(raised):
                 await db.put("t", "k", "unknown")
-        assert replica.has_ended and read_now(replica, "t\0k") is COLD
+        assert replica.has_ended
+        assert read_now(replica, "t\0k") is COLD
         with pytest.raises(NeumannError):
             await db.put("t", "k", "refused")
     async with neumann.open(tmp_path) as db:
@@ -240,7 +243,8 @@ def test_threads_share_syncs(tmp_path, monkeypatch, fast_disk):
             db.put("t", "k", number)
         fast_disk.clear()
         revisions = set(pool.map(lambda number: db.put("t", str(number), number), range(400)))
-        assert len(revisions) == 400 and len(fast_disk) < 300
+        assert len(revisions) == 400
+        assert len(fast_disk) < 300
 
 
 def test_closing_the_sync_store_ends_every_write(tmp_path, fast_disk):
@@ -291,7 +295,8 @@ async def test_concurrent_writes_above_the_limit_are_refused(tmp_path):
         puts = (db.put("t", str(number), "x" * 1000) for number in range(1000))
         results = await asyncio.gather(*puts, return_exceptions=True)
         written = sum(isinstance(one, int) for one in results)
-        assert 750 < written < 850 and all(isinstance(one, BackPressure) for one in results[written:])
+        assert 750 < written < 850
+        assert all(isinstance(one, BackPressure) for one in results[written:])
         assert len([row async for row in db.scan("t")]) == written
         await db.put("t", "later", 1)
 

@@ -55,11 +55,13 @@ async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
         return_exceptions=True,
     )
     for name, error in zip("abe", errors[:3], strict=True):
-        assert isinstance(error, Unavailable) and error.detail["data_dir"] == str(tmp_path / name)
+        assert isinstance(error, Unavailable)
+        assert error.detail["data_dir"] == str(tmp_path / name)
         assert "wait_protected" in error.remedy
         async with neumann.open(tmp_path / name, shared=False) as db:
             assert await db.get("t", "k")
-    assert tuple(errors[3:]) == own and all(error.__notes__ for error in own)
+    assert tuple(errors[3:]) == own
+    assert all(error.__notes__ for error in own)
 
 
 async def test_close_outlasts_a_short_outage_and_ignores_one_without_writes(tmp_path):

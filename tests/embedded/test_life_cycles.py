@@ -176,7 +176,8 @@ def test_every_acknowledged_write_is_kept_and_no_process_is_left(cycle, kind, tm
         except subprocess.TimeoutExpired:
             os.killpg(first.pid, signal.SIGKILL)
             raise
-    assert first.returncode == cycle.exit_code and acknowledged
+    assert first.returncode == cycle.exit_code
+    assert acknowledged
     if kind == "protected":
         restored = tmp_path / "restored"
         neumann.Repository(tmp_path / "backups").restore(restored, until="latest", node_id="embedded")

@@ -67,7 +67,8 @@ def test_init_cluster_drops_the_log_only_for_a_named_snapshot(tmp_path):
     lose_vote(data)
     words = "init-cluster", "--bootstrap", "--data-dir", data, "--format", "json"
     refused = admin(*words)
-    assert refused.returncode == RefusedByState.exit_code and not (data / "aside").exists()
+    assert refused.returncode == RefusedByState.exit_code
+    assert not (data / "aside").exists()
     copy = shutil.copytree(data, tmp_path / "copy", symlinks=True)
     assert admin(*words, "--snapshot", (data / "raft/snapshots/latest").readlink()).returncode == 0
     assert count_rows(data) == 2

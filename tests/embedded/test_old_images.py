@@ -224,7 +224,8 @@ async def test_close_names_the_restore_after_a_rollback(app, is_noticed_before_c
     instance.link.is_down = False
     error = await instance.close()
     instance.end()
-    assert type(error) is Unavailable and error.detail.keys() == {"data_dir", "repository"}
+    assert type(error) is Unavailable
+    assert error.detail.keys() == {"data_dir", "repository"}
     assert restore_in(error.remedy)
     assert app.bucket.restore(app.machine.disk, LATEST).rows == {"old", *"abcde"}
 

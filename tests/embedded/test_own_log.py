@@ -85,4 +85,5 @@ async def test_a_member_of_a_cluster_reports_progress_until_it_has_replayed(it):
     while readiness.problem(host, is_embedded=True):
         steps.add(host.formation.progress.steps(host.replica))
         await asyncio.sleep(1)
-    assert host.replica.applier.applied_index >= last and len(steps) > 10
+    assert host.replica.applier.applied_index >= last
+    assert len(steps) > 10

@@ -41,7 +41,8 @@ def test_a_clone_has_the_rows_and_leaves_production_alone(tmp_path, monkeypatch)
             clone.put("cities", "staging", 1)
         production.put("cities", "bern", "after")
     with neumann.Repository("backups").open_at("latest") as latest:
-        assert latest.get("cities", "bern").value == "after" and latest.get("cities", "staging") is None
+        assert latest.get("cities", "bern").value == "after"
+        assert latest.get("cities", "staging") is None
     assert len(list(tmp_path.glob("backups/wal/*.history"))) == 1
 
 

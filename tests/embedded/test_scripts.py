@@ -52,7 +52,8 @@ def test_the_advice_for_gevent_works(tmp_path, patch):
         return run(code, cwd=tmp_path).stdout.splitlines()
 
     refusals = patched(f"gevent.monkey.patch_all({patch})")
-    assert [line.split()[0] for line in refusals] == ["unavailable"] * 2 and not os.listdir(tmp_path)
+    assert [line.split()[0] for line in refusals] == ["unavailable"] * 2
+    assert not os.listdir(tmp_path)
     assert patched(re.search(r"gevent\S+\(.*?\)", refusals[0])[0]) == ["1", "1"]
 
 

@@ -46,13 +46,15 @@ async def test_a_shared_store_from_open_to_close(tmp_path, monkeypatch):
     assert (await db.snapshot())["index"] > 0
     assert node_pid(data) != os.getpid()
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in (data / ".run", *data.glob(".run/*"))}
-    assert modes.pop(".run") == 0o700 and set(modes.values()) == {0o600}
+    assert modes.pop(".run") == 0o700
+    assert set(modes.values()) == {0o600}
     await db.close()
     with pytest.raises(Unavailable):
         await db.get("t", "k")
     await db.close()
     async with neumann.open(data, shared=False) as plain:  # the directory is free when close returns
-        assert isinstance(plain, neumann.EmbeddedStore) and (await plain.get("t", "k")).value == 1
+        assert isinstance(plain, neumann.EmbeddedStore)
+        assert (await plain.get("t", "k")).value == 1
 
 
 async def test_an_in_process_store_opens_without_with(tmp_path):
@@ -97,7 +99,8 @@ def test_workers_share_a_store_while_any_of_them_dies(tmp_path):
         second = node_pid(tmp_path)
         for app in apps[:2]:
             app.process.kill()
-        assert apps[2](COUNT.format(1)) == [181] and node_pid(tmp_path) == second
+        assert apps[2](COUNT.format(1)) == [181]
+        assert node_pid(tmp_path) == second
         os.kill(second, signal.SIGKILL)
         wait_until(
             lambda: node_pid(tmp_path) not in (0, second), "an idle application has restarted the node"
@@ -145,7 +148,8 @@ def test_the_newest_settings_win_while_their_application_runs(tmp_path):
     with neumann.sync.open(tmp_path, shared=True, value_bytes_max=1000) as old:
         first = node_pid(tmp_path)
         with neumann.sync.open(tmp_path, shared=True):
-            assert node_pid(tmp_path) == first and not accepts_large()
+            assert node_pid(tmp_path) == first
+            assert not accepts_large()
         with pytest.raises(InUse), neumann.sync.open(tmp_path, value_bytes_max=5000):
             pass
         with neumann.sync.open(tmp_path, shared=True, value_bytes_max=5000):
@@ -153,7 +157,8 @@ def test_the_newest_settings_win_while_their_application_runs(tmp_path):
             os.kill(node_pid(tmp_path), signal.SIGKILL)  # both race to restart it
             wait_until(accepts_large, "the new settings apply again")
             settled = node_pid(tmp_path)
-            assert all(accepts_large() for _ in range(20)) and node_pid(tmp_path) == settled
+            assert all(accepts_large() for _ in range(20))
+            assert node_pid(tmp_path) == settled
         assert not accepts_large()
         with pytest.raises(Unavailable):
             neumann.sync.open(tmp_path, shared=True, node_id="other", value_bytes_max=5000)
@@ -166,7 +171,8 @@ def test_another_release_replaces_the_node_process(tmp_path):
         first = node_pid(tmp_path)
         with App(tmp_path, before="import neumann; neumann.__version__ = '9'", shared=True) as new:
             new.opened()("db.put('t', 'k', 1)")
-            assert node_pid(tmp_path) != first and old.get("t", "k").value == 1
+            assert node_pid(tmp_path) != first
+            assert old.get("t", "k").value == 1
             new("db.close()")
 
 
@@ -254,7 +260,8 @@ def test_a_cluster_of_applications_and_a_server(tmp_path):
         a.send("__import__('ctypes').PyDLL(None).sleep(2)")
         b.put("t", "k", 1)
         a.reply()
-        assert a("db.get('t', 'k').value") == 1 and b.get("t", "early") is None
+        assert a("db.get('t', 'k').value") == 1
+        assert b.get("t", "early") is None
         assert server.status()["term"] == before["term"]
         a("db.close()")
         assert server.status()["leader"] in ("b", "c")
@@ -330,9 +337,8 @@ def test_neumann_admin_reaches_a_store_without_a_port(tmp_path):
             json.loads(admin("--data-dir", data, "cluster-status", "--format=json").out)["leader"]
             == "embedded"
         )
-        assert (
-            admin("put", "t", "other", "2", "--data-dir", data).code == 0 and db.get("t", "other").value == 2
-        )
+        assert admin("put", "t", "other", "2", "--data-dir", data).code == 0
+        assert db.get("t", "other").value == 2
         counted = admin("query", "SELECT count(*) FROM t", "--data-dir", data, "--format=json")
         assert json.loads(counted.out)["rows"] == [[2]]
         (tmp_path / "repo").mkdir()

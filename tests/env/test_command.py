@@ -42,7 +42,8 @@ def test_every_end_has_its_reason(
 ) -> None:
     end = run(run_command(command, str(tmp_path), 1.0))
     assert (end.reason, end.status) == (reason, status)
-    assert stderr in end.stderr_tail and len(end.stderr_tail) < 10_000
+    assert stderr in end.stderr_tail
+    assert len(end.stderr_tail) < 10_000
 
 
 @pytest.mark.parametrize("run", RUNNERS)

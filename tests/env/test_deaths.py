@@ -34,7 +34,8 @@ async def test_a_helper_that_dies_in_its_job(jobs, program, monkeypatch, caplog)
     with pytest.raises(StorageFailed) as raised:
         await jobs.run("flush", {})
     error = raised.value
-    assert error.detail["transient"] and error.message in caplog.text
+    assert error.detail["transient"]
+    assert error.message in caplog.text
     assert error.remedy, "without one, the status would blame the repository"
     assert (KILLED in error.message) == (error.remedy == KILLED_REMEDY) == (program == IS_KILLED)
 

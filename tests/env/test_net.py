@@ -71,7 +71,8 @@ async def test_a_separate_call_shares_its_connection_with_no_message(net: RealNe
             net.send(address, b"a heartbeat")
             await asyncio.sleep(0)
         shared, separate = connections
-        assert call.result() == (1,) and len(separate.heard) == 1
+        assert call.result() == (1,)
+        assert len(separate.heard) == 1
         while not separate.transport.is_closing():
             await asyncio.sleep(0.01)
         assert not shared.transport.is_closing()
@@ -187,7 +188,8 @@ async def test_a_wrong_peer_is_dialled_again_and_its_calls_in_flight_end_first(n
         await asyncio.sleep(0)
         net.drop_wrong_peer(address)
         net.send(address, b"not for this peer")
-        assert await in_flight == (1,) and await net.call(address, "echo", [2], 30) == (2,)
+        assert await in_flight == (1,)
+        assert await net.call(address, "echo", [2], 30) == (2,)
         old, new = connections
         assert (len(old.heard), len(new.heard)) == (2, 1)
         async with asyncio.timeout(30):

@@ -88,4 +88,5 @@ async def test_a_bug_in_a_job_is_neither_corruption_nor_transient(params, caplog
         await jobs.close()
     detail = raised.value.detail
     assert not detail.get("transient")
-    assert "helper_jobs.py" in detail["traceback"] and detail["traceback"] in caplog.text
+    assert "helper_jobs.py" in detail["traceback"]
+    assert detail["traceback"] in caplog.text

@@ -212,13 +212,20 @@ def test_fields_of_a_marker_and_a_point() -> None:
 
 def test_numbers_in_the_prose() -> None:
     assert crc32c(b"123456789") == independent_reader.crc32c(b"123456789") == 0xE3069283
-    assert "The version is 1." in section("Frame") and frame.FRAME_VERSION == 1
-    assert "The version is 1." in section("Segment") and segment.SEGMENT_VERSION == 1
-    assert "NEUWAL" in section("Segment") and segment.SEGMENT_MAGIC == b"NEUWAL\x00\x01"
-    assert "exactly 8192 bytes" in section("Record") and record.SLOT_BYTES * record.SLOT_COUNT == 8192
-    assert "and 16." in section("Sorted table") and table.ROW_WEIGHT == 16
-    assert "It covers 64 blocks" in section("Sorted table") and table.FILTER_BLOCKS == 64
-    assert "is 1." in section("RPC") and rpc.PROTOCOL_VERSION == 1
+    assert "The version is 1." in section("Frame")
+    assert frame.FRAME_VERSION == 1
+    assert "The version is 1." in section("Segment")
+    assert segment.SEGMENT_VERSION == 1
+    assert "NEUWAL" in section("Segment")
+    assert segment.SEGMENT_MAGIC == b"NEUWAL\x00\x01"
+    assert "exactly 8192 bytes" in section("Record")
+    assert record.SLOT_BYTES * record.SLOT_COUNT == 8192
+    assert "and 16." in section("Sorted table")
+    assert table.ROW_WEIGHT == 16
+    assert "It covers 64 blocks" in section("Sorted table")
+    assert table.FILTER_BLOCKS == 64
+    assert "is 1." in section("RPC")
+    assert rpc.PROTOCOL_VERSION == 1
     assert f"reads and writes levels 1 to {limits.FEATURE_LEVEL}." in section("Versions")
     for name in (
         *names.OURS,

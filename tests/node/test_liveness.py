@@ -106,8 +106,10 @@ def test_a_leader_behind_a_firewall_names_its_port_and_keeps_leading(remedy):
         assert (status["verdict"], status["term"]) == ("DEGRADED", term)
         assert await steps_of(leader) == ["leader-port", "leader-port"]
         for follower in followers:
-            assert follower.name in status["reason"] and leader.address in status["reason"]
-            assert not follower.node.serving()[0] and leader.address in (await status_of(follower))["reason"]
+            assert follower.name in status["reason"]
+            assert leader.address in status["reason"]
+            assert not follower.node.serving()[0]
+            assert leader.address in (await status_of(follower))["reason"]
         if remedy == "stop":
             await world.stop(leader)
         else:
@@ -164,11 +166,13 @@ def test_a_follower_on_an_old_image_is_reported_and_rejoin_repairs_it(starts):
     async def script(world, leader, one, other):
         await liveness.revert_to_image(world, one, starts)
         await asyncio.sleep(6)
-        assert await steps_of(leader) == ["rollback"] and not one.node.serving()[0]
+        assert await steps_of(leader) == ["rollback"]
+        assert not one.node.serving()[0]
         watch(liveness.follow_remedies(world))
         await Service(world).demand(world.machines)
         await world.until(world.is_formed, LIMIT_S, "it votes again")
-        assert await steps_of(leader) == [] and one.node.serving()[0]
+        assert await steps_of(leader) == []
+        assert one.node.serving()[0]
 
     run(script)
 
@@ -251,8 +255,10 @@ def test_fetching_the_same_bytes_again_is_not_progress(fault):
         await asyncio.sleep(10)
         before = steps(leader, one)
         await asyncio.sleep(5)
-        assert any(before) and steps(leader, one) == before
-        assert one.node.replica is None and one.node.serving()[2]
+        assert any(before)
+        assert steps(leader, one) == before
+        assert one.node.replica is None
+        assert one.node.serving()[2]
 
     run(script)
 
@@ -330,6 +336,7 @@ def test_a_leader_that_refuses_polls_under_load_has_no_closed_port():
     async def script(world, leader, *followers):
         world.network.listener(leader.address).serve = refuse
         await asyncio.sleep(10)
-        assert await steps_of(leader) == [] and all(follower.node.serving()[0] for follower in followers)
+        assert await steps_of(leader) == []
+        assert all(follower.node.serving()[0] for follower in followers)
 
     run(script)

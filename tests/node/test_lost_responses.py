@@ -71,7 +71,8 @@ def _counted(seed: str) -> tuple[int, int]:
         member = world.replica(world.machines[0])
         assert member is not None
         row = member.store.get(row_key("t", "counter"))
-        assert row is not None and row[0] is not None
+        assert row is not None
+        assert row[0] is not None
         return sum(outcome == 0 for _, outcome in responses), int(command.unpack_value(row[0]))
 
 

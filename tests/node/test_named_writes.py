@@ -92,7 +92,8 @@ def test_a_long_run_renews_its_session_and_an_idle_one_ends(site):
     assert site.openings() == len(set(map(command.session_in, site.log().values())) - {0}) == 2
     site.run(asyncio.sleep(IDLE_S))
     [second] = site.writers("job")
-    assert second.name == "job" and second.run > first.run
+    assert second.name == "job"
+    assert second.run > first.run
 
 
 def test_a_live_name_is_never_displaced_and_an_idle_one_frees_its_place(site):

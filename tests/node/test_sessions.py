@@ -44,7 +44,8 @@ async def test_a_session_is_known_after_a_restart(tmp_path: Path) -> None:
         assert await node.write(with_session(put("a"), session, 1)) == before
         assert (await node.write(with_session(put("c"), session, 3)))[1] == Outcome.APPLIED
         row = await node.get("t", "a")
-        assert row is not None and row[1] == before[0]
+        assert row is not None
+        assert row[1] == before[0]
 
 
 async def test_a_joined_node_that_leads_answers_retries_as_before(tmp_path: Path) -> None:
@@ -63,7 +64,8 @@ async def test_a_joined_node_that_leads_answers_retries_as_before(tmp_path: Path
         running[position] = await start(config)
         joiner = running[position].node
         await until(lambda: snapshot_index(joiner) >= made["index"], "it has the snapshot")
-        assert joiner.replica is not None and joiner.replica.manifest.sessions
+        assert joiner.replica is not None
+        assert joiner.replica.manifest.sessions
         await until(lambda: votes(joiner, leading), "it votes in its own place")
         suspend_election_timeouts(running)
         await leading.leader_transfer(config.node.id)
@@ -103,7 +105,8 @@ async def test_a_retry_is_answered_during_a_pause_a_full_disk_and_back_pressure(
         async def is_answered(refusal: type[NeumannError]) -> None:
             assert await node.write(raw) == result
             repeated = with_session(encode_put("t", "a", pack_value(2), (ABSENT,)), session, 2)
-            assert await node.write(repeated) == failed and failed[1] == Outcome.CONDITION_FAILED
+            assert await node.write(repeated) == failed
+            assert failed[1] == Outcome.CONDITION_FAILED
             for other in (new, put("b")):
                 with pytest.raises(refusal):
                     await node.write(other)
@@ -121,7 +124,8 @@ async def test_a_retry_is_answered_during_a_pause_a_full_disk_and_back_pressure(
         replica.proposer._unanswered_bytes -= 1
         assert (await node.write(new))[1] == Outcome.APPLIED
         row = await node.get("t", "a")
-        assert row is not None and row[1] == result[0]
+        assert row is not None
+        assert row[1] == result[0]
 
 
 async def test_several_retries_at_once_get_their_own_answers(tmp_path: Path) -> None:
@@ -132,11 +136,9 @@ async def test_several_retries_at_once_get_their_own_answers(tmp_path: Path) -> 
         sink = _Answers()
         node.submit_writes(sink, (7, 8, 9), (put("x"), with_session(put("a"), session, 1), b"\x90"))
         await until(lambda: len(sink.result) == 3, "all are answered")
-        assert (
-            sink.result[8] == first
-            and isinstance(sink.result[7], Paused)
-            and isinstance(sink.result[9], Paused)
-        )
+        assert sink.result[8] == first
+        assert isinstance(sink.result[7], Paused)
+        assert isinstance(sink.result[9], Paused)
 
 
 class _Answers(FutureSink):

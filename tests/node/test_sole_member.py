@@ -58,7 +58,8 @@ async def test_a_removal_that_is_not_applied_does_not_end_read_rounds(tmp_path, 
         assert not reads_at_once(node)
         change = replica.raft.configuration.without(removed)
         index = replica.proposer.propose_now(change)
-        assert replica.leads and not reads_at_once(node)
+        assert replica.leads
+        assert not reads_at_once(node)
         replica.pump()
         await until(lambda: replica.applier.applied_index >= index, "the removal is applied")
         assert reads_at_once(node) == (removed == "n2")
@@ -112,7 +113,8 @@ async def test_only_a_lone_writer_is_answered_at_once(at_once):
 async def test_writers_that_take_turns_are_answered_at_once_until_they_come_together(at_once, count, turns):
     writers = [CountingSink() for _ in range(count)]
     early = [(await at_once(writers[turn % count]))[0] for turn in range(turns)]
-    assert not any(early[:16]) and sum(early[-16:]) == 14
+    assert not any(early[:16])
+    assert sum(early[-16:]) == 14
     together = [await at_once(*writers) for _ in range(12)]
     assert together[-3:] == [(0, 1)] * 3
 

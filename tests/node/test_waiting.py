@@ -25,7 +25,9 @@ def test_writes_that_wait_for_a_leader_cost_nothing_meanwhile() -> None:
         leading = await form(world)
         alone = next(machine for machine in world.machines if machine is not leading)
         process, node, member = alone.process, alone.node, world.replica(alone)
-        assert process is not None and node is not None and member is not None
+        assert process is not None
+        assert node is not None
+        assert member is not None
         ways = world.network.isolate(alone.name, (machine.name for machine in world.machines))
         await world.until(lambda: not member.raft.leader, LIMIT_S, "it knows of no leader")
 

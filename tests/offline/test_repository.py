@@ -104,7 +104,8 @@ def history(tmp_path_factory):
         db.put("u", "k", 1)
         db.backup(root / "repo", name="four")
     assert server.stop() == 0
-    assert backup.archived and backup.has_log
+    assert backup.archived
+    assert backup.has_log
     return neumann.Repository(root / "repo"), backup, between
 
 
@@ -214,7 +215,8 @@ def test_the_process_is_left_as_it_is(history, tmp_path: Path) -> None:
     before, seen = process(), []
     history[0].restore(tmp_path, until_name="four", progress=lambda done, total: seen.append(process()))
     assert history[0].verify("restore", record=False, progress=lambda done, total: seen.append(process())).ok
-    assert len(seen) > 1 and all(during == before for during in [*seen, process()])
+    assert len(seen) > 1
+    assert all(during == before for during in [*seen, process()])
     assert not history[0].list().checks
 
 
@@ -238,4 +240,5 @@ async def test_a_cancelled_backup_stops_and_leaves_no_corruption(tmp_path: Path)
         assert (await db.backup(tmp_path / "repo")).rows == 2
         await loop.shutdown_default_executor()
     repo = neumann.Repository(tmp_path / "repo")
-    assert repo.verify().ok and "cancelled" not in [backup.name for backup in repo.list().backups]
+    assert repo.verify().ok
+    assert "cancelled" not in [backup.name for backup in repo.list().backups]

@@ -60,7 +60,8 @@ def test_every_result_can_be_stored(repo, method):
 
 def test_a_verification_keeps_what_it_found_in_the_log(repo):
     log = sent_and_logged(repo.verify("quick")).log
-    assert log.catalog is None and log.check.ranges
+    assert log.catalog is None
+    assert log.check.ranges
     assert log.recoverable == {timeline.id: list(timeline.windows) for timeline in repo.list().timelines}
 
 

@@ -68,7 +68,8 @@ def test_three_voters_of_which_two_are_down_are_waited_for(cluster: Cluster) -> 
     cluster.wait_for(lambda status: status["verdict"] == "DOWN", "a lost majority")
     result = alone.admin("cluster-status", "--wait", "1", "--for", "voters=3")
     assert result.code == 8, result
-    assert result.out.startswith("DOWN") and "after 1 s" in result.err
+    assert result.out.startswith("DOWN")
+    assert "after 1 s" in result.err
     others[0].start()
     result = alone.admin("cluster-status", "--wait", "30", "--for", "voters=3")
     assert result.code == 0 and result.out.startswith("DEGRADED"), result

@@ -109,7 +109,8 @@ def test_archived_and_brought_back(
         node.data.mkdir()
         plan = json.loads(replay(node, "--dry-run"))
         done = json.loads(replay(node, "--yes"))
-        assert done["restored"]["rows"] == ROWS + 1 and done["plan"]["cut"] == plan["plan"]["cut"]
+        assert done["restored"]["rows"] == ROWS + 1
+        assert done["plan"]["cut"] == plan["plan"]["cut"]
         assert plan["plan"]["snapshot"]["kind"] == "snapshot"
         node.start()
         cluster.wait_serving()
@@ -118,7 +119,8 @@ def test_archived_and_brought_back(
         assert node.request("PUT", "/kv/t/new", 1).status == 200
         node.must_admin("archive-flush")
         listed = json.loads(node.must_admin("wal-list", "--format", "json"))
-        assert listed["wrong"] == [] and listed["windows"][-1]["last_index"] > 10**9
+        assert listed["wrong"] == []
+        assert listed["windows"][-1]["last_index"] > 10**9
 
 
 def replay(node: Member, flag: str) -> str:
@@ -128,10 +130,14 @@ def replay(node: Member, flag: str) -> str:
 def look(node: Member, location: str) -> None:
     """Run the verbs that only read, once with [backup] repo in the configuration, and once with the name."""
     listed = json.loads(node.must_admin("wal-list", "--format", "json"))
-    assert listed["wrong"] == [] and listed["restore_points"] and listed["windows"][0]["last_index"] > ROWS
+    assert listed["wrong"] == []
+    assert listed["restore_points"]
+    assert listed["windows"][0]["last_index"] > ROWS
     verified = json.loads(node.must_admin("wal-verify", "--repo", location, "--format", "json"))
-    assert verified["checked_files"] >= 1 and verified["log"] == listed["log"]
+    assert verified["checked_files"] >= 1
+    assert verified["log"] == listed["log"]
     matches = json.loads(node.must_admin("wal-search", "--key", "last", "--format", "json"))
     assert [entry["key"] for entry in matches["entries"]] == ["last"]
     at = json.loads(node.must_admin("snapshot-list", "--dir", f"{location}/snapshots", "--format", "json"))
-    assert at["snapshots"] and all(one["complete"] for one in at["snapshots"])
+    assert at["snapshots"]
+    assert all(one["complete"] for one in at["snapshots"])

@@ -74,7 +74,9 @@ def test_every_procedure_brings_everything_back(tmp_path: Path) -> None:
     assert not list(where.glob("neumann-drill-*")), "it cleans up"
 
     *_, legend, result = done.stdout.splitlines()
-    assert "RPO" in legend and "RTO" in legend and result.startswith("12 of 12 ")
+    assert "RPO" in legend
+    assert "RTO" in legend
+    assert result.startswith("12 of 12 ")
     for shown in ("> POST /admin/snapshot", "$ cp -a ", "$ tar -czf backup/", "$ neumann-admin wal-replay"):
         assert shown in done.stderr
     for hidden in ("rsync", "/admin/status", "/health"):

@@ -133,7 +133,8 @@ def test_a_mistake_is_named_before_a_failover(name, tmp_path, request, monkeypat
         checked = run([*wrapper, BIN / "neumann-admin", "archive-check"], n3.environ)
         assert n1.status()["notes"][0]["remedy"] in checked.err if mistake.named else checked.code
         if mistake.unmounted:
-            assert checked.code and [path.name for path in (n3.directory / "mount").rglob("*")] == ["wal"]
+            assert checked.code
+            assert [path.name for path in (n3.directory / "mount").rglob("*")] == ["wal"]
 
         for node_id in mistake.unmounted:
             site.mount(site[node_id])
@@ -173,14 +174,16 @@ def test_archive_check_writes_nothing_into_an_empty_mount_point(tmp_path, monkey
             checked = run_admin(
                 ["archive-check", "--repo", empty, *flags], cluster["n1"].environ, monkeypatch
             )
-            assert checked.code == 10 and not list(empty.iterdir())
+            assert checked.code == 10
+            assert not list(empty.iterdir())
 
         # Bug: the missing log hid the missing permission.
         empty.chmod(0o555)
         unprivileged = () if os.geteuid() else ("setpriv", "--bounding-set=-dac_override")
         command = [*unprivileged, BIN / "neumann-admin", "archive-check", "--repo", empty]
         checked = run(command, cluster["n1"].environ)
-        assert checked.code == 1 and os.strerror(errno.EACCES) in checked.err
+        assert checked.code == 1
+        assert os.strerror(errno.EACCES) in checked.err
 
 
 @pytest.mark.release
@@ -188,4 +191,5 @@ def test_a_directory_over_ssh_is_tested_without_a_write(host, tmp_path, monkeypa
     for variable, value in host.environ.items():
         monkeypatch.setenv(variable, value)
     with closing(SshBackend(f"{remotes.ALIAS}:{tmp_path}")) as backend:
-        assert backend.may_be_writable() and not backend.at("missing").may_be_writable()
+        assert backend.may_be_writable()
+        assert not backend.at("missing").may_be_writable()

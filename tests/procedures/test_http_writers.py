@@ -93,7 +93,8 @@ def test_sessions_runs_and_watches_end_with_their_timeline(cluster):
     running.must_request("PUT", "/kv/t/after", 1)
     assert running.request("GET", f"/kv/t?watch=true&since={revision}").status == 410
     name, _, run = writers_of(cluster, "t")[-1].partition(":")
-    assert name == "http/unknown@127.0.0.1" and int(run) > revision
+    assert name == "http/unknown@127.0.0.1"
+    assert int(run) > revision
 
 
 def test_many_connections_and_many_names_with_a_leader_of_0_7_0(cluster, tmp_path_factory):

@@ -48,4 +48,5 @@ def test_etcd_6361_members_that_join_a_restored_node_have_its_data(cluster: Clus
         assert member.request("PUT", f"/kv/t/from-{member.id}", 1).status == 200
         assert member.request("GET", "/kv/t/mistake").status == 404
     compared = compare_disks(cluster)
-    assert compared.snapshots >= 1 and compared.tables >= 1
+    assert compared.snapshots >= 1
+    assert compared.tables >= 1

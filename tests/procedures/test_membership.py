@@ -64,10 +64,12 @@ def test_rejoin_beside_the_running_server(cluster: Cluster) -> None:
     leader = cluster.leader()
     one = next(member for member in cluster.members if member is not leader)
     needed = leader.admin("rejoin", "--yes")
-    assert needed.code == 9 and "has no other leader" in needed.err
+    assert needed.code == 9
+    assert "has no other leader" in needed.err
     old = storage(leader, one.id)
     output = one.must_admin("rejoin", "--yes")
-    assert "set aside as" in output and "joins as new" in output
+    assert "set aside as" in output
+    assert "joins as new" in output
     assert [path.name for path in (one.data / "aside").glob("*/raft")] == ["raft"]
     wait_until(lambda: storage(leader, one.id) != old, "it is another storage")
     leader.must_admin("cluster-status", "--wait", "60", "--for", "healthy")
@@ -139,7 +141,8 @@ def test_a_fourth_node_and_leadership_follow_the_operators_commands(cluster: Clu
     fourth.write_config({m.id: m.address for m in (*cluster.members, fourth)}, {})
     try:
         added = first.must_admin("member-add", f"n4={fourth.address}", "--learner")
-        assert "has not joined yet" in added and added.splitlines()[-1].startswith("next  start n4")
+        assert "has not joined yet" in added
+        assert added.splitlines()[-1].startswith("next  start n4")
         assert first.admin("member-add", f"n4={fourth.address}").code == 9
         fourth.start("--bootstrap")
         wait_until(lambda: second.admin("member-promote", "n4").code == 0, "it catches up, and is promoted")
@@ -151,7 +154,8 @@ def test_a_fourth_node_and_leadership_follow_the_operators_commands(cluster: Clu
         put(second, "after", 2)
         assert rows(third) == {f"k{n:02}": n for n in range(ROWS)} | {"after": 2}
         unknown = first.admin("member-remove", "n4")
-        assert unknown.code == 10 and "n1, n2, n3" in unknown.err
+        assert unknown.code == 10
+        assert "n1, n2, n3" in unknown.err
     finally:
         if fourth.is_running():
             fourth.stop()
@@ -166,5 +170,6 @@ def test_a_leader_that_is_stopped_hands_over_before_it_ends(cluster: Cluster) ->
     assert f"no longer leader: term is {term + 1} now" in leader.log.read_text()
     put(rest[0], "behind", 1)
     status = rest[1].request("GET", "/admin/status").body
-    assert status["term"] == term + 1 and status["leader"] in {member.id for member in rest}
+    assert status["term"] == term + 1
+    assert status["leader"] in {member.id for member in rest}
     assert rows(rest[0]) == {f"k{n:02}": n for n in range(ROWS)} | {"behind": 1}

@@ -135,7 +135,8 @@ def test_a_copy_of_a_members_disk(cluster: Cluster, archive: Path, tmp_path: Pat
     watch(cluster, clone, archive)
     clone.start("--bootstrap")
     error = health_error(clone, "disk of member")
-    assert cluster["n3"].address in error and clone.address in error
+    assert cluster["n3"].address in error
+    assert clone.address in error
     leader = cluster.leader()
     leader.kill()
     deadline = time.monotonic() + 20

@@ -96,7 +96,8 @@ def test_example(path: Path, cluster: Cluster, tmp_path: Path) -> None:
         "indexes.py": "owners of one address: 1\naddress is free again: True\n",
         "exactly_once.py": "done now: True\ndone now: False\n[('ann', 60), ('bob', 40)]\n",
     }
-    assert output.endswith(expected.get(path.name, "")) and output
+    assert output.endswith(expected.get(path.name, ""))
+    assert output
     assert must([sys.executable, "-W", "error", path, given])  # It also runs on the data of its first run.
 
 
@@ -176,7 +177,8 @@ def test_a_client_does_not_follow_a_restore(disposable_cluster: Cluster, tmp_pat
             with pytest.raises(TimelineChanged):
                 db.get("restored", "k")
         with neumann.sync.connect(first.address) as anew:
-            assert (row := anew.get("restored", "k")) is not None and row.value == 1
+            assert (row := anew.get("restored", "k")) is not None
+            assert row.value == 1
 
         first.stop()
         must(["mv", first.data, tmp_path])

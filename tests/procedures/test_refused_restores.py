@@ -59,7 +59,8 @@ def restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Restore:
 def test_every_phrase_is_in_the_source() -> None:
     """This also covers the refusals that no test below provokes."""
     source = "".join(path.read_text() for path in (DOCS.parent / "neumann").rglob("*.py"))
-    assert exit_codes() and [phrase for phrase in exit_codes() if phrase not in source] == []
+    assert exit_codes()
+    assert [phrase for phrase in exit_codes() if phrase not in source] == []
 
 
 def test_a_target_outside_the_archive(cluster: Cluster, restore: Restore) -> None:
@@ -89,7 +90,8 @@ def test_a_named_backup_that_is_corrupt(restore: Restore, tmp_path: Path) -> Non
     repository = with_nightly_backup(tmp_path)
     flip(min(repository.glob("snapshots/*/*.table")), 20)
     ended = restore("--repo", repository, "--until-name", "nightly")
-    assert ended.code == 5 and "1970-01-01" not in ended.err
+    assert ended.code == 5
+    assert "1970-01-01" not in ended.err
 
 
 def test_a_damaged_log(cluster: Cluster, restore: Restore) -> None:

@@ -97,7 +97,8 @@ def test_a_restore(cluster: Cluster) -> None:
     n1.stop()
     cluster.wait_serving()
     beside_running = n1.admin(*restore)
-    assert beside_running.code == 7 and f"n4 at {n4.address}" in beside_running.err
+    assert beside_running.code == 7
+    assert f"n4 at {n4.address}" in beside_running.err
     cluster.stop()
     refused = n1.admin(*restore)
     assert refused.code == 7

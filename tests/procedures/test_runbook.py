@@ -42,7 +42,8 @@ def test_snapshot_and_its_metrics(node: Member) -> None:
     result = typed(node, "curl -X POST http://NODE/admin/snapshot")
     snapshot = json.loads(result.out)
     assert result.code == 0
-    assert node.id in snapshot["durable_on"] and len(snapshot["durable_on"]) >= 2
+    assert node.id in snapshot["durable_on"]
+    assert len(snapshot["durable_on"]) >= 2
     assert (node.data / "raft/snapshots/latest").resolve().name == snapshot["id"]
     metrics = typed(node, "curl -s http://NODE/metrics | grep snapshot")
     values = dict(line.rsplit(" ", 1) for line in metrics.out.splitlines() if not line.startswith("#"))

@@ -61,7 +61,8 @@ class Operator:
         own = "\n".join(lines).replace("/etc/neumann/n1", f"/etc/neumann/{member.id}")
         member.config.write_text(f"{text}[security]\n{own.replace('/etc/neumann', str(etc))}\n")
         output = must([BIN / "neumann-admin", "reload"], {"NEUMANN_CONFIG": str(member.config)})
-        assert "changed" in output and "restart" not in output
+        assert "changed" in output
+        assert "restart" not in output
 
 
 @asynccontextmanager
@@ -133,14 +134,16 @@ def check_closed(cluster: Cluster, root: Path, token: str) -> None:
     must([BIN / "neumann-admin", *away, "wal-receive", root / "away/wal", "--once"])
     must([BIN / "neumann-admin", *away, "backup-create", "--repo", root / "backups"])
     refused = run([BIN / "neumann-admin", *away, "leader-transfer", "--to", "n1"])
-    assert refused.code != 0 and "needs a token with the role operate" in refused.err
+    assert refused.code != 0
+    assert "needs a token with the role operate" in refused.err
     here = {"NEUMANN_CONFIG": str(cluster["n3"].config)}
     deadline, protect = time.monotonic() + 60, {}
     while not protect.get("last_verified"):
         assert time.monotonic() < deadline, protect
         status = json.loads(run([BIN / "neumann-admin", "cluster-status", "--format", "json"], here).out)
         protect = status["archive"]["protect"]
-    assert status["certificate_expires"] and not protect["last_error"]
+    assert status["certificate_expires"]
+    assert not protect["last_error"]
 
 
 def check_secrets(cluster: Cluster, root: Path, tokens: list[str]) -> None:

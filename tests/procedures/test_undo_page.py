@@ -131,7 +131,8 @@ def test_nested_damage_is_found_and_repaired_from_the_shell(db, tmp_path):
     admin = ["env", "-C", tmp_path, BIN / "neumann-admin", "--data-dir", "data"]
     history = [*admin, "history", "orders", "--from", str(since)]
     summary = must(history)
-    assert "address.zip" in summary and "address.street" not in summary  # the example is a bad write
+    assert "address.zip" in summary
+    assert "address.street" not in summary
     assert run([*history, "--where", "address.zip=7"]).code == 2  # Bug: it found no change.
 
     lines = must([*history, "--format", "json"]).splitlines(keepends=True)
@@ -142,7 +143,8 @@ def test_nested_damage_is_found_and_repaired_from_the_shell(db, tmp_path):
     [warning] = json.loads(must([*revert, "--from", str(since)]))["warnings"]
     _, *words = shlex.split(warning.splitlines()[-1])
     advised = ["env", "-C", tmp_path, BIN / "neumann-admin", *words]
-    assert "--field" in words and not json.loads(must(advised))["warnings"]
+    assert "--field" in words
+    assert not json.loads(must(advised))["warnings"]
     must([*advised, "--confirm"])
     assert values(db, "orders") == orders
 

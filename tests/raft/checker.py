@@ -133,7 +133,8 @@ class Checker:
         """Check after an input that the core takes neither too much nor too little for durable."""
         core = node.up
         point = core.log.end_at(core.durable_index)
-        assert point is not None and node.disk.holds(point.index, point.term)
+        assert point is not None
+        assert node.disk.holds(point.index, point.term)
         cuts = [ready.truncate_after for ready in node.pending if ready.truncate_after is not None]
         assert point.index <= min(cuts, default=point.index), f"{node.name}: {point} is about to be cut"
         assert node.pending or point == core.last, f"{node.name}: all is durable, and not only {point}"

@@ -12,7 +12,8 @@ def next_timeout(core):
     for ticks in range(1, 100 * ELECTION_TICKS):
         core.tick()
         if core.ready() is not None:
-            assert core.role == "precandidate" and ticks >= ELECTION_TICKS
+            assert core.role == "precandidate"
+            assert ticks >= ELECTION_TICKS
             return 1 << ((ticks // ELECTION_TICKS).bit_length() - 1)
     raise AssertionError("the node never campaigns")
 

@@ -42,11 +42,13 @@ def test_it_leaves_the_state_of_the_usual_steps():
     short.commit_alone(frames((short.term, 3), after=short.last)[0].header)
     invariants.check(short)
     assert invariants.observe(short) == invariants.observe(usual)
-    assert short.durable_index == usual.durable_index and short.ready() is None
+    assert short.durable_index == usual.durable_index
+    assert short.ready() is None
     assert _propose(usual) == _propose(short)
 
 
 def test_a_leader_with_a_learner_never_does():
     core = _elected(learners="a")
     _propose(core)
-    assert core.commit_index == core.last.index and not core.commits_alone
+    assert core.commit_index == core.last.index
+    assert not core.commits_alone

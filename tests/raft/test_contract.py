@@ -202,5 +202,6 @@ def test_a_cluster_runs_on_the_driver_of_the_docstring() -> None:
                 cluster.start(name)
         cluster.run(60)
         assert len({tuple(applied) for applied in cluster.applied.values()}) == 1
-        assert len(cluster.applied["a"]) > 20 and len(cluster.reads) > 10
+        assert len(cluster.applied["a"]) > 20
+        assert len(cluster.reads) > 10
         assert isinstance(cluster.cores["a"].configuration, Configuration)

@@ -37,7 +37,9 @@ def test_a_follower_hears_nothing_and_pre_votes_before_it_enters_a_term() -> Non
         assert core.role == "follower"
     _silence(core)
     ready = take(core)
-    assert core.role == "precandidate" and core.term == 3 and ready.vote is None
+    assert core.role == "precandidate"
+    assert core.term == 3
+    assert ready.vote is None
     assert [m for _, m in ready.messages] == [VoteRequest(4, 2, 3, True, False)] * 2
 
 
@@ -58,7 +60,8 @@ def test_a_skipped_tick_does_not_change_the_length_of_the_timeout(heard_again: b
         core.step("a", append(1, BASE, []))
         core.tick()
     plain.tick()
-    assert skipping.skip_tick() and not skipping.skip_tick()
+    assert skipping.skip_tick()
+    assert not skipping.skip_tick()
     for core in (plain, skipping) if heard_again else ():
         core.step("a", append(1, BASE, []))
     assert _ticks_until_campaign(skipping, skips=True) == _ticks_until_campaign(plain, skips=False)
@@ -79,7 +82,8 @@ def test_a_candidate_requests_votes_only_when_its_own_vote_is_durable() -> None:
     take(core)
     core.step("a", vote_reply(4, True, True))
     ready = take(core)
-    assert ready.vote == (4, candidate("b")) and not ready.messages
+    assert ready.vote == (4, candidate("b"))
+    assert not ready.messages
     assert [m for _, m in ready.messages_after_sync] == [VoteRequest(4, 2, 3, False, False)] * 2
 
 
@@ -93,7 +97,8 @@ def test_no_node_leads_before_the_own_vote_is_durable() -> None:
     core.vote_persisted(core.term - 1, candidate(""))
     assert core.role == "candidate"
     core.vote_persisted(core.term, candidate("b"))
-    assert core.role == "leader" and take(core).role_changed
+    assert core.role == "leader"
+    assert take(core).role_changed
 
 
 def test_a_sole_voter_leads_as_soon_as_its_new_term_is_durable() -> None:
@@ -101,7 +106,8 @@ def test_a_sole_voter_leads_as_soon_as_its_new_term_is_durable() -> None:
     core.tick()
     assert core.role == "candidate"
     make_durable(core, take(core))
-    assert core.role == "leader" and core.term == 4
+    assert core.role == "leader"
+    assert core.term == 4
 
 
 def test_one_vote_in_a_term_and_it_is_kept_over_a_restart() -> None:
@@ -109,7 +115,8 @@ def test_one_vote_in_a_term_and_it_is_kept_over_a_restart() -> None:
     core = core_with([], term=2)
     core.step("a", VoteRequest(3, 0, 0, False, False))
     ready = take(core)
-    assert ready.vote == (3, candidate("a")) and not ready.messages
+    assert ready.vote == (3, candidate("a"))
+    assert not ready.messages
     assert ready.messages_after_sync == (("a", vote_reply(3, True, False, to="a")),)
     again = core_with([], term=3, voted_for="a")
     for name, granted in (("c", False), ("a", True)):
@@ -130,7 +137,8 @@ def test_a_vote_goes_only_to_a_log_at_least_as_far(
     core.step("a", VoteRequest(7, last_index, last_term, pre, False))
     ready = take(core)
     ((_, reply),) = ready.messages + ready.messages_after_sync
-    assert isinstance(reply, VoteReply) and reply.granted is granted
+    assert isinstance(reply, VoteReply)
+    assert reply.granted is granted
 
 
 def test_replies_of_another_term_are_not_counted() -> None:
@@ -139,7 +147,8 @@ def test_replies_of_another_term_are_not_counted() -> None:
     make_durable(core, take(core))
     core.step("a", vote_reply(4, True, False))
     core.step("c", vote_reply(6, True, True))
-    assert core.role == "candidate" and core.term == 5
+    assert core.role == "candidate"
+    assert core.term == 5
     core.step("a", vote_reply(5, True, False))
     assert core.role == "leader"
 
@@ -179,7 +188,8 @@ def test_a_leader_of_a_lower_term_hears_of_the_term_and_steps_down() -> None:
     core = core_with([], term=9)
     core.step("a", append(4, BASE, []))
     ((_, reply),) = take(core).messages
-    assert isinstance(reply, AppendReply) and (reply.term, reply.ok) == (9, False)
+    assert isinstance(reply, AppendReply)
+    assert (reply.term, reply.ok) == (9, False)
     world = World()
     world.elect("a")
     world.step("a", "b", reply)
@@ -194,7 +204,8 @@ def test_a_node_that_was_cut_off_disturbs_nobody_when_it_comes_back() -> None:
     world.run(10 * ELECTION_TICKS)
     world.heal()
     world.run(4 * ELECTION_TICKS)
-    assert world["a"].role == "leader" and world["a"].term == world["c"].term == 1
+    assert world["a"].role == "leader"
+    assert world["a"].term == world["c"].term == 1
 
 
 def test_a_voter_that_hears_a_leader_replies_to_no_candidate() -> None:
@@ -204,7 +215,8 @@ def test_a_voter_that_hears_a_leader_replies_to_no_candidate() -> None:
     take(core)
     core.step("c", VoteRequest(5, 9, 4, False, False))
     core.step("c", VoteRequest(5, 9, 4, True, False))
-    assert core.ready() is None and core.term == 1
+    assert core.ready() is None
+    assert core.term == 1
     for _ in range(ELECTION_TICKS):
         core.tick()
     core.ready()
@@ -219,8 +231,10 @@ def test_a_leader_that_hears_no_majority_steps_down() -> None:
     world.isolate("a", "b")
     token = world.read("a")
     world.run(2 * ELECTION_TICKS + 1, only="ab")
-    assert world["a"].role == "follower" and world["a"].leader == ""
-    assert world.nodes["a"].lost_reads == [token] and "majority" in world["a"].step_down_reason
+    assert world["a"].role == "follower"
+    assert world["a"].leader == ""
+    assert world.nodes["a"].lost_reads == [token]
+    assert "majority" in world["a"].step_down_reason
 
 
 def test_a_leader_stays_with_a_bare_majority() -> None:
@@ -228,7 +242,8 @@ def test_a_leader_stays_with_a_bare_majority() -> None:
     world.elect("a")
     world.isolate("a", "b", "c")
     world.run(10 * ELECTION_TICKS)
-    assert world["a"].role == "leader" and world["a"].term == 1
+    assert world["a"].role == "leader"
+    assert world["a"].term == 1
 
 
 def test_old_replies_do_not_count_as_contact() -> None:
@@ -251,10 +266,13 @@ def test_no_leader_without_a_vote_record_and_no_vote() -> None:
     core.step("a", VoteRequest(5, 9, 4, True, False))
     for _ in range(5 * ELECTION_TICKS):
         core.tick()
-    assert core.ready() is None and core.term == 0
+    assert core.ready() is None
+    assert core.term == 0
     core.step("a", append(2, BASE, []))
     ready = take(core)
-    assert ready.vote == (2, candidate("")) and not ready.messages and len(ready.messages_after_sync) == 1
+    assert ready.vote == (2, candidate(""))
+    assert not ready.messages
+    assert len(ready.messages_after_sync) == 1
     assert not core.can_vote
     make_durable(core, ready)
     assert core.can_vote
@@ -266,7 +284,8 @@ def test_a_learner_never_campaigns() -> None:
         core.tick()
     core.step("a", append(1, BASE, []))
     core.step("a", TimeoutNow(1))
-    assert core.role == "follower" and not core.is_voter
+    assert core.role == "follower"
+    assert not core.is_voter
 
 
 def test_below_its_floor_a_node_does_not_campaign_and_votes_only_for_logs_that_reach_it() -> None:
@@ -320,7 +339,8 @@ def test_transfer_to_a_follower_that_has_everything() -> None:
     world.elect("a")
     world.change("a", lambda core: core.transfer_to("b"))
     world.settle()
-    assert world["b"].role == "leader" and world["a"].role == "follower"
+    assert world["b"].role == "leader"
+    assert world["a"].role == "follower"
     assert world["a"].leader == "b"
 
 
@@ -335,7 +355,8 @@ def test_transfer_waits_for_the_log_and_gives_up_after_an_election_timeout() -> 
     with pytest.raises(AssertionError):
         world.propose("a")
     world.run(ELECTION_TICKS, only="ac")
-    assert world["a"].transferring == "" and world["a"].role == "leader"
+    assert world["a"].transferring == ""
+    assert world["a"].role == "leader"
     world.propose("a")
     world.heal()
     world.run(4)
@@ -367,7 +388,8 @@ def test_step_down_lets_the_follower_with_the_longest_log_lead() -> None:
     world.heal()
     world.change("a", lambda core: core.step_down("the disk stalls"))
     world.settle()
-    assert world["c"].role == "leader" and world["a"].step_down_reason == "the disk stalls"
+    assert world["c"].role == "leader"
+    assert world["a"].step_down_reason == "the disk stalls"
     assert world["c"].term == 2
 
 
@@ -391,11 +413,14 @@ def test_two_leaders_of_one_term_are_reported_and_nothing_is_appended() -> None:
     take(core)
     core.step("c", append(1, BASE, frames((1, 1))))
     ready = take(core)
-    assert ready.diverged == core.diverged != "" and not ready.frames and not ready.messages
+    assert ready.diverged == core.diverged != ""
+    assert not ready.frames
+    assert not ready.messages
     core.step("a", append(2, BASE, []))
     for _ in range(5 * ELECTION_TICKS):
         core.tick()
-    assert core.ready() is None and core.last == BASE
+    assert core.ready() is None
+    assert core.last == BASE
 
 
 def test_a_leader_that_the_embedder_finds_different_stops() -> None:
@@ -406,8 +431,10 @@ def test_a_leader_that_the_embedder_finds_different_stops() -> None:
     assert core.read_index(token)
     core.diverge("digest x, others y")
     ready = take(core)
-    assert ready.diverged == "digest x, others y" and ready.lost_reads == (token,)
-    assert core.role == "follower" and not core.read_index(2)
+    assert ready.diverged == "digest x, others y"
+    assert ready.lost_reads == (token,)
+    assert core.role == "follower"
+    assert not core.read_index(2)
 
 
 def test_the_graph_of_partial_links_finds_a_stable_leader() -> None:
@@ -422,7 +449,8 @@ def test_the_graph_of_partial_links_finds_a_stable_leader() -> None:
     terms = max(node.up.term for node in world.running)
     world.run(20 * ELECTION_TICKS)
     leaders = [node.name for node in world.running if node.up.role == "leader"]
-    assert len(leaders) == 1 and max(node.up.term for node in world.running) <= terms + 1
+    assert len(leaders) == 1
+    assert max(node.up.term for node in world.running) <= terms + 1
 
 
 def test_heartbeats_carry_the_point_they_stand_on() -> None:

@@ -55,13 +55,15 @@ def _sent(core: Core, receiver: str = "a") -> list[tuple[int, int]]:
 def test_exactly_the_allowed_frames_are_in_flight_and_each_reply_lets_as_many_more_go() -> None:
     core = _leader(frames_in_flight_max=4)
     made = _propose(core, 10)
-    assert _sent(core) == [(1, 4)] and core.progress["a"].frames_in_flight == 4
+    assert _sent(core) == [(1, 4)]
+    assert core.progress["a"].frames_in_flight == 4
     _ok(core, made[0].header.end)
     assert _sent(core) == [], "the run that is under way is freed as a whole"
     _ok(core, made[3].header.end)
     assert _sent(core) == [(5, 8)]
     _ok(core, made[7].header.end)
-    assert _sent(core) == [(9, 10)] and core.progress["a"].frames_in_flight == 2
+    assert _sent(core) == [(9, 10)]
+    assert core.progress["a"].frames_in_flight == 2
 
 
 def test_bytes_in_flight_end_at_the_limit_when_frames_fit_it_exactly() -> None:
@@ -74,7 +76,8 @@ def test_bytes_in_flight_end_at_the_limit_when_frames_fit_it_exactly() -> None:
 def test_one_frame_goes_while_a_single_byte_is_left_and_none_when_nothing_is() -> None:
     core = _leader(bytes_in_flight_max=2 * FRAME_BYTES + 1, append_bytes_max=2 * FRAME_BYTES)
     _propose(core, 10)
-    assert _sent(core) == [(1, 2), (3, 3)] and core.progress["a"].bytes_in_flight == 3 * FRAME_BYTES
+    assert _sent(core) == [(1, 2), (3, 3)]
+    assert core.progress["a"].bytes_in_flight == 3 * FRAME_BYTES
     _propose(core, 1)
     assert _sent(core) == []
 
@@ -129,9 +132,11 @@ def test_a_member_that_the_last_majority_did_not_need_gets_many_frames_in_one_me
     _deliver_all(world, "c")
     for _ in range(5):
         _put(world, "b")
-    assert world["a"].holds_frames and _deliver_all(world, "c") == 0
+    assert world["a"].holds_frames
+    assert _deliver_all(world, "c") == 0
     world.change("a", lambda core: core.send_held())
-    assert not world["a"].holds_frames and _deliver_all(world, "c") == 1
+    assert not world["a"].holds_frames
+    assert _deliver_all(world, "c") == 1
     assert world["c"].last == world["a"].last
 
 
@@ -159,7 +164,8 @@ def _read_by_b():
     world.change("a", lambda core: core.send_held())
     for name in "baca":
         _deliver_all(world, name)
-    assert len(world.nodes["a"].reads) == 1 and not world.packets
+    assert len(world.nodes["a"].reads) == 1
+    assert not world.packets
     return world
 
 
@@ -169,7 +175,8 @@ def test_a_round_for_reads_goes_to_the_majority_that_acknowledged_the_last_one()
     for name in "ba":
         _deliver_all(world, name)
     world.change("a", lambda core: core.send_held())
-    assert len(world.nodes["a"].reads) == 2 and not world.packets
+    assert len(world.nodes["a"].reads) == 2
+    assert not world.packets
 
 
 def test_a_spared_member_confirms_the_read_if_the_other_is_silent():
@@ -199,7 +206,8 @@ def test_held_frames_go_with_a_heartbeat() -> None:
     _put(world, "b")
     _put(world, "b")
     world.run(HEARTBEAT_TICKS)
-    assert world["c"].last == world["a"].last and not world["a"].holds_frames
+    assert world["c"].last == world["a"].last
+    assert not world["a"].holds_frames
 
 
 def test_an_unreachable_or_new_member_has_nothing_in_flight() -> None:
@@ -211,7 +219,8 @@ def test_an_unreachable_or_new_member_has_nothing_in_flight() -> None:
     _ok(core, made[1].header.end)
     assert _sent(core) == [(3, 4)], "an answer shows that it is there"
     _ok(core, BASE, start=2)
-    assert core.progress["a"].match_index == 0 and core.progress["a"].frames_in_flight in (0, 2)
+    assert core.progress["a"].match_index == 0
+    assert core.progress["a"].frames_in_flight in (0, 2)
     assert _sent(core)[0][0] == 1, "another start is served from where it says it is"
 
 
@@ -275,5 +284,6 @@ def test_every_read_is_confirmed_or_lost_exactly_once() -> None:
         core.ready()
     core.step_down("asked")
     ready = take(core)
-    assert sorted(ready.lost_reads) == list(range(6)) and ready.reads == ()
+    assert sorted(ready.lost_reads) == list(range(6))
+    assert ready.reads == ()
     assert not core.read_index(7)

@@ -31,7 +31,8 @@ def test_frames_are_appended_and_acknowledged_when_durable() -> None:
     core = core_with(SHARED[:1], term=2)
     core.step("a", append(2, MIDDLE, SHARED[1:], round_number=7))
     ready = take(core)
-    assert ready.frames == tuple(SHARED[1:]) and ready.truncate_after is None
+    assert ready.frames == tuple(SHARED[1:])
+    assert ready.truncate_after is None
     assert ready.messages_after_sync == (("a", AppendReply(2, True, 5, 1, 7)),)
     at_once = AppendReply(2, True, 3, 1, 7)
     assert ready.messages == (("a", at_once),), "a round is answered with what is durable already"
@@ -44,7 +45,8 @@ def test_a_second_append_of_the_same_round_is_acknowledged_only_when_durable() -
     assert len(take(core).messages) == 1
     core.step("a", append(1, more[0].header.end, more[1:], round_number=7))
     ready = take(core)
-    assert not ready.messages and len(ready.messages_after_sync) == 1
+    assert not ready.messages
+    assert len(ready.messages_after_sync) == 1
 
 
 def test_frames_that_are_here_already_are_acknowledged_and_not_written_again() -> None:
@@ -52,7 +54,8 @@ def test_frames_that_are_here_already_are_acknowledged_and_not_written_again() -
     core = core_with(SHARED, term=2)
     core.step("a", append(2, BASE, SHARED))
     ready = take(core)
-    assert not ready.frames and ready.messages == (("a", AppendReply(2, True, 5, 1, 1)),)
+    assert not ready.frames
+    assert ready.messages == (("a", AppendReply(2, True, 5, 1, 1)),)
 
 
 def test_an_old_shorter_append_cuts_nothing() -> None:
@@ -72,7 +75,9 @@ def test_a_frame_of_another_term_at_its_index_replaces_the_local_tail() -> None:
     (new,) = frames((3, 2), after=END)
     core.step("a", append(3, END, [new]))
     ready = take(core)
-    assert ready.truncate_after == 5 and ready.frames == (new,) and core.last == new.header.end
+    assert ready.truncate_after == 5
+    assert ready.frames == (new,)
+    assert core.last == new.header.end
 
 
 def test_frames_that_were_cut_before_they_were_handed_out_never_are() -> None:
@@ -82,7 +87,9 @@ def test_frames_that_were_cut_before_they_were_handed_out_never_are() -> None:
     core.step("a", append(2, END, [old]))
     core.step("c", append(3, END, [new]))
     ready = take(core)
-    assert ready.frames == (new,) and ready.truncate_after is None and ready.vote == (3, NO_CANDIDATE)
+    assert ready.frames == (new,)
+    assert ready.truncate_after is None
+    assert ready.vote == (3, NO_CANDIDATE)
 
 
 def test_two_cuts_before_one_ready_reach_as_deep_as_the_deeper() -> None:
@@ -92,7 +99,8 @@ def test_two_cuts_before_one_ready_reach_as_deep_as_the_deeper() -> None:
     core.step("a", append(3, END, [kept, cut]))
     core.step("c", append(4, kept.header.end, [new]))
     ready = take(core)
-    assert ready.truncate_after == 5 and ready.frames == (kept, new)
+    assert ready.truncate_after == 5
+    assert ready.frames == (kept, new)
 
 
 def test_a_gap_is_refused_with_the_own_end() -> None:
@@ -131,24 +139,31 @@ def test_divergence_is_reported_and_nothing_is_cut_or_acknowledged(prev: LogPoin
     core = core_with(SHARED, term=2, commit_index=3)
     core.step("a", append(2, prev, []))
     ready = take(core)
-    assert ready.diverged is not None and why in ready.diverged and "a" in ready.diverged
-    assert not ready.messages and not ready.messages_after_sync and ready.truncate_after is None
+    assert ready.diverged is not None
+    assert why in ready.diverged
+    assert "a" in ready.diverged
+    assert not ready.messages
+    assert not ready.messages_after_sync
+    assert ready.truncate_after is None
     core.step("a", append(2, BASE, SHARED))
-    assert core.ready() is None and core.last == END
+    assert core.ready() is None
+    assert core.last == END
 
 
 def test_another_frame_of_the_same_term_at_the_same_index_is_divergence() -> None:
     core = core_with(SHARED, term=2)
     (other,) = frames((1, 3), after=MIDDLE)
     core.step("a", append(2, MIDDLE, [other]))
-    assert "same term" in core.diverged and core.last == END
+    assert "same term" in core.diverged
+    assert core.last == END
 
 
 def test_what_is_committed_is_never_cut() -> None:
     core = core_with(SHARED, commit_index=5, term=2)
     (other,) = frames((2, 1), after=MIDDLE)
     core.step("a", append(2, MIDDLE, [other]))
-    assert "committed" in core.diverged and core.last == END
+    assert "committed" in core.diverged
+    assert core.last == END
 
 
 def test_the_commit_index_goes_no_further_than_what_the_append_covers() -> None:
@@ -190,7 +205,10 @@ def test_an_append_whose_parts_do_not_fit_is_not_taken() -> None:
     core.step("a", append(1, MIDDLE, [])._replace(frames=tuple(frames((1, 1), after=END))))
     core.step("a", append(1, END, frames((9, 1), after=END)))
     ready = core.ready()
-    assert ready is not None and not ready.frames and core.last == END and not core.diverged
+    assert ready is not None
+    assert not ready.frames
+    assert core.last == END
+    assert not core.diverged
 
 
 def test_a_durable_report_of_a_frame_that_was_cut_and_came_back_is_ignored() -> None:
@@ -250,7 +268,8 @@ def test_frames_of_an_earlier_term_are_durable_when_the_disk_reports_them_durabl
     sent = frames((3, 1), (3, 1), (5, 1), after=END)
     core.step("a", append(5, END, sent[:1]))
     make_durable(core, take(core))
-    assert core.durable_index == 6 and core.floor == (3, 7)
+    assert core.durable_index == 6
+    assert core.floor == (3, 7)
     core.step("a", append(5, sent[0].header.end, sent[1:2], commit_index=7))
     waiting = take(core)
     core.step("a", append(5, sent[1].header.end, [], round_number=2))
@@ -285,7 +304,8 @@ def test_a_snapshot_is_requested_again_with_each_offer_until_it_is_installed() -
     core.installed(END, members("abc", "d"))
     ready = take(core)
     assert ready.messages == (("a", AppendReply(1, True, 5, 1, 0)),)
-    assert ready.commit_index == 5 and core.log.base == core.last == END
+    assert ready.commit_index == 5
+    assert core.log.base == core.last == END
     core.step("a", offer)
     assert take(core).need_snapshot is None
 
@@ -296,12 +316,15 @@ def test_an_offer_of_what_the_log_has_is_only_a_commit_index() -> None:
     core = core_with(_with_tail((1, 2)))
     core.step("a", SnapshotOffer(1, 5, 1, END.chain, 3))
     ready = take(core)
-    assert ready.need_snapshot is None and ready.commit_index == 5
+    assert ready.need_snapshot is None
+    assert ready.commit_index == 5
     assert ready.messages == (("a", AppendReply(1, True, 5, 1, 3)),)
     core.installed(END, members("abc"))
-    assert core.log.base == END and core.last.index == 7
+    assert core.log.base == END
+    assert core.last.index == 7
     core.installed(MIDDLE, members("a"))
-    assert core.log.base == END and core.configuration == members("abc")
+    assert core.log.base == END
+    assert core.configuration == members("abc")
 
 
 def test_a_snapshot_replaces_a_log_that_it_does_not_continue() -> None:
@@ -309,7 +332,8 @@ def test_a_snapshot_replaces_a_log_that_it_does_not_continue() -> None:
     core = core_with(frames((1, 3), (1, 3)), term=2)
     point = LogPoint(5, 2, 55)
     core.installed(point, members("bcd"))
-    assert core.log.base == core.last == point and core.configuration == members("bcd")
+    assert core.log.base == core.last == point
+    assert core.configuration == members("bcd")
     (next_frame,) = frames((2, 1), after=point)
     core.step("c", append(2, point, [next_frame]))
     assert take(core).frames == (next_frame,)
@@ -318,4 +342,5 @@ def test_a_snapshot_replaces_a_log_that_it_does_not_continue() -> None:
 def test_a_snapshot_that_contradicts_what_is_committed_is_divergence() -> None:
     core = core_with(SHARED, commit_index=5)
     core.installed(LogPoint(4, 1, 4), members("abc"))
-    assert "contradicts" in core.diverged and core.last == END
+    assert "contradicts" in core.diverged
+    assert core.last == END

@@ -38,7 +38,8 @@ def test_a_survivor_leads_within_two_ticks(order, behind):
     report(world, order)
     world.run(2)
     (leader,) = leaders(world)
-    assert world[leader].term == term + 1 and world[leader].commit_index > frame.header.last_index
+    assert world[leader].term == term + 1
+    assert world[leader].commit_index > frame.header.last_index
 
 
 @pytest.mark.parametrize("order", ["".join(order) for order in permutations("bcde")][::5])

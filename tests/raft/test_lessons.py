@@ -24,10 +24,12 @@ def test_two_leaders_that_each_change_one_server() -> None:
     world.settle("bcd")
     assert world["b"].commit_index == second.header.last_index
     world.run(4 * ELECTION_TICKS, only="ae")
-    assert world["a"].role != "leader" and world["e"].role != "leader"
+    assert world["a"].role != "leader"
+    assert world["e"].role != "leader"
     world.heal()
     world.run(4 * ELECTION_TICKS)
-    assert world["b"].role == "leader" and world["b"].configuration.voters == ("b", "c", "d")
+    assert world["b"].role == "leader"
+    assert world["b"].configuration.voters == ("b", "c", "d")
     assert all(world[name].commit_index >= second.header.last_index for name in "bcd")
 
 
@@ -58,12 +60,14 @@ def test_a_node_ahead_in_terms_and_behind_in_its_log_does_not_block_elections() 
     world.settle("ab")
     world.step("c", "a", TimeoutNow(world["a"].term))
     world.settle("c")
-    assert world["c"].term > world["a"].term and world["c"].last.index < frame.header.last_index
+    assert world["c"].term > world["a"].term
+    assert world["c"].last.index < frame.header.last_index
     world.packets.clear()
     world.heal()
     world.run(6 * ELECTION_TICKS)
     leaders = [name for name in "abc" if world[name].role == "leader"]
-    assert len(leaders) == 1 and world[leaders[0]].own_term_committed
+    assert len(leaders) == 1
+    assert world[leaders[0]].own_term_committed
     assert len({world[name].term for name in "abc"}) == 1
     assert len({world[name].last for name in "abc"}) == 1
     term = world[leaders[0]].term

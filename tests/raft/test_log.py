@@ -15,8 +15,11 @@ ENDS = [BASE] + [f.header.end for f in FRAMES]
 
 def test_an_empty_log_is_its_base() -> None:
     log = FrameLog(BASE)
-    assert log.last == log.base == BASE and len(log) == 0
-    assert log.end_at(10) == BASE and log.end_at(9) is None and log.end_at(11) is None
+    assert log.last == log.base == BASE
+    assert len(log) == 0
+    assert log.end_at(10) == BASE
+    assert log.end_at(9) is None
+    assert log.end_at(11) is None
     assert log.run_after(10, 1000, 10).last_index == 10
 
 
@@ -61,7 +64,8 @@ def test_a_run_starts_at_a_frame_end() -> None:
 def test_truncation_and_append_again(keep: int) -> None:
     log = log_of(FRAMES, BASE)
     log.truncate_after(ENDS[keep].index)
-    assert log.last == ENDS[keep] and len(log) == keep
+    assert log.last == ENDS[keep]
+    assert len(log) == keep
     for frame in FRAMES[keep:]:
         log.append(frame.header)
     assert log.last == ENDS[-1]
@@ -72,7 +76,9 @@ def test_truncation_and_append_again(keep: int) -> None:
 def test_dropping_the_front_moves_the_base(drop: int) -> None:
     log = log_of(FRAMES, BASE)
     log.drop_before(ENDS[drop])
-    assert log.base == ENDS[drop] and log.last == ENDS[-1] and len(log) == 4 - drop
+    assert log.base == ENDS[drop]
+    assert log.last == ENDS[-1]
+    assert len(log) == 4 - drop
     for index, point in enumerate(ENDS):
         assert log.end_at(point.index) == (point if index >= drop else None)
     log.truncate_after(log.base.index)

@@ -43,7 +43,8 @@ def test_a_request_of_an_earlier_term_gets_no_vote() -> None:
     core = core_with([], term=5)
     core.step("a", VoteRequest(4, 9, 4, False, False))
     ((_, reply),) = take(core).messages_after_sync
-    assert isinstance(reply, VoteReply) and (reply.term, reply.granted) == (5, False)
+    assert isinstance(reply, VoteReply)
+    assert (reply.term, reply.granted) == (5, False)
     assert core.voted_for == candidate("")
 
 
@@ -113,7 +114,8 @@ def test_a_candidate_without_replies_starts_another_election() -> None:
         if core.role == "precandidate":
             break
     asked = [m for _, m in take(core).messages]
-    assert asked == [VoteRequest(5, 0, 0, True, False)] * 2 and core.term == 4
+    assert asked == [VoteRequest(5, 0, 0, True, False)] * 2
+    assert core.term == 4
 
 
 def test_a_new_leader_makes_itself_known_at_once_and_at_each_heartbeat() -> None:
@@ -133,7 +135,8 @@ def test_a_snapshot_of_an_earlier_term_s_leader_is_not_fetched() -> None:
     core.step("a", SnapshotOffer(4, 5, 3, 1, 7))
     ready = take(core)
     ((_, reply),) = ready.messages
-    assert ready.need_snapshot is None and isinstance(reply, AppendReply)
+    assert ready.need_snapshot is None
+    assert isinstance(reply, AppendReply)
     assert (reply.term, reply.ok) == (5, False)
 
 
@@ -144,9 +147,11 @@ def test_voters_that_hear_the_leader_reply_to_the_candidate_that_it_chose() -> N
     core.step("a", append(1, BASE, []))
     core.ready()
     core.step("c", VoteRequest(2, 0, 0, False, False))
-    assert core.ready() is None and core.term == 1
+    assert core.ready() is None
+    assert core.term == 1
     core.step("c", VoteRequest(2, 0, 0, False, True))
-    assert core.term == 2 and core.voted_for == candidate("c")
+    assert core.term == 2
+    assert core.voted_for == candidate("c")
 
 
 def test_a_transfer_needs_no_election_timeout_and_no_pre_vote() -> None:
@@ -168,4 +173,5 @@ def test_a_node_outside_the_own_configuration_can_get_a_vote_and_lead() -> None:
     assert core.voted_for == candidate("d")
     (frame,) = frames((2, 1))
     core.step("d", append(2, BASE, [frame]), Incarnation(storage_of("d")))
-    assert core.leader == "d" and core.last == frame.header.end
+    assert core.leader == "d"
+    assert core.last == frame.header.end

@@ -43,7 +43,8 @@ def test_probing_forgets_what_was_on_the_way() -> None:
 
 def test_another_incarnation_starts_from_nothing_and_the_old_one_is_not_believed_again() -> None:
     progress = Progress(10, S)
-    assert progress.accept_incarnation(Incarnation(S, 1), 10) and progress.matched(9)
+    assert progress.accept_incarnation(Incarnation(S, 1), 10)
+    assert progress.matched(9)
     assert progress.accept_incarnation(Incarnation(S, 2), 12)
     assert (progress.match_index, progress.next_index, progress.mode) == (0, 12, Mode.PROBE)
     assert not progress.accept_incarnation(Incarnation(S, 1), 12)
@@ -56,12 +57,15 @@ def test_a_late_reply_of_an_earlier_start_does_not_shut_the_later_one_out() -> N
     counted."""
     other = b"o" * 16
     progress = Progress(10, S)
-    assert progress.accept_incarnation(Incarnation(S, 2), 12) and progress.matched(9)
+    assert progress.accept_incarnation(Incarnation(S, 2), 12)
+    assert progress.matched(9)
     assert not progress.accept_incarnation(Incarnation(S, 1), 12)
-    assert progress.accept_incarnation(Incarnation(S, 2), 12) and progress.match_index == 9
+    assert progress.accept_incarnation(Incarnation(S, 2), 12)
+    assert progress.match_index == 9
     assert progress.accept_incarnation(Incarnation(other, 1), 12)
     assert not progress.accept_incarnation(Incarnation(S, 2), 12)
-    assert progress.accept_incarnation(Incarnation(S, 3), 12) and progress.match_index == 0
+    assert progress.accept_incarnation(Incarnation(S, 3), 12)
+    assert progress.match_index == 0
 
 
 def _configuration_frame(index: int, voters: str) -> frame_format.Frame:
@@ -74,7 +78,8 @@ def test_a_configuration_is_in_force_from_its_append_until_it_is_cut() -> None:
     table.append_frame(_configuration_frame(4, "ab"))
     table.append_frame(_configuration_frame(8, "abc"))
     assert (table.index, table.voters, table.others) == (8, ("a", "b", "c"), ("b", "c"))
-    assert table.at(7) == members("ab") and table.at(3) == members("a")
+    assert table.at(7) == members("ab")
+    assert table.at(3) == members("a")
     table.truncate_after(7)
     assert (table.index, table.voters) == (4, ("a", "b"))
     table.drop_before(5)
@@ -101,4 +106,5 @@ def test_reads_share_the_next_round_and_wait_while_two_are_out() -> None:
     assert reads.confirm(4) == []
     assert reads.confirm(5) == [(1, 100), (2, 100)]
     assert reads.want_round()
-    assert reads.abandon() == [3, 4] and reads.abandon() == []
+    assert reads.abandon() == [3, 4]
+    assert reads.abandon() == []

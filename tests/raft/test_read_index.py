@@ -53,10 +53,12 @@ def test_a_new_leader_serves_no_read_before_it_committed_in_its_term() -> None:
         world.tick("b")
         while world.packets:
             world.deliver()
-    assert world["b"].progress["c"].round_acknowledged > 1 and world.nodes["b"].reads == []
+    assert world["b"].progress["c"].round_acknowledged > 1
+    assert world.nodes["b"].reads == []
     world.settle()
     ((read, index),) = world.nodes["b"].reads
-    assert read == token and index > frame.header.last_index
+    assert read == token
+    assert index > frame.header.last_index
 
 
 def test_a_leader_that_was_cut_off_confirms_nothing() -> None:
@@ -70,7 +72,8 @@ def test_a_leader_that_was_cut_off_confirms_nothing() -> None:
     world.settle("bc")
     world.heal()
     world.run(2 * HEARTBEAT_TICKS)
-    assert world.nodes["a"].reads == [] and world.nodes["a"].lost_reads == [token]
+    assert world.nodes["a"].reads == []
+    assert world.nodes["a"].lost_reads == [token]
 
 
 def test_reads_between_two_calls_share_a_round_and_at_most_two_are_out() -> None:
@@ -78,7 +81,8 @@ def test_reads_between_two_calls_share_a_round_and_at_most_two_are_out() -> None
     world = World()
     world.elect("a")
     before = world["a"]
-    assert before.read_index(-1) and before.read_index(-2)
+    assert before.read_index(-1)
+    assert before.read_index(-2)
     world.checker.asked |= {-1: 0, -2: 0}
     tokens = [-1, -2] + [world.read("a") for _ in range(5)]
     assert len(set(_rounds(world, "b"))) == 2
@@ -105,7 +109,8 @@ def test_a_slow_disk_of_a_follower_does_not_hold_up_reads() -> None:
     while world.packets:
         world.deliver()
     assert [t for t, _ in world.nodes["a"].reads] == [token]
-    assert world.nodes["b"].pending and world.nodes["c"].pending
+    assert world.nodes["b"].pending
+    assert world.nodes["c"].pending
 
 
 def test_a_sole_voter_replies_at_once() -> None:
@@ -145,7 +150,8 @@ def test_a_round_of_an_earlier_leadership_confirms_nothing() -> None:
     world.heal()
     world.run(2 * HEARTBEAT_TICKS)
     world.elect("a")
-    assert world.nodes["a"].lost_reads == [early] and world["a"].term > 1
+    assert world.nodes["a"].lost_reads == [early]
+    assert world["a"].term > 1
     world.isolate("a")
     token = world.read("a")
     for answer in answers:

@@ -130,7 +130,9 @@ def test_a_blank_node_becomes_learner_then_voter_with_a_partner() -> None:
     sizes = []
     while learner := quorum.next_promotion(world["a"].configuration, caught_up, 0):
         member = world["a"].configuration.member(learner)
-        assert member is not None and member.role == LEARNER and world[learner].can_vote
+        assert member is not None
+        assert member.role == LEARNER
+        assert world[learner].can_vote
         world.propose_special("a", world["a"].configuration.with_member(member._replace(role="voter")))
         world.run(HEARTBEAT_TICKS)
         sizes.append(len(world["b"].configuration.voters))
@@ -150,7 +152,8 @@ def test_a_blank_node_that_needs_dropped_entries_starts_from_the_snapshot() -> N
     world.snapshot("a")
     world.propose_special("a", members("a", "b"))
     world.run(3 * HEARTBEAT_TICKS)
-    assert world["b"].log.base == world["a"].log.base and world["b"].last == world["a"].last
+    assert world["b"].log.base == world["a"].log.base
+    assert world["b"].last == world["a"].last
     assert world["b"].configuration == members("a", "b")
 
 
@@ -160,14 +163,17 @@ def test_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
     world.elect("a")
     world.run(HEARTBEAT_TICKS)
     frame = world.propose_special("a", world["a"].configuration.without("a"))
-    assert world["a"].role == "leader" and not world["a"].is_voter
+    assert world["a"].role == "leader"
+    assert not world["a"].is_voter
     world.settle()
-    assert world["a"].role == "follower" and "no longer a voter" in world["a"].step_down_reason
+    assert world["a"].role == "follower"
+    assert "no longer a voter" in world["a"].step_down_reason
     assert world["a"].commit_index == frame.header.last_index
     leaders = [name for name in "bc" if world[name].role == "leader"]
     assert len(leaders) == 1, "it let another one campaign"
     world.run(10 * ELECTION_TICKS)
-    assert world[leaders[0]].role == "leader" and world["a"].role == "follower"
+    assert world[leaders[0]].role == "leader"
+    assert world["a"].role == "follower"
 
 
 def test_a_removed_leader_does_not_count_itself() -> None:
@@ -205,7 +211,9 @@ def test_a_removed_voter_campaigns_until_its_removal_is_committed(voters: str, r
     world = _interrupt_removal(voters, members(voters).without("a"))
     world.run(10 * ELECTION_TICKS, only=running)
     (leader,) = [world[name] for name in running if world[name].role == "leader"]
-    assert leader.is_voter and "a" not in leader.voters and leader.own_term_committed
+    assert leader.is_voter
+    assert "a" not in leader.voters
+    assert leader.own_term_committed
     assert not _campaigns(world, "a")
 
 
@@ -225,7 +233,8 @@ def test_a_voter_that_becomes_a_learner_or_is_replaced_does_not_campaign() -> No
 def test_a_removed_voter_has_no_rank_when_its_leader_is_lost() -> None:
     world = _interrupt_removal("abc", members("bc"))
     world.step("a", "b", Append(2, *world["b"].last, 0, 1, world["b"].last.index, ()))
-    assert world["a"].leader == "b" and world["a"].is_being_removed
+    assert world["a"].leader == "b"
+    assert world["a"].is_being_removed
     world.change("a", lambda core: core.leader_lost())
     assert (world["a"].role, world["a"].leader) == ("follower", "")
 

@@ -62,7 +62,8 @@ def test_the_followers_may_be_faster_than_the_leaders_disk() -> None:
     take(core)
     for follower in "ac":
         _ok(core, follower, end)
-    assert core.commit_index == 1 and core.durable_index == 0
+    assert core.commit_index == 1
+    assert core.durable_index == 0
 
 
 def test_figure_8_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
@@ -132,7 +133,8 @@ def test_one_message_carries_all_frames_since_the_last() -> None:
     _ok(core, "a", BASE)
     first, last = _propose(core), _propose(core, 2)
     (message,) = _sent(core, "a")
-    assert (message.prev_index, message.last_index) == (0, last.index) and message.frames == ()
+    assert (message.prev_index, message.last_index) == (0, last.index)
+    assert message.frames == ()
     _propose(core)
     (message,) = _sent(core, "a")
     assert (message.prev_index, message.prev_chain) == (last.index, last.chain)
@@ -146,7 +148,8 @@ def test_frames_are_sent_before_they_are_durable_and_before_earlier_ones_are_ack
     for _ in range(3):
         _propose(core)
         assert len(_sent(core, "a")) == 1
-    assert core.progress["a"].frames_in_flight == 3 and core.durable_index == 0
+    assert core.progress["a"].frames_in_flight == 3
+    assert core.durable_index == 0
 
 
 def test_the_flow_limits_hold_and_open_again() -> None:
@@ -156,12 +159,14 @@ def test_the_flow_limits_hold_and_open_again() -> None:
     for _ in range(40):
         world.propose("a", size=40)
     progress = world["a"].progress["b"]
-    assert progress.frames_in_flight <= 5 and progress.bytes_in_flight < 500 + 200
+    assert progress.frames_in_flight <= 5
+    assert progress.bytes_in_flight < 500 + 200
     appends = [p.message for p in world.packets if isinstance(p.message, Append) and p.receiver == "b"]
     assert all(sum(len(f.data) for f in m.frames) <= 200 for m in appends)
     world.heal()
     world.run(2 * HEARTBEAT_TICKS)
-    assert world["b"].last == world["a"].last and progress.frames_in_flight == 0
+    assert world["b"].last == world["a"].last
+    assert progress.frames_in_flight == 0
 
 
 def test_one_frame_goes_out_even_if_it_is_larger_than_every_limit() -> None:
@@ -208,7 +213,8 @@ def test_old_and_doubled_refusals_do_not_lead_astray() -> None:
     assert _sent(core, "a") == []
     _ok(core, "a", core.last)
     core.step("a", refusal)
-    assert core.progress["a"].match_index == 3 and core.progress["a"].mode is Mode.REPLICATE
+    assert core.progress["a"].match_index == 3
+    assert core.progress["a"].mode is Mode.REPLICATE
 
 
 def test_a_lost_append_is_noticed_at_the_next_heartbeat() -> None:
@@ -286,7 +292,8 @@ def _heartbeats_and_end(*, skips: bool) -> tuple[list[int], int, int]:
 def test_skipped_ticks_delay_no_heartbeat_and_no_step_down() -> None:
     *expected, _ = _heartbeats_and_end(skips=False)
     *actual, skipped = _heartbeats_and_end(skips=True)
-    assert actual == expected and skipped > 0
+    assert actual == expected
+    assert skipped > 0
 
 
 def test_a_leader_with_new_entries_skips_no_tick() -> None:
@@ -342,7 +349,8 @@ def test_a_member_that_needs_dropped_entries_is_offered_the_published_snapshot()
     assert world["a"].progress["c"].mode is Mode.SNAPSHOT
     world.fetch("c")
     world.settle()
-    assert world["c"].log.base == point and world["c"].last == world["a"].last
+    assert world["c"].log.base == point
+    assert world["c"].last == world["a"].last
     assert world["a"].progress["c"].match_index == world["a"].last.index
 
 
@@ -380,7 +388,9 @@ def test_every_output_is_handed_out_once() -> None:
     core = _leader([])
     _propose(core)
     ready = take(core)
-    assert ready.frames and ready.messages and ready.role_changed
+    assert ready.frames
+    assert ready.messages
+    assert ready.role_changed
     assert core.ready() is None
 
 
@@ -398,5 +408,6 @@ def test_unsynced_frames_and_votes_may_vanish_with_all_nodes() -> None:
         world.start(name)
         assert world[name].term == term
     world.elect("b")
-    assert world["b"].commit_index >= frame.header.last_index and world["b"].term > term
+    assert world["b"].commit_index >= frame.header.last_index
+    assert world["b"].term > term
     assert frame.header.kind is Kind.DATA

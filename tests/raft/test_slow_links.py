@@ -22,8 +22,10 @@ def test_arriving_data_keeps_the_leader_but_confirms_no_read_and_commits_nothing
     for _ in range(5 * ELECTION_TICKS):
         world.change("b", lambda core: core.leader_is_sending())
         world.run(1)
-    assert world["a"].role == "leader" and world["b"].leader == "a"
-    assert not world.nodes["a"].reads and world["a"].commit_index < frame.header.first_index
+    assert world["a"].role == "leader"
+    assert world["b"].leader == "a"
+    assert not world.nodes["a"].reads
+    assert world["a"].commit_index < frame.header.first_index
     world.run(2 * ELECTION_TICKS)
     assert world["a"].role != "leader"
 
@@ -95,7 +97,8 @@ def test_the_refusal_of_a_message_from_an_earlier_term_confirms_no_read(is_offer
     for name in "cb":
         world.change(name, lambda core: core.leader_lost())
     world.settle()
-    assert world["a"].role == "leader" and world["b"].commit_index > world["a"].commit_index
+    assert world["a"].role == "leader"
+    assert world["b"].commit_index > world["a"].commit_index
 
     token = world.read("a")
     world.step("a", "b", refusal.message)

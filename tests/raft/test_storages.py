@@ -114,7 +114,8 @@ def test_rounds_that_only_another_storage_acknowledges_are_no_quorum() -> None:
         for receiver, message in ready.messages if ready is not None else ():
             if receiver == "a" and isinstance(message, Append):
                 core.step("a", AppendReply(core.term, True, 0, 0, message.round), Incarnation(NEW, 1))
-    assert core.role == "follower" and "majority" in core.step_down_reason
+    assert core.role == "follower"
+    assert "majority" in core.step_down_reason
 
 
 def test_the_match_of_a_replaced_storage_does_not_count_for_its_successor() -> None:
@@ -127,7 +128,8 @@ def test_the_match_of_a_replaced_storage_does_not_count_for_its_successor() -> N
         core.step(sender, AppendReply(core.term, True, 1, core.term, 1))
     assert core.progress["a"].counts
     core.step("a", AppendReply(core.term, True, 1, core.term, 1), Incarnation(NEW, 1))
-    assert not core.progress["a"].counts and core.progress["a"].match_index == 1
+    assert not core.progress["a"].counts
+    assert core.progress["a"].match_index == 1
 
 
 def test_a_node_whose_storage_the_configuration_does_not_name_never_campaigns() -> None:
@@ -212,6 +214,7 @@ def test_a_member_about_to_give_up_its_state_acknowledges_nothing_more() -> None
     core.retire("c", going)
     for late in (going, earlier):
         core.step("c", AppendReply(core.term, True, 1, core.term, 1), late)
-        assert core.commit_index == 0 and core.progress["c"].incarnation is None
+        assert core.commit_index == 0
+        assert core.progress["c"].incarnation is None
     core.step("c", AppendReply(core.term, True, 1, core.term, 1), again)
     assert core.commit_index == 1, "it stayed, and was started again"

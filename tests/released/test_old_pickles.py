@@ -42,7 +42,8 @@ def test_the_module_of_a_public_value_can_move_without_a_new_entry(tmp_path):
 @pytest.mark.parametrize("module", sorted(FORWARDS))
 def test_an_old_name_forwards_only_classes(module):
     imported = __import__(f"neumann.{module}", fromlist=["_"])
-    assert not hasattr(imported, "Nothing") and not hasattr(imported, "__version__")
+    assert not hasattr(imported, "Nothing")
+    assert not hasattr(imported, "__version__")
 
 
 def test_other_names_are_not_forwarded():

@@ -47,7 +47,8 @@ def test_a_protected_repository_is_intact_and_restores(release: str, layout: str
         neumann.Repository(tmp_path / layout),
     )
     [named] = [backup for backup in repo.list().backups if backup.name == "named"]
-    assert named.id == expected["backup"] and (named.pin is not None or layout == "bucket")
+    assert named.id == expected["backup"]
+    assert named.pin is not None or layout == "bucket"
     assert repo.verify("restore").problems == []
     for name, target in (("restore_point", {"until_name": data.POINT}), ("end", {"until": "latest"})):
         restored = repo.restore(tmp_path / name, as_new_cluster=True, **target)

@@ -123,8 +123,10 @@ def test_a_server_takes_snapshots_and_uploads_its_encrypted_log(tmp_path, upgrad
         else:
             cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
             listing = node.must_request("GET", "/admin/backups")
-            assert len(listing["backups"]) == 1 and not listing["wrong"]
-        assert version_of(node) == upgrade.old.version and "Traceback" not in node.log.read_text()
+            assert len(listing["backups"]) == 1
+            assert not listing["wrong"]
+        assert version_of(node) == upgrade.old.version
+        assert "Traceback" not in node.log.read_text()
 
         node.stop()
         cluster.start(launcher=upgrade.old.launcher)
@@ -156,12 +158,15 @@ logging.basicConfig(filename={str(log)!r}, level=logging.INFO)
         app(_BACK_UP_IN_0_4_0 if upgrade.old.version == "0.4.0" else _BACK_UP)
         wait_for_backup(upgrade, log)
         refused = run([BIN / "neumann-admin", "status", "--data-dir", data])
-        assert refused.code != 0 and "restart the application" in refused.err
-        assert app("db.get('t', 'replaced').value") == 1 and node_pid(data) == old_pid
+        assert refused.code != 0
+        assert "restart the application" in refused.err
+        assert app("db.get('t', 'replaced').value") == 1
+        assert node_pid(data) == old_pid
 
         os.kill(old_pid, signal.SIGKILL)
         app("db.put('t', 'restarted', 2)")
-        assert node_pid(data) != old_pid and app("neumann.__version__") == upgrade.old.version
+        assert node_pid(data) != old_pid
+        assert app("neumann.__version__") == upgrade.old.version
         wait_until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
         must([BIN / "neumann-admin", "status", "--data-dir", data])
         app("db.close()")

@@ -156,7 +156,9 @@ async def test_each_metric_of_the_table_is_exported(web: Web) -> None:
     assert any(web.node.host.metrics.loop_stall_seconds.buckets)
     await web.request("POST", "/admin/snapshot")
     usage = usage_of(web.node.env.disk, web.node.paths, log_bytes=0)
-    assert usage.published > 0 and usage.pinned_bytes > 0 and usage.aside_bytes == 0
+    assert usage.published > 0
+    assert usage.pinned_bytes > 0
+    assert usage.aside_bytes == 0
 
 
 async def test_errors_outside_of_routes(web: Web) -> None:
@@ -326,7 +328,8 @@ async def test_a_reload_continues_after_its_request_timed_out(node_config: Confi
         async with aiohttp.ClientSession() as session:
             client = Web(session, f"http://{node_config.node.admin_listen}", node)
             late = await client.request("POST", "/admin/reload?timeout_s=0.05")
-            assert (late.status, late.body["code"]) == (504, "outcome_unknown") and not taken
+            assert (late.status, late.body["code"]) == (504, "outcome_unknown")
+            assert not taken
             released.set()
             async with asyncio.timeout(10):
                 while not taken:
@@ -342,11 +345,14 @@ async def test_a_scrub_reports_its_progress(web: Web) -> None:
     await web.request("PUT", "/kv/t/k", 1)
     await web.request("POST", "/admin/snapshot")
     begun = await web.request("POST", "/admin/verify")
-    assert begun.status == 202 and begun.body["running"]
+    assert begun.status == 202
+    assert begun.body["running"]
     async with asyncio.timeout(10):
         while (now := (await web.request("GET", "/admin/verify")).body)["running"]:
             await asyncio.sleep(0.01)
-    assert now["files"] > 0 and now["damaged"] == 0 and now["last_success"]
+    assert now["files"] > 0
+    assert now["damaged"] == 0
+    assert now["last_success"]
 
 
 async def test_restore_points_are_listed_from_the_log(node_config: Config) -> None:

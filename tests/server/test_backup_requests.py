@@ -72,10 +72,12 @@ async def test_requests_neither_read_rows_nor_wait_for_the_count(web, repository
         assert (await take(web, repository)).rows == 3
     assert not rows_read
     info = (await web.request("GET", "/admin/cluster")).body
-    assert info["rows"] == 3 and rows_read
+    assert info["rows"] == 3
+    assert rows_read
     with opened(str(repository), "") as (_, files):
         stored = files.read_records(CLUSTER)["info"]
-    assert stored["rows"] == 3 and info.keys() <= stored.keys()
+    assert stored["rows"] == 3
+    assert info.keys() <= stored.keys()
 
 
 async def test_a_node_that_refuses_the_flags_is_backed_up(web, repository, monkeypatch):
@@ -92,7 +94,9 @@ async def test_an_export_gets_the_time_without_a_count(web, repository, monkeypa
     monkeypatch.setattr(View, "count", lambda view: counted.append(view) or count(view))
     source = NodeRows(Call(web.url, None, "text", None, None, 60.0, True))
     now_ns, restores = await asyncio.to_thread(source.time)
-    assert now_ns and not restores and not counted
+    assert now_ns
+    assert not restores
+    assert not counted
 
 
 async def test_a_node_that_refuses_the_flag_is_described(web, repository):

@@ -62,12 +62,14 @@ def test_samples_are_exact_and_short_and_nothing_is_written(member, repo):
         "note": (f'…{"x" * 20}old"', f'…{"x" * 20}new"'),
         "total": ("5", "5.0"),
     }
-    assert list(whole) == [None] and deleted == {None: (whole[None][1], None)}
+    assert list(whole) == [None]
+    assert deleted == {None: (whole[None][1], None)}
 
 
 def test_a_range_after_the_end_of_the_log_says_so(member):
     summary = member.must_request("GET", path_of(table="orders", since="0 seconds ago"))
-    assert summary["changes"] == 0 and summary["notes"]
+    assert summary["changes"] == 0
+    assert summary["notes"]
 
 
 @pytest.mark.parametrize(
@@ -112,12 +114,15 @@ def test_one_helper_works_at_a_time_and_ends_with_its_caller_or_its_node(tmp_pat
             with send_request(member):
                 member.must_request("PUT", "/kv/t/k", 1)
                 [first_directory] = scratch.iterdir()
-                assert helpers() == [first] and first.exists()
+                assert helpers() == [first]
+                assert first.exists()
                 first_caller.close()
                 [second] = until(lambda: helpers()[1:])
-                assert not first.exists() and not first_directory.exists()
+                assert not first.exists()
+                assert not first_directory.exists()
                 assert member.stop() == 0
-        assert not second.exists() and not list(scratch.iterdir())
+        assert not second.exists()
+        assert not list(scratch.iterdir())
 
 
 def test_the_helper_of_a_killed_node_removes_its_files_and_exits(tmp_path, monkeypatch):

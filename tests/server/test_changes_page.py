@@ -100,7 +100,8 @@ def test_a_group_gives_the_command_that_repairs_one_field(browser, store, tmp_pa
     show_table(browser, url, "orders")
     select_group(browser, "updated", "total")
     changed = browser.run("return [...samples.rows].map(row => row.cells[1].innerText.split(/\\s+/, 4))")
-    assert changed and all(words == ["total:", "70", "→", "0"] for words in changed)
+    assert changed
+    assert all(words == ["total:", "70", "→", "0"] for words in changed)
     assert browser.run("return document.querySelectorAll('#chart .band').length") == 1
     browser.resize(360, 640)
     browser.wait("document.documentElement.scrollWidth <= 360")
@@ -137,7 +138,8 @@ def test_a_click_on_a_field_leads_to_the_command_that_keeps_good_edits(browser, 
     browser.wait("groups.checkVisibility() && groups.innerText.includes('became')")
     assert browser.run("return [...groups.rows].map(row => row.cells[1].innerText)") == ["3", "4"]
     select_group(browser, "became null")
-    assert role in text(browser, "samples") and "phone" not in text(browser, "samples")
+    assert role in text(browser, "samples")
+    assert "phone" not in text(browser, "samples")
     assert not browser.run("return document.querySelector('#changes-view b')")
     run_copied_command(browser, tmp_path)
     assert [row.value for row in db.scan(table)] == [

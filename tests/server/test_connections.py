@@ -65,9 +65,9 @@ async def test_a_connection_with_a_request_stays(node_config: Config, connect: C
                 assert b" 100 " in await slow[-1][0].readline()
             reader, _ = await connect(client.url, b"")
             refused = await reader.read()
-            assert (
-                b" 503 " in refused and b'"code": "unavailable"' in refused and b"Retry-After: 1" in refused
-            )
+            assert b" 503 " in refused
+            assert b'"code": "unavailable"' in refused
+            assert b"Retry-After: 1" in refused
             for reader, writer in slow:
                 writer.write(b"123")
                 assert await reader.readline() == b"\r\n"

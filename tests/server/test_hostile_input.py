@@ -299,7 +299,8 @@ async def test_a_body_with_too_many_items_gets_413(web):
 @pytest.mark.parametrize(("item", "count"), [([0], 10_000), ("x", HTTP_BODY_BYTES_MAX)])
 async def test_a_value_that_is_refused_before_it_is_parsed_names_its_setting(web, item, count):
     refused = await web.request("PUT", "/kv/t/k", io.BytesIO(json.dumps(item * count).encode()))
-    assert refused.status == 413 and "limits.value_bytes_max" in refused.body["remedy"]
+    assert refused.status == 413
+    assert "limits.value_bytes_max" in refused.body["remedy"]
 
 
 async def test_the_longest_keys_fit_into_a_request_line(node_config):

@@ -219,7 +219,8 @@ async def test_a_request_in_progress_completes_before_shutdown(
 ) -> None:
     run = Applier._run
     async with serving(node_config) as web:
-        assert web.node.replica is not None and web.server is not None
+        assert web.node.replica is not None
+        assert web.server is not None
         await web.request("PUT", "/kv/t/before", 0)  # the node has applied its own first entry
         reader, writer = await connect(web)
         monkeypatch.setattr(Applier, "_run", lambda self: None)

@@ -76,7 +76,8 @@ async def test_an_address_that_is_not_utf_8_is_refused(web: Web) -> None:
     """Bug: the byte FF in a key became the three characters %FF, which are another key."""
     for path in ("/kv/t/%FF", "/kv/t?prefix=%C3", "/kv/K%F6ln/k"):
         refused = await web.request("GET", path)
-        assert refused.status == 400 and "UTF-8" in refused.body["error"]
+        assert refused.status == 400
+        assert "UTF-8" in refused.body["error"]
     assert (await web.request("PUT", "/kv/t/%25FF%", 1)).status == 200
     assert [row["key"] for row in (await web.request("GET", "/kv/t")).body["rows"]] == ["%FF%"]
 
@@ -319,7 +320,8 @@ async def test_a_write_has_a_time_limit(web: Web, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(Applier, "_run", lambda self: None)
     late = await web.request("PUT", "/kv/t/k?timeout_s=0.05", 1)
     assert (late.status, late.body["code"]) == (504, "outcome_unknown")
-    assert "0.05 s" in late.body["error"] and "read the row" in late.body["remedy"]
+    assert "0.05 s" in late.body["error"]
+    assert "read the row" in late.body["remedy"]
 
 
 async def test_too_many_writes_at_once_get_429(web: Web, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -337,7 +339,8 @@ async def test_too_many_writes_at_once_get_429(web: Web, monkeypatch: pytest.Mon
         await asyncio.sleep(0.001)
     refused = await web.request("PUT", "/kv/t/second", 2)
     assert (refused.status, refused.body["code"]) == (429, "back_pressure")
-    assert refused.headers["retry-after"] == "1" and refused.body["remedy"]
+    assert refused.headers["retry-after"] == "1"
+    assert refused.body["remedy"]
     monkeypatch.setattr(Applier, "_run", run)
     replica.applier.wake()
     assert (await first).status == 200

@@ -91,4 +91,5 @@ def test_closing_at_any_step_of_a_new_connection_leaks_nothing(tmp_path, free_po
     while not run(close_after(steps)):
         steps += 1
     gc.collect()  # an unclosed socket or transport warns, which fails the test
-    assert steps > 3 and not errors
+    assert steps > 3
+    assert not errors

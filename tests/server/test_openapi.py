@@ -72,7 +72,8 @@ class Document:
             sent = {name for name in reply.headers if name == "etag" or name.startswith("x-neumann-")}
             assert sent == {name.lower() for name in declared["headers"]}
         if reply.status == 304:
-            assert "content" not in declared and not reply.body
+            assert "content" not in declared
+            assert not reply.body
             return
         content_type = reply.headers["content-type"].partition(";")[0]
         self.check(declared["content"][content_type]["schema"], reply.body)

@@ -89,7 +89,8 @@ async def check_names(web: Web, port: str, names: dict[str, int]) -> None:
 async def test_a_refusal_behind_a_proxy_names_the_missing_setting(web: Web, browser: dict[str, str]) -> None:
     """By default, nginx sends the name of its upstream as Host."""
     refused = await web.request("PUT", "/kv/t/k", 1, headers={"Host": "upstream", **browser})
-    assert refused.status == 403 and "proxy_set_header Host $http_host" in refused.body["remedy"]
+    assert refused.status == 403
+    assert "proxy_set_header Host $http_host" in refused.body["remedy"]
     assert (
         await web.request("PUT", "/kv/t/k", 1, headers={"Host": "10.0.0.9:8080", **browser})
     ).status == 200

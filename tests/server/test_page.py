@@ -112,10 +112,13 @@ def test_without_a_leader_the_lag_is_unknown_and_the_restore_has_its_condition(b
             browser.open(survivor.admin_url)
             browser.wait("verdict.innerText == 'DOWN' && reach.innerText.includes('Restorable')")
             [claim] = texts(browser, "#reach")
-            assert "unknown" in claim and "Every write" not in claim and "no WAL archive" not in claim
+            assert "unknown" in claim
+            assert "Every write" not in claim
+            assert "no WAL archive" not in claim
             browser.wait("document.querySelector('#remedy-commands pre')")
             condition, command = texts(browser, "#remedy-commands > *")
-            assert "if n2, n3 are permanently lost" in condition and "neumann-admin restore" in command
+            assert "if n2, n3 are permanently lost" in condition
+            assert "neumann-admin restore" in command
             survivor.kill()
             survivor.start()
             survivor.wait_live()
@@ -240,7 +243,8 @@ def test_the_command_follows_the_target_field(browser, tmp_path):
         day, clock, _ = printed.split()
         assert texts(browser, "#command")[0].endswith(f"--until {day}T{clock}Z")
         browser.type("#moment", "+2")
-        assert texts(browser, "#command") == [""] and browser.run("return how.hidden && obstacle.innerText")
+        assert texts(browser, "#command") == [""]
+        assert browser.run("return how.hidden && obstacle.innerText")
 
 
 @pytest.fixture
@@ -409,11 +413,13 @@ def test_gaps_are_drawn_where_they_are_and_never_green(browser, faulty):
     stop_time_axis(browser)
     between, last = boxes(browser, "#picture .gap")
     first, second = boxes(browser, "#picture .window")
-    assert first["left"] < between["left"] < second["left"] + 3 and between["right"] < last["right"]
+    assert first["left"] < between["left"] < second["left"] + 3
+    assert between["right"] < last["right"]
     assert second["right"] <= last["right"], "nothing after the last gap can be restored"
     browser.run("picture.onmousedown = () => picture.replaceChildren(picture.firstChild.cloneNode(true))")
     browser.click("#picture .gap")  # as if a redraw came between press and release
-    assert texts(browser, "#obstacle") != [""] and browser.run("return how.hidden")
+    assert texts(browser, "#obstacle") != [""]
+    assert browser.run("return how.hidden")
 
 
 @pytest.mark.parametrize("width", [360, 1200])
@@ -443,7 +449,9 @@ def test_the_table_of_backups(browser, faulty):
     browser.open(faulty.admin_url)
     browser.wait("document.querySelectorAll('#backups tr').length == 3")
     corrupt, intact, _ = texts(browser, "#backups tr")
-    assert "after <b>the</b> gap" in corrupt and "corrupt" in corrupt and "corrupt" not in intact
+    assert "after <b>the</b> gap" in corrupt
+    assert "corrupt" in corrupt
+    assert "corrupt" not in intact
     browser.click("#backups button")
     assert browser.run("return how.hidden")
     browser.click("#backups tr:last-child button")

@@ -22,13 +22,15 @@ async def test_the_count_of_the_newest_state_is_exported(web, tmp_path):
     first = node.gauges()
     await node.admin.run("stats")
     repeated = node.gauges()
-    assert first[ROWS] == repeated[ROWS] == 2 and first[TIME] < repeated[TIME]
+    assert first[ROWS] == repeated[ROWS] == 2
+    assert first[TIME] < repeated[TIME]
 
     for key in "ab":
         await web.request("DELETE", f"/kv/t/{key}")
     await back_up(lambda name, inputs: node.admin.call(f"op.{name}", inputs), repository, "", "", None)
     backed_up = node.gauges()
-    assert backed_up[ROWS] == 0 and repeated[TIME] < backed_up[TIME]
+    assert backed_up[ROWS] == 0
+    assert repeated[TIME] < backed_up[TIME]
 
     assert (await node.counts.here(old_snapshot["id"]))["rows"] == 1
     assert (node.gauges()[ROWS], node.gauges()[TIME]) == (0, backed_up[TIME])

@@ -109,11 +109,9 @@ async def test_only_the_head_of_a_file(web: Web) -> None:
     async with web.session.head(taken.url(taken.table), headers={"Range": "bytes=0-9"}) as head:
         assert (head.status, head.headers["content-length"]) == (200, str(size))
     received = await asyncio.to_thread(_raw, web.url, f"HEAD {taken.route}{taken.table.name}")
-    assert (
-        received.startswith(b"HTTP/1.1 200")
-        and received.endswith(b"\r\n\r\n")
-        and received.count(b"\r\n\r\n") == 1
-    )
+    assert received.startswith(b"HTTP/1.1 200")
+    assert received.endswith(b"\r\n\r\n")
+    assert received.count(b"\r\n\r\n") == 1
 
 
 async def test_a_disk_error_before_the_first_byte(web: Web, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -142,7 +140,8 @@ async def test_a_disk_error_before_the_first_byte(web: Web, monkeypatch: pytest.
     taken.table.unlink()
     os.mkfifo(taken.table)
     reply = await web.request("GET", route)
-    assert (reply.status, reply.body["code"]) == (503, "corrupt") and "is a FIFO" in reply.body["error"]
+    assert (reply.status, reply.body["code"]) == (503, "corrupt")
+    assert "is a FIFO" in reply.body["error"]
     taken.table.unlink()
     taken.table.write_bytes(kept)
     async with web.session.get(taken.url(taken.table)) as complete:
@@ -195,7 +194,8 @@ async def test_a_file_that_can_t_be_read_to_its_end_is_cut_off(
     head, _, body = received.partition(b"\r\n\r\n")
     assert f"Content-Length: {len(content)}".encode() in head
     assert body == content[:64]
-    assert f"aborted after 64 of {len(content)} bytes" in caplog.text and why in caplog.text
+    assert f"aborted after 64 of {len(content)} bytes" in caplog.text
+    assert why in caplog.text
     async with web.session.get(taken.url(taken.table)) as complete:
         assert await complete.read() == content
 
@@ -222,5 +222,6 @@ async def test_a_client_that_stops_reading_a_file(
             async with asyncio.timeout(5):
                 while "the client disconnected" not in caplog.text:
                     await asyncio.sleep(0.01)
-    assert "bug" not in caplog.text and "failed" not in caplog.text
+    assert "bug" not in caplog.text
+    assert "failed" not in caplog.text
     assert 'code="500"' not in (await web.request("GET", "/metrics")).body

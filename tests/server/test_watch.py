@@ -114,7 +114,8 @@ async def test_a_quiet_table_is_watched_while_others_are_busy(tmp_path: Path) ->
         while not waiting.done():
             await db.put("u", "filler", bytes(10_000))
         changes, through = await waiting
-        assert not changes and through > since + 10
+        assert not changes
+        assert through > since + 10
         late = asyncio.create_task(watching.read("t", "", through, 20.0))
         await db.put("t", "k", 1)
         changes, _ = await late
@@ -168,7 +169,8 @@ async def test_who_reads_nothing_is_cut_off(node_config: Config, monkeypatch: py
                 while connection.transport is not None:
                     await web.request("PUT", "/kv/t/k", "x" * 900_000)
                     most = max(most, transport.get_write_buffer_size())
-            assert 0 < most < 4 * 1024 * 1024 and transport.get_write_buffer_size() == 0
+            assert 0 < most < 4 * 1024 * 1024
+            assert transport.get_write_buffer_size() == 0
         async with web.session.get(f"{web.url}/kv/t?watch=true") as response:
             assert response.status == 200  # its slot is free again
 

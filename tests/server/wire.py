@@ -54,5 +54,6 @@ class Wire:
         """Send one request; returns (error, result)."""
         self.send((rpc.REQUEST, 7, method, params))
         response = await self.response()
-        assert response is not None and response[:2] == (rpc.RESPONSE, 7)
+        assert response is not None
+        assert response[:2] == (rpc.RESPONSE, 7)
         return response[2:]

@@ -159,7 +159,8 @@ class SimIoThread:
         return self._pace.has_fast_disk and self._pace.slowness == 1 and not self._queue
 
     def run_inline(self, work: Callable[..., Any], *arguments: object) -> Any:
-        assert self.can_run_inline and not self._is_closed
+        assert self.can_run_inline
+        assert not self._is_closed
         return work(*arguments)
 
     def submit_short(self, work: Callable[[], Any], done: DoneCallback) -> None:

@@ -211,7 +211,8 @@ class Machine:
     async def start(self) -> Node:
         """Start a node in the current process, and listen. Raise ProcessDied if a crash comes first."""
         process = self.process
-        assert process is not None and self.node is None
+        assert process is not None
+        assert self.node is None
         env = self.env(process)
         node = await process.call(Node.start(self.config, env, bootstrap=True))
         assert self._net is not None

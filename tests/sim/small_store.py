@@ -54,7 +54,8 @@ def simulated(script: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 async def ask(world: World, call: Callable[[Node], Coroutine[Any, Any, Any]]) -> Any:
     """Run `call` on the leader's node, and return its result."""
     leader = world.leading()
-    assert leader is not None and leader.running is not None
+    assert leader is not None
+    assert leader.running is not None
     process, node = leader.running
     return await process.call(call(node))
 

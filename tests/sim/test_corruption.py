@@ -90,7 +90,8 @@ def test_corruption_is_known_by_the_kind_of_its_file(kind: str, monkeypatch: pyt
         process, node = victim.running
         await process.call(node.snapshot(LIMIT_S))
         path = rot(victim, world.random("rot"))
-        assert victim.rotten.keys() == {path} and victim.rotten_kinds == {kind}
+        assert victim.rotten.keys() == {path}
+        assert victim.rotten_kinds == {kind}
 
     with world:
         world.loop.run(script(), LIMIT_S)
@@ -120,7 +121,8 @@ def test_corruption_in_a_file_that_a_snapshot_and_the_store_share_may_stop_a_nod
         while not names.parse_table(name):
             path = rot(victim, random)
             name = posixpath.basename(path)
-        assert path.startswith(victim.paths.snapshots) and disk.exists(f"{store}/{name}")
+        assert path.startswith(victim.paths.snapshots)
+        assert disk.exists(f"{store}/{name}")
         await _end(world, victim, f"{store}/{name}")
         assert not victim.is_up
 
@@ -200,9 +202,11 @@ def test_corruption_in_the_open_segment_is_found_too() -> None:
         await world.until(world.is_converged, LIMIT_S, "all replicas equal")
         path, _, end = log_spots(victim)[-1]
         victim.rots(path, "segment", end - 1, 3)
-        assert path == _segments(victim)[-1] and path == _segments(first)[-1]
+        assert path == _segments(victim)[-1]
+        assert path == _segments(first)[-1]
         await repair_file(world)
-        assert not victim.has_rotted and path != _segments(victim)[-1]
+        assert not victim.has_rotted
+        assert path != _segments(victim)[-1]
         assert read_file(victim.disk, path) == read_file(first.disk, path)
 
     with world:
@@ -216,7 +220,8 @@ def test_corruption_after_a_running_scrub_has_passed_is_found_too() -> None:
 
     async def script() -> None:
         first = await formed(world)
-        assert first.process is not None and first.node is not None
+        assert first.process is not None
+        assert first.node is not None
         await write(first, range(40))
         await first.process.call(first.node.archive_flush(LIMIT_S))
         await world.until(world.is_converged, LIMIT_S, "all replicas equal")
@@ -311,7 +316,9 @@ def test_a_corrupt_copy_of_an_ended_leader_is_moved_away_as_the_next_one_asks() 
     async def script() -> None:
         world.machines[0].pace = _Steady()
         first = await form(world)
-        assert first.name == "n1" and first.process is not None and first.node is not None
+        assert first.name == "n1"
+        assert first.process is not None
+        assert first.node is not None
         await write(first, range(40))
         await first.process.call(first.node.archive_flush(LIMIT_S))
         first.pace.slowness = 20
@@ -349,7 +356,9 @@ def test_a_segment_that_an_earlier_leader_still_copies_does_not_rot() -> None:
     async def script() -> None:
         first = world.machines[0]
         first.pace = _Steady()
-        assert await form(world) is first and first.process is not None and first.node is not None
+        assert await form(world) is first
+        assert first.process is not None
+        assert first.node is not None
         await write(first, range(40))
         await first.process.call(first.node.archive_flush(LIMIT_S))
         first.pace.slowness = 20
@@ -377,12 +386,14 @@ def test_a_node_that_ends_while_it_reads_all_that_it_has_is_asked_again() -> Non
         repairing = asyncio.create_task(repair_file(world))
         await asyncio.sleep(0.01)
         node = victim.node
-        assert node is not None and node.scrub()["running"]
+        assert node is not None
+        assert node.scrub()["running"]
         world.crash(victim)
         await asyncio.sleep(0.2)
         await world.start(victim)
         await repairing
-        assert victim.node is not node and victim.node is not None
+        assert victim.node is not node
+        assert victim.node is not None
         assert victim.node.scrub()["last_success"] is not None
 
     with world:
@@ -412,7 +423,8 @@ def test_a_node_that_ends_again_and_again_for_what_cannot_be_repaired_is_made_to
         watching = [*keep_all_up(world), *watch(ends(member.identity.storage_id))]
         await repair_file(world)
         again = world.replica(victim)
-        assert again is not None and again.identity.storage_id != member.identity.storage_id
+        assert again is not None
+        assert again.identity.storage_id != member.identity.storage_id
         for task in watching:
             task.cancel()
 

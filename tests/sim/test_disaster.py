@@ -50,7 +50,8 @@ def _live_through(seed: str, rejoins: int | None = None) -> World:
             await process.call(node.rejoin())
         stale = await strike(world, world.random("what"))
         await asyncio.sleep(3.0)
-        assert not world.is_formed() and stale.is_stale
+        assert not world.is_formed()
+        assert stale.is_stale
         await rejoin(world, stale)
         await world.until(world.is_formed, LIMIT_S, "three voters and a leader")
         await world.until(world.is_converged, LIMIT_S, "all replicas equal")
@@ -66,7 +67,8 @@ def _live_through(seed: str, rejoins: int | None = None) -> World:
 @pytest.mark.parametrize("seed", ARCHIVED_SEEDS)
 def test_a_cluster_comes_back_as_another_timeline(seed: str) -> None:
     world = _live_through(seed)
-    assert world.counts["restores"] == world.counts["ended"] == 1 and world.clients.acknowledged == 60
+    assert world.counts["restores"] == world.counts["ended"] == 1
+    assert world.clients.acknowledged == 60
     assert world.committed.base.index > 10**9
 
 
@@ -74,7 +76,8 @@ def test_a_cluster_comes_back_as_another_timeline(seed: str) -> None:
 def test_a_node_that_has_just_given_up_its_state_joins_by_itself(follower: int) -> None:
     """The world believed that it had data of the old timeline, and took its joining for a fault."""
     world = _live_through(ARCHIVED_SEEDS[0], follower)
-    assert world.counts["restores"] == 1 and world.clients.acknowledged == 60
+    assert world.counts["restores"] == 1
+    assert world.clients.acknowledged == 60
 
 
 def test_a_restore_that_advises_to_run_it_again_is_run_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,7 +92,8 @@ def test_a_restore_that_advises_to_run_it_again_is_run_again(monkeypatch: pytest
 
     monkeypatch.setattr(disaster, "restore", first_finish)
     world = _live_through(ARCHIVED_SEEDS[0])
-    assert world.counts["restore again"] == 1 and len(asked) >= 2
+    assert world.counts["restore again"] == 1
+    assert len(asked) >= 2
 
 
 def test_a_resumed_restore_may_lack_what_was_archived_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -38,14 +38,18 @@ def test_bytes_at_offsets(location: Location) -> None:
     file.pwrite(b"world", 6)
     assert file.pread(100, 0) == bytes(6) + b"world"
     file.pwrite(b"hello ", 0)
-    assert file.pread(100, 0) == b"hello world" and file.pread(5, 6) == b"world"
-    assert file.pread(10, 11) == b"" and file.pread(10, 50) == b""
+    assert file.pread(100, 0) == b"hello world"
+    assert file.pread(5, 6) == b"world"
+    assert file.pread(10, 11) == b""
+    assert file.pread(10, 50) == b""
     file.truncate(5)
     file.truncate(8)
-    assert file.pread(100, 0) == b"hello\0\0\0" and file.size() == 8
+    assert file.pread(100, 0) == b"hello\0\0\0"
+    assert file.size() == 8
     file.allocate(4096)
     file.allocate(100)
-    assert file.size() == 4096 and file.pread(4096, 5) == bytes(4091)
+    assert file.size() == 4096
+    assert file.pread(4096, 5) == bytes(4091)
     file.sync()
     file.close()
     assert disk.stat(f"{root}/a").size_bytes == 4096
@@ -81,12 +85,16 @@ def test_names(location: Location) -> None:
     disk.make_dirs(f"{root}/x/y/z")
     write_new(disk, f"{root}/x/b", b"1")
     write_new(disk, f"{root}/x/a", b"22")
-    assert disk.list(f"{root}/x") == ["a", "b", "y"] and disk.list(f"{root}/none") == []
-    assert disk.stat(f"{root}/x").is_directory and not disk.stat(f"{root}/x/a").is_directory
+    assert disk.list(f"{root}/x") == ["a", "b", "y"]
+    assert disk.list(f"{root}/none") == []
+    assert disk.stat(f"{root}/x").is_directory
+    assert not disk.stat(f"{root}/x/a").is_directory
     disk.rename(f"{root}/x/a", f"{root}/x/b")
-    assert disk.list(f"{root}/x") == ["b", "y"] and read_file(disk, f"{root}/x/b") == b"22"
+    assert disk.list(f"{root}/x") == ["b", "y"]
+    assert read_file(disk, f"{root}/x/b") == b"22"
     disk.rename(f"{root}/x", f"{root}/moved")
-    assert disk.exists(f"{root}/moved/y/z") and not disk.exists(f"{root}/x")
+    assert disk.exists(f"{root}/moved/y/z")
+    assert not disk.exists(f"{root}/x")
     disk.unlink(f"{root}/moved/b")
     for call in (disk.stat, disk.unlink, disk.sync_dir, disk.read_link):
         with pytest.raises(FileNotFoundError):
@@ -126,9 +134,11 @@ def test_hard_links_share_an_inode(location: Location) -> None:
     with pytest.raises(FileExistsError):
         disk.link(f"{root}/a", f"{root}/b")
     first, second = disk.stat(f"{root}/a"), disk.stat(f"{root}/b")
-    assert first.links == second.links == 2 and first.inode == second.inode
+    assert first.links == second.links == 2
+    assert first.inode == second.inode
     disk.unlink(f"{root}/a")
-    assert disk.stat(f"{root}/b").links == 1 and read_file(disk, f"{root}/b") == b"x"
+    assert disk.stat(f"{root}/b").links == 1
+    assert read_file(disk, f"{root}/b") == b"x"
 
 
 def test_an_open_file_outlives_its_name(location: Location) -> None:
@@ -137,7 +147,8 @@ def test_an_open_file_outlives_its_name(location: Location) -> None:
     file = disk.open(f"{root}/a")
     disk.unlink(f"{root}/a")
     write_new(disk, f"{root}/a", b"new")
-    assert file.pread(3, 0) == b"old" and read_file(disk, f"{root}/a") == b"new"
+    assert file.pread(3, 0) == b"old"
+    assert read_file(disk, f"{root}/a") == b"new"
     file.close()
 
 
@@ -148,7 +159,8 @@ def test_symbolic_links(location: Location) -> None:
     disk.symlink("7-1", f"{root}/latest")
     assert disk.read_link(f"{root}/latest") == "7-1"
     assert read_file(disk, f"{root}/latest/manifest") == b"m"
-    assert disk.stat(f"{root}/latest").is_directory and disk.list(f"{root}/latest") == ["manifest"]
+    assert disk.stat(f"{root}/latest").is_directory
+    assert disk.list(f"{root}/latest") == ["manifest"]
     disk.symlink("nowhere", f"{root}/dangling")
     assert disk.exists(f"{root}/dangling")
     with pytest.raises(FileNotFoundError):
@@ -176,7 +188,8 @@ def test_whole_files(location: Location) -> None:
     write_durable(disk, f"{root}/a", b"two")
     write_new(disk, f"{root}/b.tmp", b"")
     remove_temporaries(disk, root)
-    assert disk.list(root) == ["a"] and read_file(disk, f"{root}/a") == b"two"
+    assert disk.list(root) == ["a"]
+    assert read_file(disk, f"{root}/a") == b"two"
     assert disk.free_bytes(root) > 0
 
 
@@ -276,7 +289,8 @@ def test_a_failed_sync_loses_its_pages_for_good() -> None:
         file.sync()
     assert failure.value.errno == errno.EIO
     file.sync()
-    assert file.pread(3, 0) == b"new" and _outcomes(disk, "/d/a") == {b"old"}
+    assert file.pread(3, 0) == b"new"
+    assert _outcomes(disk, "/d/a") == {b"old"}
 
 
 def test_a_full_disk() -> None:
@@ -290,7 +304,8 @@ def test_a_full_disk() -> None:
     with pytest.raises(OSError) as failure:
         file.allocate(1001)
     assert failure.value.errno == errno.ENOSPC
-    assert file.size() == 900 and disk.free_bytes("/") == 100
+    assert file.size() == 900
+    assert disk.free_bytes("/") == 100
     disk.unlink("/a")
     assert disk.free_bytes("/") == 1000
 

@@ -49,7 +49,8 @@ def test_an_io_thread_works_in_order_and_only_when_its_delay_is_over() -> None:
         assert seen == []
         began_s = bench.loop.time()
         assert await io_thread.run(lambda: "done") == "done"
-        assert seen == list(range(10)) and bench.loop.time() > began_s
+        assert seen == list(range(10))
+        assert bench.loop.time() > began_s
 
     Bench().run(script)
 
@@ -92,7 +93,8 @@ def test_a_crash_in_the_middle_of_work_kills_and_is_never_heard() -> None:
             lambda: write_new(bench.disk, "/data/x", b"abc"), lambda result, error: heard.append(error)
         )
         await asyncio.sleep(10)
-        assert not bench.process.is_alive and not heard
+        assert not bench.process.is_alive
+        assert not heard
 
     Bench().run(script)
 
@@ -112,7 +114,8 @@ def test_commands() -> None:
         run = SimCommands(bench.loop, bench.disk, bench.shared, "/shared", Pace(), Random(1))
         write_new(bench.disk, "/data/a", b"bytes")
         ended = await run("test ! -f /shared/wal/a && cp /data/a /shared/wal/a", "/data", 10.0)
-        assert ended.reason == "ok" and read_file(bench.shared, "/shared/wal/a") == b"bytes"
+        assert ended.reason == "ok"
+        assert read_file(bench.shared, "/shared/wal/a") == b"bytes"
         assert not bench.disk.exists("/shared/wal/a")
         assert (await run("test ! -f /shared/wal/a && cp a /shared/wal/a", "/data", 10.0)).status == 1
         assert (await run("cp /data/b /shared/wal/b", "/data", 10.0)).reason == "exit"

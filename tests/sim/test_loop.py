@@ -212,7 +212,8 @@ def test_an_observer_sees_every_step_of_its_process(loop: SimLoop) -> None:
         await process.call(node())
 
     loop.run(main())
-    assert seen[0] == 0 and seen[-1] == 1
+    assert seen[0] == 0
+    assert seen[-1] == 1
 
 
 def test_a_dead_end_and_a_busy_loop_are_reported(loop: SimLoop) -> None:

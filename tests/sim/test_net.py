@@ -100,7 +100,8 @@ def test_a_cut_has_one_direction(pair: Pair) -> None:
         pair.b.net.send("a:7878", b"never")
         await asyncio.sleep(1)
         assert pair.b.heard == [b"request"]
-        assert not pair.a.answers and not pair.a.heard
+        assert not pair.a.answers
+        assert not pair.a.heard
 
     pair.run(script)
 
@@ -126,7 +127,8 @@ def test_a_reply_reaches_only_the_process_that_asked(pair: Pair) -> None:
         again = Peer(pair.network, "a")
         await asyncio.sleep(1)
         assert pair.b.heard == [b"x"]
-        assert not again.answers and not pair.a.answers
+        assert not again.answers
+        assert not pair.a.answers
 
     pair.run(script)
 

@@ -92,7 +92,8 @@ def run_admin(
             admin_program.main()
 
     code = ended.value.code
-    assert isinstance(code, int) and 0 <= code <= 125
+    assert isinstance(code, int)
+    assert 0 <= code <= 125
     return Ended(code, out.getvalue(), err.getvalue())
 
 

@@ -29,11 +29,14 @@ def test_fastapi_encodes_every_row_even_after_a_truth_test(tmp_path):
             lambda: users.find(red),
         ):
             rows = read()
-            assert rows and isinstance(rows, neumann.SyncRows) and not inspect.isawaitable(rows)
+            assert rows
+            assert isinstance(rows, neumann.SyncRows)
+            assert not inspect.isawaitable(rows)
             assert jsonable_encoder({"users": rows}) == {"users": [jsonable_encoder(row) for row in read()]}
         assert jsonable_encoder(db.scan("empty")) == []
 
 
 async def test_an_async_result_is_an_async_generator(tmp_path):
     async with neumann.open(tmp_path) as db:
-        assert inspect.isasyncgen(db.scan("users")) and inspect.isasyncgen(db.find("users", {"team": "red"}))
+        assert inspect.isasyncgen(db.scan("users"))
+        assert inspect.isasyncgen(db.find("users", {"team": "red"}))

@@ -43,7 +43,8 @@ def test_what_was_written_is_there_after_the_end(tmp_path: Path) -> None:
         db.get("t", "k")
     db.close()
     with neumann.sync.open(str(tmp_path / "data")) as db:
-        assert (row := db.get("t", "k")) is not None and row.value == "v"
+        assert (row := db.get("t", "k")) is not None
+        assert row.value == "v"
 
 
 def test_a_new_store_is_small(tmp_path: Path) -> None:

@@ -37,7 +37,8 @@ async def test_switched_on_then_history_then_segments_oldest_first(world: World)
     assert world.log.proposed == [0, 10, 20, 30, 40]
     assert order.read_text().split() == world.names()
     assert history_format.decode((world.archive / HISTORY_NAME).read_bytes(), "archived") == HISTORY
-    assert world.archiver.status.files_total == 5 and not world.archiver.status.failures
+    assert world.archiver.status.files_total == 5
+    assert not world.archiver.status.failures
     assert world.archiver.lag() == (0, 0, 0, 0.0)
 
 
@@ -96,10 +97,13 @@ async def test_failures_are_counted_by_reason_and_repeated_without_skipping(worl
     )
     async with world.leading():
         await until(lambda: world.archiver.status.failures["exit"] >= 5)
-        assert world.log.proposed == [0] and world.archived() == []
+        assert world.log.proposed == [0]
+        assert world.archived() == []
         assert world.archiver.status.last_error.startswith(f"{HISTORY_NAME}: exit: exit status 3")
-        assert "no room" in caplog.text and "no room" not in world.archiver.status.last_error
-        assert world.archiver.lag().segments == 2 and world.archiver.lag().seconds > 0
+        assert "no room" in caplog.text
+        assert "no room" not in world.archiver.status.last_error
+        assert world.archiver.lag().segments == 2
+        assert world.archiver.lag().seconds > 0
         stop.unlink()
         await until(lambda: world.log.state.through == 20)
     assert world.archiver.status.last_error == ""
@@ -190,7 +194,8 @@ async def test_a_command_that_refuses_what_is_there_goes_on_after_a_restart(
     world.archiver = Archiver(env, Paths(str(root)), world.log)
     async with world.leading():
         await until(lambda: world.log.state.through == 20)
-    assert not world.archiver.status.failures and world.archived() == sorted(world.names())
+    assert not world.archiver.status.failures
+    assert world.archived() == sorted(world.names())
 
 
 async def test_a_restart_runs_no_command_again_for_what_it_has_archived(world: World, env: Env) -> None:
@@ -227,7 +232,8 @@ async def test_another_file_in_the_place_of_a_segment_is_named(world, caplog):
     world.settings = Settings(f"test ! -f {world.archive}/%f && cp %p {world.archive}/%f", 20.0)
     async with world.leading():
         await until(lambda: world.archiver.status.failures["exit"] > 0)
-        assert "different file" in world.archiver.status.last_error and str(half) in caplog.text
+        assert "different file" in world.archiver.status.last_error
+        assert str(half) in caplog.text
         assert world.log.state.through == 0
         half.unlink()
         await until(lambda: world.log.state.through == 10)
@@ -247,7 +253,8 @@ async def test_failures_are_logged_at_doubling_intervals_and_then_the_success(
     *failed, works = [record.getMessage() for record in caplog.records]
     begins = [line.partition("):")[0] for line in failed[:4]]
     assert begins == [f"archiving fails, and is tried again (failure {n}" for n in (1, 2, 4, 8)]
-    assert HISTORY_NAME in failed[0] and str(place) in failed[0]
+    assert HISTORY_NAME in failed[0]
+    assert str(place) in failed[0]
     assert works.startswith(f"archiving works again: {HISTORY_NAME}")
 
 
@@ -256,14 +263,16 @@ async def test_an_empty_command_pauses_archiving_until_a_reload(world: World) ->
     world.settings = Settings("", 20.0)
     async with world.leading():
         await world.look_again()
-        assert world.log.proposed == [] and not world.log.state.on
+        assert world.log.proposed == []
+        assert not world.log.state.on
         world.settings = Settings(f"cp %p {world.archive}/%f", 20.0)
         world.archiver.wake()
         await until(lambda: world.log.state.through == 10)
         world.settings = Settings("", 20.0)
         world.log.add()
         await world.look_again()
-        assert world.log.state == Archiving(True, 10) and len(world.archived()) == 2
+        assert world.log.state == Archiving(True, 10)
+        assert len(world.archived()) == 2
 
 
 async def test_a_hole_in_the_own_log_is_never_jumped_over(world: World) -> None:
@@ -271,7 +280,8 @@ async def test_a_hole_in_the_own_log_is_never_jumped_over(world: World) -> None:
     del world.log.segments[1]
     async with world.leading():
         await until(lambda: world.archiver.status.failures["missing"] >= 2)
-    assert world.log.state.through == 10 and set(world.log.asked) == {(11, 20)}
+    assert world.log.state.through == 10
+    assert set(world.log.asked) == {(11, 20)}
     assert "entries 11..20 are neither archived nor" in world.archiver.status.last_error
     assert "n2 did not report whether they have them" in world.archiver.status.last_error
 
@@ -288,8 +298,10 @@ async def test_missing_entries_are_archived_from_a_peer_that_has_them(world: Wor
     world.log.peers = peers
     async with world.leading():
         await until(lambda: world.log.state.through == 30)
-    assert (world.archive / gone.name).read_bytes() == b"entries 11" and not path.exists()
-    assert world.log.proposed == [0, 10, 20, 30] and world.log.breaks == []
+    assert (world.archive / gone.name).read_bytes() == b"entries 11"
+    assert not path.exists()
+    assert world.log.proposed == [0, 10, 20, 30]
+    assert world.log.breaks == []
 
 
 async def test_entries_that_no_voter_has_are_declared_lost_and_a_snapshot_is_made(world: World) -> None:
@@ -302,7 +314,8 @@ async def test_entries_that_no_voter_has_are_declared_lost_and_a_snapshot_is_mad
         await until(lambda: world.log.state.through == 40)
     assert world.log.asked == [(11, 30), (16, 30), (16, 30)]
     reason = "no voter has them any more"
-    assert world.log.breaks == [Break(11, 15, reason), Break(16, 30, reason)] and world.log.snapshots == 2
+    assert world.log.breaks == [Break(11, 15, reason), Break(16, 30, reason)]
+    assert world.log.snapshots == 2
     assert world.log.proposed == [0, 10, 40]
 
 

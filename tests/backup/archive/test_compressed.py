@@ -51,7 +51,9 @@ def test_restores_and_checks_say_how_to_unpack(months, monkeypatch, which):
         assert ended.code == NotFound.exit_code and command in ended.out + ended.err, words
     subprocess.run(command, shell=True, check=True)
     report = Repository(months.path).verify()
-    assert restore(months).index == end and report.ok and not report.known_losses
+    assert restore(months).index == end
+    assert report.ok
+    assert not report.known_losses
 
 
 def test_files_that_a_restore_does_not_need_may_stay_compressed(months):

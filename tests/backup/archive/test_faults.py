@@ -51,7 +51,8 @@ async def test_a_complete_log_by_wal_push(real: World) -> None:
     real.log.add(3)
     async with real.leading():
         await until(lambda: real.log.state.through == real.log.segments[-1].last_index)
-    assert not real.archiver.status.failures and is_intact(real)
+    assert not real.archiver.status.failures
+    assert is_intact(real)
 
 
 async def test_a_destination_that_hangs(real: World) -> None:
@@ -62,7 +63,8 @@ async def test_a_destination_that_hangs(real: World) -> None:
     real.log.add()
     async with real.leading():
         await until(lambda: real.archiver.status.failures["timeout"] >= 2)
-        assert real.archived() == [] and real.log.proposed == [0]
+        assert real.archived() == []
+        assert real.log.proposed == [0]
         real.settings = wal_push(real)
         real.archiver.wake()
         await until(lambda: real.log.state.through > 0)
@@ -82,7 +84,8 @@ async def test_a_destination_that_is_not_mounted(real, caplog):
         real.archiver.wake()
         await until(lambda: real.archiver.status.failures["exit"] >= 1)
         assert "is it mounted?" in caplog.text
-        assert real.archived() == [] and real.log.state.through == through
+        assert real.archived() == []
+        assert real.log.state.through == through
         real.archive.rmdir()
         await until(lambda: real.archiver.status.failures["exit"] >= 2)
         assert real.log.state.through == through
@@ -175,7 +178,8 @@ async def test_test_and_cp_never_gets_past_its_own_short_file_and_wal_push_repla
     path = short_copy(real, 100)
     async with real.leading():
         await until(lambda: real.archiver.status.failures["exit"] >= 3)
-        assert path.stat().st_size == 100 and real.log.state.through == 0
+        assert path.stat().st_size == 100
+        assert real.log.state.through == 0
         real.settings = wal_push(real)
         real.archiver.wake()
         await until(lambda: real.log.state.through > 0)
@@ -189,7 +193,8 @@ async def test_cp_overwrites_other_bytes_and_wal_push_does_not(real: World) -> N
     real.settings = wal_push(real)
     async with real.leading():
         await until(lambda: real.archiver.status.failures["exit"] >= 2)
-        assert path.read_bytes() == b"another cluster's, or another log's" and real.log.state.through == 0
+        assert path.read_bytes() == b"another cluster's, or another log's"
+        assert real.log.state.through == 0
         real.settings = Settings(f"cp %p {real.archive}/%f", 20.0)
         real.archiver.wake()
         await until(lambda: real.log.state.through > 0)
@@ -238,4 +243,5 @@ async def test_wal_push_continues_an_archive_that_cp_began(real: World) -> None:
         real.log.add()
         real.archiver.wake()
         await until(lambda: real.log.state.through == real.log.segments[-1].last_index)
-    assert not real.archiver.status.failures and is_intact(real)
+    assert not real.archiver.status.failures
+    assert is_intact(real)

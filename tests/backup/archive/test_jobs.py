@@ -97,7 +97,8 @@ def test_a_missing_and_a_corrupt_file_are_distinguished(
         )
     with pytest.raises(ArchiveGap):
         run(location[1], tmp_path / "gap", 5, index)
-    assert not (tmp_path / "damaged").exists() and not (tmp_path / "gap").exists()
+    assert not (tmp_path / "damaged").exists()
+    assert not (tmp_path / "gap").exists()
 
 
 def test_however_a_restore_ends_its_threads_do(cluster: Cluster, tmp_path: Path) -> None:
@@ -120,8 +121,10 @@ def test_however_a_restore_ends_its_threads_do(cluster: Cluster, tmp_path: Path)
         return asyncio.run(restore(env, plan))
 
     target = tmp_path / "target"
-    assert not ask(target).already and not fetching()
-    assert ask(target).already and not fetching()
+    assert not ask(target).already
+    assert not fetching()
+    assert ask(target).already
+    assert not fetching()
     lock = RealDisk().lock(f"{target}/lock")
     with pytest.raises(InUse):
         ask(target)

@@ -158,7 +158,8 @@ async def test_foundationdb_4640_the_jump_of_the_index_costs_the_archiver_nothin
     world.log.add(1)
     async with world.leading():
         await until(lambda: world.log.state.through == base + 10)
-    assert world.log.proposed == [base + 10] and not world.archiver.status.failures
+    assert world.log.proposed == [base + 10]
+    assert not world.archiver.status.failures
 
 
 def test_litestream_781_a_restored_cluster_continues_above_the_archive(node: Node[SimDisk]) -> None:
@@ -204,7 +205,8 @@ async def test_tidb_53047_lag_grows_while_the_command_hangs(world: World) -> Non
     world.log.add(2)
     async with world.leading():
         await until(lambda: world.log.state.on)
-        assert world.archiver.lag().segments == 2 and world.archiver.lag().seconds > 0
+        assert world.archiver.lag().segments == 2
+        assert world.archiver.lag().seconds > 0
 
 
 def test_tidb_58691_a_full_archive_resumes_when_there_is_space(node: Node[SimDisk]) -> None:
@@ -245,7 +247,8 @@ async def test_pg_stat_archiver_every_failure_is_counted(world: World, command: 
     world.settings = Settings(command, 20.0)
     async with world.leading():
         await until(lambda: world.archiver.status.failures[reason] >= 2)
-    assert world.archiver.status.last_error and world.log.proposed == [0]
+    assert world.archiver.status.last_error
+    assert world.log.proposed == [0]
 
 
 def test_foundationdb_12038_what_the_archive_covers_is_a_set_of_intervals(tmp_path: Path) -> None:

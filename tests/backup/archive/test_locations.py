@@ -113,7 +113,8 @@ def test_a_missing_file_is_not_found_and_nothing_else(ground: Ground) -> None:
                 ask(f"{ground.root}/{name}")
         with pytest.raises(NotFound):
             directory(ground.places, f"{ground.root}/{name}", "--wal-dir")
-    assert ground.places.exists(f"{ground.root}/wal/file") and ground.places.exists(f"{ground.root}/wal")
+    assert ground.places.exists(f"{ground.root}/wal/file")
+    assert ground.places.exists(f"{ground.root}/wal")
     with raises_with(BadInput, kind="file"):
         directory(ground.places, f"{ground.root}/wal/file", "--wal-dir")
 
@@ -152,8 +153,10 @@ def test_a_directory_that_was_made_in_the_console_of_a_store(
         urllib.request.urlopen(urllib.request.Request(url, method="PUT", data=b"")).close()
     places, there = Backends(DISK), f"s3://{remotes.BUCKET}/{root}"
     assert places.list(there) == ["snapshots", "wal"]
-    assert places.list(f"{there}/snapshots") == ["one"] and places.list(f"{there}/snapshots/one") == ["file"]
-    assert places.list(f"{there}/wal") == [] and places.stat(f"{there}/wal").is_directory
+    assert places.list(f"{there}/snapshots") == ["one"]
+    assert places.list(f"{there}/snapshots/one") == ["file"]
+    assert places.list(f"{there}/wal") == []
+    assert places.stat(f"{there}/wal").is_directory
     assert source(places, repo=there) == (f"{there}/wal", f"{there}/snapshots")
 
 
@@ -178,8 +181,10 @@ def test_an_archive_is_surveyed_alike_wherever_it_lies(ground: Ground, tmp_path:
         (here / name).write_bytes(data)
     expected = survey(DISK, source(DISK, wal_dir=str(here)), bodies=True)
     found = survey(ground.places, source(ground.places, wal_dir=f"{ground.root}/wal"), bodies=True)
-    assert found.check == expected.check and found.recoverable == expected.recoverable
-    assert found.check.ranges[0].files == 5 and not found.check.problems
+    assert found.check == expected.check
+    assert found.recoverable == expected.recoverable
+    assert found.check.ranges[0].files == 5
+    assert not found.check.problems
     assert found.catalog.files[0].path == f"{ground.root}/wal/{Path(node.segments[0]).name}"
 
 
@@ -302,7 +307,8 @@ def test_a_name_that_goes_away_during_a_listing(odd_ls: Callable[[str], None], t
     odd_ls(f"rm {tmp_path}/once 2>/dev/null && {{ {gone}; }}; exit 0")
     (tmp_path / "once").write_text("")
     places = Backends(DISK)
-    assert places.list(f"backup:{there}") == ["x"] and not (tmp_path / "once").exists()
+    assert places.list(f"backup:{there}") == ["x"]
+    assert not (tmp_path / "once").exists()
     odd_ls(gone)
     with pytest.raises(Unavailable, match="could not be listed"):
         places.list(f"backup:{there}")

@@ -90,7 +90,8 @@ async def test_a_corrupt_segment_is_not_taken_for_a_rollback(real, segment):
     intact = segment.read_bytes()
     flip(segment, len(intact) - 1)
     assert await attempt(real, segment, intact) == (False, intact)
-    assert real.archiver.status.failures == {"damaged": 1} and not real.archiver.status.remedy
+    assert real.archiver.status.failures == {"damaged": 1}
+    assert not real.archiver.status.remedy
 
 
 @pytest.fixture

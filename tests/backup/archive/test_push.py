@@ -83,7 +83,8 @@ def test_other_bytes_under_the_name_are_refused_and_left_alone(
     before = contents(node.disk)
     with raises_with(RefusedByState, reason="corrupt") as refused:
         push_to(node.disk, path)
-    assert why in refused.value.message and refused.value.exit_code == 9
+    assert why in refused.value.message
+    assert refused.value.exit_code == 9
     assert contents(node.disk) == before
 
 
@@ -261,7 +262,8 @@ def test_every_crash_point(before: str) -> None:
                     break
             disk = disk.crash(rng)
             assert push_to(disk, path).did == "there"
-            assert read_file(disk, there) == data and len(disk.list(ARCHIVE)) == 2
+            assert read_file(disk, there) == data
+            assert len(disk.list(ARCHIVE)) == 2
 
 
 def test_a_full_destination_takes_it_when_there_is_space_again(node: Node[SimDisk]) -> None:
@@ -271,7 +273,8 @@ def test_a_full_destination_takes_it_when_there_is_space_again(node: Node[SimDis
     node.disk.capacity_bytes -= node.disk.free_bytes("/") - 100
     with pytest.raises(DiskFull, match="free some space") as refused:
         push_to(node.disk, node.segments[0])
-    assert refused.value.exit_code == 8 and contents(node.disk) == before
+    assert refused.value.exit_code == 8
+    assert contents(node.disk) == before
     node.disk.capacity_bytes = room
     assert push_to(node.disk, node.segments[0]).did == "copied"
 
@@ -376,4 +379,5 @@ def test_sigkill_at_random_moments_and_the_same_command_again(tmp_path: Path) ->
         assert not there.exists() or there.read_bytes() == data
     assert subprocess.run(command, check=False).returncode == 0
     assert sorted(p.name for p in archive.iterdir()) == sorted([Path(node.history_path).name, there.name])
-    assert there.read_bytes() == data and killed
+    assert there.read_bytes() == data
+    assert killed

@@ -71,9 +71,9 @@ def seal(node: Node) -> None:
 def archived_end(archive: Path) -> int:
     """The last entry that a restore from this archive would have."""
     found = survey(DISK, source(DISK, wal_dir=str(archive)), bodies=True)
-    assert (
-        not found.check.problems and len(found.check.ranges) == 1 and found.check.ranges[0].first_index == 1
-    )
+    assert not found.check.problems
+    assert len(found.check.ranges) == 1
+    assert found.check.ranges[0].first_index == 1
     (window,) = next(iter(found.recoverable.values()))
     assert window.last_index == found.check.ranges[0].last_index
     return window.last_index
@@ -96,7 +96,8 @@ async def test_frames_are_there_as_they_commit_and_segments_as_they_are_sealed(t
         }
         (part,) = [name for name in there if names.parse_part(name)]
         open_segment = Path(node.replica.wal.segments()[-1].path).read_bytes()
-        assert open_segment.startswith(there[part]) and len(there) == len(segments) + 2
+        assert open_segment.startswith(there[part])
+        assert len(there) == len(segments) + 2
 
 
 class SlowToClose(DirectoryBackend):
@@ -124,7 +125,8 @@ async def test_the_next_segment_is_received_while_one_is_closed(tmp_path: Path) 
         await until(lambda: len(closer.waiting) == 1, "a segment is being closed")
         await write_rows(node, range(50))
         await until(lambda: receiving.through == commit_of(node), "what is committed is received")
-        assert not [*receiving.archive.glob("*.wal")] and archived_end(receiving.archive) == commit_of(node)
+        assert not [*receiving.archive.glob("*.wal")]
+        assert archived_end(receiving.archive) == commit_of(node)
         slow.may_close.set()
         await until(lambda: [*receiving.archive.glob("*.wal")] and not closer.waiting, "it is closed")
         assert archived_end(receiving.archive) == commit_of(node)
@@ -168,7 +170,8 @@ async def test_a_part_that_was_sealed_by_a_killed_receiver_gets_its_name(tmp_pat
         whole[-1].unlink()
         async with receiving.running():
             await until(lambda: receiving.through == commit_of(node), "received")
-        assert whole == sorted(receiving.archive.glob("*.wal")) and not part.exists()
+        assert whole == sorted(receiving.archive.glob("*.wal"))
+        assert not part.exists()
 
 
 async def test_consul_6669_only_committed_frames_of_the_own_log_are_read(tmp_path: Path) -> None:
@@ -181,7 +184,8 @@ async def test_consul_6669_only_committed_frames_of_the_own_log_are_read(tmp_pat
         asked = [own.cluster_id, str(own.timeline), base.index, base.chain, 4096, 0.0]
         reached, _, data = await node.call("log.read", asked)
         frames = decode_run(data)
-        assert reached >= commit and frames[-1].header.last_index <= reached
+        assert reached >= commit
+        assert frames[-1].header.last_index <= reached
         with pytest.raises(WrongHistory, match="was requested"):
             await node.call("log.read", [b"x" * 16, *asked[1:]])
         with pytest.raises(WrongHistory, match="this node is of cluster"):
@@ -192,7 +196,8 @@ async def test_consul_6669_only_committed_frames_of_the_own_log_are_read(tmp_pat
         last = frames[-1].header
         began = asyncio.get_running_loop().time()
         again = await node.call("log.read", [*asked[:2], *last.end[::2], 4096, 0.2])
-        assert again[2] == b"" and asyncio.get_running_loop().time() - began >= 0.2
+        assert again[2] == b""
+        assert asyncio.get_running_loop().time() - began >= 0.2
 
 
 @pytest.mark.integration
@@ -239,7 +244,8 @@ async def test_to_another_host_and_to_a_store(
                 seal(node)
             await receive(Source(net.call, [receiving.address]), target, receiving.report, once=True)
             found = survey(places, source(places, wal_dir=place), bodies=True)
-            assert not found.check.problems and found.check.ranges[0].last_index == receiving.through
+            assert not found.check.problems
+            assert found.check.ranges[0].last_index == receiving.through
             assert any(names.parse_segment(name) for name in target.list())
     finally:
         places.close()
@@ -289,7 +295,8 @@ def test_parts_of_other_timelines_are_left_alone(tmp_path: Path) -> None:
         DirectoryBackend(DISK, str(tmp_path), b"12345678"), LogDescription(HISTORY, HISTORY.base)
     )
     parts.resume()
-    assert (tmp_path / other).read_bytes() == b"x" and parts.last == HISTORY.base
+    assert (tmp_path / other).read_bytes() == b"x"
+    assert parts.last == HISTORY.base
 
 
 def test_data_after_a_failed_fsync_is_written_again() -> None:
@@ -349,7 +356,8 @@ def test_a_store_gets_bounded_parts() -> None:
     for number, one in enumerate(frames, 1):
         parts.accept([one])
         found = check_log(Catalog(disk, "/archive"), bodies=True)
-        assert not found.problems and [run.last_index for run in found.ranges] == [number]
+        assert not found.problems
+        assert [run.last_index for run in found.ranges] == [number]
         assert all(len(data) < 6 * 700 for data in parts_there().values())
         if number % 4 == 0:
             parts = resumed()
@@ -359,7 +367,8 @@ def test_a_store_gets_bounded_parts() -> None:
                 write_new(disk, f"/archive/{name}", data)
             assert not check_log(Catalog(disk, "/archive"), bodies=True).problems
             parts = resumed()
-            assert not parts_there() and parts.last.index == number
+            assert not parts_there()
+            assert parts.last.index == number
         before = dict(list(parts_there().items())[2:])
     disk = SimDisk()
     disk.make_dirs("/archive")
@@ -373,9 +382,11 @@ def test_a_store_gets_bounded_parts() -> None:
     disk.unlink(f"/archive/{second}")
     write_new(disk, f"/archive/{second}", cut)
     parts = resumed()
-    assert parts.last.index < 9 and len(parts_there()) == 1
+    assert parts.last.index < 9
+    assert len(parts_there()) == 1
     parts.accept(frames[parts.last.index :])
-    assert not check_log(Catalog(disk, "/archive"), bodies=True).problems and not parts_there()
+    assert not check_log(Catalog(disk, "/archive"), bodies=True).problems
+    assert not parts_there()
 
 
 def frames_of_log(count: int) -> list[Frame]:
@@ -410,7 +421,8 @@ def test_a_half_copied_segment_is_not_the_end_of_the_archive(
     (part,) = tmp_path.glob("*.part")
     part.with_suffix("").write_bytes(part.read_bytes()[:copied_bytes])
     parts = resumed()
-    assert parts.last.index == sealed + 10 and part.exists()
+    assert parts.last.index == sealed + 10
+    assert part.exists()
     parts.accept(frames[parts.last.index :])
     assert archived_end(tmp_path) == len(frames)
 
@@ -434,7 +446,8 @@ def interleave(files: Any, target: Backend, random: Random, count: int) -> None:
             receivers[number] = None
             continue
         found = check_log(Catalog(files, target.location), bodies=True)
-        assert not found.problems and [run.last_index for run in found.ranges] == [written]
+        assert not found.problems
+        assert [run.last_index for run in found.ranges] == [written]
         if min(one.last.index if one else 0 for one in receivers) == len(frames):
             return
     raise AssertionError("they hinder each other for ever")

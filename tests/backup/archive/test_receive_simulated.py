@@ -100,7 +100,8 @@ def test_it_leaves_a_node_that_is_cut_off(simulate, once):
         index = await outage.write()
         receiver = outage.receive(once)
         await asyncio.sleep(10)
-        assert outage.has_received(index) and receiver.done() == once
+        assert outage.has_received(index)
+        assert receiver.done() == once
         receiver.cancel()
 
     simulate(script)
@@ -130,7 +131,8 @@ def test_once_takes_what_is_committed_and_fails_without_a_leader(simulate):
         await outage.isolate(*outage.others)
         with pytest.raises(Unavailable):
             await asyncio.wait_for(outage.receive(once=True), 20)
-        assert outage.reports[-1].last_index >= index and not outage.has_received(0)
+        assert outage.reports[-1].last_index >= index
+        assert not outage.has_received(0)
 
     simulate(script)
 
@@ -164,7 +166,8 @@ def test_it_leaves_a_follower_whose_disk_is_full(simulate, leader):
         receiver = outage.receive(addresses=addresses)
         await asyncio.sleep(4)
         follower = outage.world.replica(outage.others[0]).raft
-        assert follower.leader and follower.durable_index < index
+        assert follower.leader
+        assert follower.durable_index < index
         assert outage.has_received(index)
         receiver.cancel()
 
@@ -241,7 +244,8 @@ def test_once_succeeds_if_another_receiver_has_passed_its_first_status(simulate,
         await outage.receive(once=True)
         outage.reports.clear()
         await outage.receive(once=True, addresses=[follower.address], status=status)
-        assert outage.has_received(index) and outage.reports[-1].entries == 0
+        assert outage.has_received(index)
+        assert outage.reports[-1].entries == 0
 
     simulate(script)
 

@@ -28,9 +28,11 @@ def test_a_repository_is_a_wal_and_a_snapshot_directory(tmp_path: Path) -> None:
 def test_an_archive_without_a_segment_is_empty_and_no_failure(tmp_path: Path) -> None:
     """wal-list ended with a traceback if the archive had only a history file."""
     found = survey(DISK, source(DISK, wal_dir=str(tmp_path)), bodies=True)
-    assert found.check == ([], [], 0) and found.recoverable == {}
+    assert found.check == ([], [], 0)
+    assert found.recoverable == {}
     problems: list[NeumannError] = []
-    assert list(search(found.catalog, Query(), problems)) == [] and problems == []
+    assert list(search(found.catalog, Query(), problems)) == []
+    assert problems == []
 
 
 def test_options_that_name_no_source(tmp_path: Path) -> None:
@@ -56,7 +58,8 @@ def test_options_that_name_no_source(tmp_path: Path) -> None:
 def test_an_invalid_location_is_refused_in_one_line(name: str) -> None:
     with pytest.raises(BadInput) as refused:
         source(DISK, wal_dir=name)
-    assert "\n" not in str(refused.value) and name in str(refused.value)
+    assert "\n" not in str(refused.value)
+    assert name in str(refused.value)
 
 
 def test_a_location_has_one_form() -> None:

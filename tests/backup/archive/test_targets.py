@@ -70,7 +70,8 @@ def test_a_printed_time_parses_to_the_same_time(time_ns: int) -> None:
 def test_without_a_zone_the_right_form_is_shown(text: str) -> None:
     with pytest.raises(BadInput, match="ambiguous time") as refused:
         parse_time(text)
-    assert "2024-01-15T10:30:00Z" in refused.value.remedy and refused.value.exit_code == 2
+    assert "2024-01-15T10:30:00Z" in refused.value.remedy
+    assert refused.value.exit_code == 2
     assert not re.search(r":00[+-]\d", refused.value.remedy)  # a guessed offset would name another time
 
 

@@ -53,7 +53,8 @@ def test_latest_after_two_restores_is_the_cluster_that_runs(production: Cluster,
     assert [number_of(one) for one in (production, first, second)] == [1, 2, 3]
     assert recover(LATEST, production, f"{tmp_path}/r") == second.rows
     found = survey(DISK, Source(production.archive, ""), bodies=True)
-    assert found.unreachable == [] and found.latest == second.manifest.history
+    assert found.unreachable == []
+    assert found.latest == second.manifest.history
     assert [str(one.timeline) for one in found.lineages] == [own(production), own(first), own(second)]
     assert set(found.recoverable) == {own(production), own(first), own(second)}
     for cluster in (production, first, second):
@@ -114,7 +115,8 @@ def test_a_trial_that_archived_into_the_repository_of_the_cluster(
         choices = {f"--timeline {own(cluster)}" for cluster in (production, trial)}
         assert set(re.findall(r"--timeline [\w-]+", refused.value.remedy)) == choices
     found = survey(DISK, Source(production.archive, ""))
-    assert found.latest is None and [error.exit_code for error in found.unreachable] == [6]
+    assert found.latest is None
+    assert [error.exit_code for error in found.unreachable] == [6]
     assert recover(LATEST, production, f"{tmp_path}/r", timeline=own(production)) == production.rows
     assert plan(production, by_time(production.frames[5].time_ns)).path.origin[1] == 6, "before the trial"
     production.write_special(Ended(trial.manifest.history.timeline, "a test"))
@@ -132,11 +134,13 @@ def test_a_running_cluster_always_means_its_own_timeline(production: Cluster, tm
     for target in (LATEST, by_time(last.time_ns)):
         wanted = request(target, production, f"{tmp_path}/r", running=Running(own(production)))
         found = plan_restore(make_env(DISK), wanted)
-        assert found.path.cut.history == production.manifest.history and found.path.cut.index >= last.last
+        assert found.path.cut.history == production.manifest.history
+        assert found.path.cut.index >= last.last
         (note,) = found.notes
         assert f"add --timeline {own(production)}" in note
     found = survey(DISK, Source(production.archive, ""), running=Running(own(production)))
-    assert found.latest == production.manifest.history and found.unreachable == []
+    assert found.latest == production.manifest.history
+    assert found.unreachable == []
 
 
 def test_the_highest_timeline_that_ended_is_not_the_latest(production: Cluster, tmp_path: Path) -> None:
@@ -224,7 +228,8 @@ def test_a_restore_gives_its_timeline_a_number_above_all_that_it_can_see(
     assert again.timeline.counter == 9, "the one in aside/ was 8"
     to = request(parse_target(until_index=2), production, f"{tmp_path}/r").replace(data_dir=production.root)
     third = run_restore(to).restored
-    assert third.timeline.counter == 10 and third.base_index > again.base_index
+    assert third.timeline.counter == 10
+    assert third.base_index > again.base_index
 
 
 def test_the_restores_of_the_first_release_are_in_the_order_of_their_times(production: Cluster) -> None:

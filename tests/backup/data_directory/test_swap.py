@@ -96,7 +96,8 @@ def finish_through_crashes(disk: SimDisk, with_old: bool, seed: int) -> str:
     old = OLD if with_old else {}
     state = state_of(disk, ROOT)
     assert state in (old, NEW)
-    assert not disk.exists(Paths(ROOT).journal) and not disk.exists(swap.staging(Paths(ROOT)).root)
+    assert not disk.exists(Paths(ROOT).journal)
+    assert not disk.exists(swap.staging(Paths(ROOT)).root)
     if state == NEW and with_old:
         (kept,) = swap.list_aside(disk, ROOT)
         assert tree(disk, kept.path) == OLD
@@ -169,7 +170,8 @@ def test_rejoin_sets_the_state_aside_and_nothing_is_lost() -> None:
     assert state_of(disk, ROOT) == {}
     (kept,) = swap.list_aside(disk, ROOT)
     assert (kept.id, kept.holds) == (aside_id, ("raft", "store"))
-    assert tree(disk, kept.path) == OLD and kept.bytes == sum(map(len, OLD.values()))
+    assert tree(disk, kept.path) == OLD
+    assert kept.bytes == sum(map(len, OLD.values()))
     with pytest.raises(NotFound):
         swap.rejoin(disk, ROOT, NOW)
 
@@ -194,7 +196,8 @@ def test_ids_of_one_second_differ_and_deleting_needs_the_right_one() -> None:
     first = swap.set_aside(disk, Paths(ROOT), "rejoin", NOW)
     put(disk, ROOT, NEW)
     second = swap.set_aside(disk, Paths(ROOT), "rejoin", NOW)
-    assert first != second and len(swap.list_aside(disk, ROOT)) == 2
+    assert first != second
+    assert len(swap.list_aside(disk, ROOT)) == 2
     with pytest.raises(NotFound):
         swap.delete_aside(disk, ROOT, "2001-01-01T000000Z")
     with pytest.raises(BadInput):
@@ -216,7 +219,8 @@ def test_a_return_to_an_empty_directory_sets_nothing_aside() -> None:
     disk = prepared()
     old_id = swap.set_aside(disk, Paths(ROOT), "rejoin", NOW)
     assert swap.return_aside(disk, ROOT, old_id, NOW) == ""
-    assert state_of(disk, ROOT) == OLD and swap.list_aside(disk, ROOT) == []
+    assert state_of(disk, ROOT) == OLD
+    assert swap.list_aside(disk, ROOT) == []
 
 
 def test_a_running_server_and_what_is_no_state_are_refused() -> None:
@@ -268,4 +272,5 @@ def test_a_refused_rename_leaves_the_old_state_even_after_a_crash(unmovable: str
         for seed in range(4):
             assert finish_through_crashes(disk.fork().crash(random.Random(seed)), True, seed) == "old"
     assert state_of(disk, ROOT) == OLD
-    assert not disk.exists(Paths(ROOT).journal) and not disk.list(Paths(ROOT).aside)
+    assert not disk.exists(Paths(ROOT).journal)
+    assert not disk.list(Paths(ROOT).aside)

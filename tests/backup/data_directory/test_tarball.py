@@ -56,7 +56,8 @@ def test_it_is_adopted_without_its_configuration(tmp_path, parts):
     root, _ = unpack(DISK, tmp_path, parts)
     Path(root, "lost+found").mkdir()
     report = begin(root)
-    assert set(rows_in(DISK, root)) == ROWS and report.base.configuration.voters == ("n9",)
+    assert set(rows_in(DISK, root)) == ROWS
+    assert report.base.configuration.voters == ("n9",)
     assert Path(root, "aside", report.adopted.aside_id, "etc/neumann/config.toml").exists()
     assert begin(root).outcome is InitOutcome.ALREADY
 

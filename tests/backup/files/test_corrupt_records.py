@@ -55,7 +55,8 @@ def test_backups_listings_and_copies_continue(months, tmp_path, kind):
 def test_a_corrupt_pin_holds_forever(months):
     oldest = months.repository().backups()[-1].id
     corrupt(months, PIN, oldest)
-    assert expire_twice(months).deleted and months.repository().backups()[-1].id == oldest
+    assert expire_twice(months).deleted
+    assert months.repository().backups()[-1].id == oldest
     manage.unpin(months.repository(), oldest)
     assert expire_twice(months).deleted == (f"snapshots/{oldest}",)
 
@@ -65,7 +66,9 @@ def test_a_corrupt_check_has_failed_until_a_later_one_passes(months):
     name = repository.record_names(CHECK)[-1]
     corrupt(months, CHECK, name)
     newest, before, *_ = list_repository(repository, KEEP, T0).backups
-    assert not newest.verified and newest.problem and before.verified
+    assert not newest.verified
+    assert newest.problem
+    assert before.verified
     months.verify(repository, later_ns=DAY)
     assert list_repository(repository, KEEP, T0).backups[0].verified
 
@@ -75,7 +78,8 @@ def test_a_corrupt_record_of_the_deletion_protocol_suspends_deletion_and_reuse(m
     repository, before = months.repository(), files_in(months.path)
     expire(repository, KEEP, lambda: T0 - DAY, confirm=True)
     path = corrupt(months, kind, "1-1.00")
-    assert str(path) in expire_twice(months).held and files_in(months.path) == before
+    assert str(path) in expire_twice(months).held
+    assert files_in(months.path) == before
     made = upload.create(repository, months.same_rows(repository.backups()[0].id), T0)
     assert made.moved_bytes == made.bytes
     path.unlink()

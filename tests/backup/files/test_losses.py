@@ -27,17 +27,23 @@ def test_older_corruption_fails_once(months, tmp_path, fault):
     intact = shutil.copytree(months.path, tmp_path / "intact", ignore=shutil.ignore_patterns("records"))
     FAULTS[fault](months)
     first = repo.verify("restore")
-    assert first.problems and not first.known_losses
+    assert first.problems
+    assert not first.known_losses
     assert [one.verified for one in repo.list().backups] == [True, True, "table" not in fault]
     after = restorable(repo)
-    assert after < before and max(after) == max(before)
+    assert after < before
+    assert max(after) == max(before)
     for index in (min(after), max(after)):
         repo.restore(tmp_path / "plan", until_index=index, dry_run=True)
     later = repo.verify("restore")
-    assert later.ok and len(later.known_losses) == len(first.problems) and repo.verify("quick").ok
+    assert later.ok
+    assert len(later.known_losses) == len(first.problems)
+    assert repo.verify("quick").ok
     shutil.copytree(intact, months.path, dirs_exist_ok=True)
     repaired = repo.verify("restore")
-    assert repaired.ok and not repaired.known_losses and restorable(repo) == before
+    assert repaired.ok
+    assert not repaired.known_losses
+    assert restorable(repo) == before
     assert all(one.verified for one in repo.list().backups)
 
 
@@ -47,7 +53,9 @@ def test_new_corruption_fails_next_to_a_known_loss(months):
     repo.verify()
     corrupt_entry(months, b"k2")
     report = repo.verify()
-    assert report.problems and report.known_losses and repo.list().backups[0].verified
+    assert report.problems
+    assert report.known_losses
+    assert repo.list().backups[0].verified
 
 
 @pytest.mark.parametrize("part", ["log", "end of the log", "backup"])
@@ -60,11 +68,14 @@ def test_what_latest_needs_fails_until_a_newer_backup_exists(months, part):
     else:
         flip(next((months.path / "snapshots" / repo.list().backups[0].id).glob("*.table")))
     for _ in range(2):
-        assert not repo.verify("restore").ok and not repo.list().backups[0].verified
+        assert not repo.verify("restore").ok
+        assert not repo.list().backups[0].verified
     months.pass_days(1)
     repo.verify("restore")  # the lost end is a gap now, which is new
     report = repo.verify("restore")
-    assert report.ok and report.known_losses and repo.list().backups[0].verified
+    assert report.ok
+    assert report.known_losses
+    assert repo.list().backups[0].verified
 
 
 @pytest.mark.parametrize("pattern", ["records/log/extent.json", "wal/*.history"])
@@ -73,7 +84,8 @@ def test_what_an_operator_can_repair_never_becomes_a_known_loss(months, pattern,
     harm(next(months.path.glob(pattern)))
     for _ in range(2):
         report = Repository(months.path).verify()
-        assert report.problems and not report.known_losses
+        assert report.problems
+        assert not report.known_losses
 
 
 def test_the_name_of_the_repository_does_not_decide_what_is_a_known_loss(months, tmp_path):
@@ -81,7 +93,8 @@ def test_the_name_of_the_repository_does_not_decide_what_is_a_known_loss(months,
     flip(segment_files(f"{path}/wal")[0])
     assert not Repository(path).verify().ok
     later = Repository(path).verify()
-    assert later.ok and later.known_losses
+    assert later.ok
+    assert later.known_losses
 
 
 def test_a_check_of_the_recent_log_keeps_the_older_known_losses(months):
@@ -90,4 +103,5 @@ def test_a_check_of_the_recent_log_keeps_the_older_known_losses(months):
     months.pass_days(3)
     verify.verify(months.repository(), verify.FULL._replace(cluster=False, since_ns=months.cluster.wall_ns))
     later = Repository(months.path).verify()
-    assert later.ok and later.known_losses
+    assert later.ok
+    assert later.known_losses

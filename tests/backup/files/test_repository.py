@@ -38,14 +38,17 @@ def test_a_published_snapshot_is_a_backup_wherever_its_tables_lie(
         repository.write(f"{folder}/{file.name}", file.read_bytes())
     repository.write_record(BACKUP, name, {"name": "before", "rows": 1, "content_digest": "00"})
     [backup] = repository.backups()
-    assert backup.is_complete and backup.id == name and (backup.name, backup.rows) == ("before", 1)
+    assert backup.is_complete
+    assert backup.id == name
+    assert (backup.name, backup.rows) == ("before", 1)
     assert repository.find("latest") == repository.find("before") == backup
     assert verify_snapshot(repository.files, backup.published.path).tables == len(backup.tables) == 1
     repository.remove(f"tables/{next(iter(backup.tables))}")
     assert not repository.backups()[0].is_complete
     repository.remove_backup(backup)
     repository.remove_backup(backup)
-    assert repository.backups() == [] and repository.read_records(BACKUP) == {}
+    assert repository.backups() == []
+    assert repository.read_records(BACKUP) == {}
     with pytest.raises(NotFound, match="latest"):
         repository.find("latest")
 

@@ -49,7 +49,8 @@ TABLE = {
 @pytest.mark.parametrize(("checks", "records", "state"), TABLE.values(), ids=TABLE)
 def test_the_state(checks, records, state):
     verdict = verdict_of(checks, **records)
-    assert verdict.state is state and bool(verdict.problem) != verdict.is_usable
+    assert verdict.state is state
+    assert bool(verdict.problem) != verdict.is_usable
 
 
 @pytest.mark.parametrize("message", [f"{A} is bad", "reworded", f"{'long ' * 300}{A}"], ids=len)

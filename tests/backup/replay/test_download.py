@@ -116,7 +116,8 @@ def test_a_corrupt_backup_is_replaced_by_an_older_one(repo, backed_up, tmp_path,
     result = repository.restore(tmp_path / "r", until="latest")
     assert intact.base == newer != result.base == checked.base
     assert (result.rows, result.content_digest) == (intact.rows, intact.content_digest)
-    assert result.notes == checked.notes and any(newer in note for note in result.notes)
+    assert result.notes == checked.notes
+    assert any(newer in note for note in result.notes)
     assert not list((tmp_path / "r/store").glob("*.tmp"))
     with repository.open_at("latest") as past:
         assert {row.key: row.value for row in past.scan("t")} == ROWS

@@ -27,8 +27,10 @@ def test_a_restore_replays_sessions_and_begins_without_them(tmp_path: Path) -> N
     index = cluster.log.last.index + 1
     repeats = cluster.write(Kind.DATA, cluster.sent[-5:], [dict(cluster.rows)] * 5)
     cluster.seal()
-    assert snapshot.sessions and repeats.first == index
+    assert snapshot.sessions
+    assert repeats.first == index
     rows = recover(parse_target(until_index=repeats.last), cluster, f"{tmp_path}/to")
     assert rows == cluster.rows
     restored = load_newest(DISK, Paths(f"{tmp_path}/to").store)
-    assert restored is not None and restored.sessions == ()
+    assert restored is not None
+    assert restored.sessions == ()

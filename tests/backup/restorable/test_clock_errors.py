@@ -38,18 +38,22 @@ def test_a_clock_ahead_over_a_restart_of_a_node_alone() -> None:
     """While it was ahead, the clock agreed with log time, so that marker finds nothing wrong. The next one
     shows that all since 10:01:40 is."""
     ahead = [mark(1, 36_100, 36_100), mark(2, 65_000, 65_000), mark(3, 65_000.1, 36_300)]
-    assert refused(errors_in(*ahead), 36_150) and refused(errors_in(*ahead), 70_000)
-    assert not refused(errors_in(*ahead), 36_100) and not refused(errors_in(*ahead), 36_050)
+    assert refused(errors_in(*ahead), 36_150)
+    assert refused(errors_in(*ahead), 70_000)
+    assert not refused(errors_in(*ahead), 36_100)
+    assert not refused(errors_in(*ahead), 36_050)
     [stretch] = errors_in(*ahead, mark(4, 65_001, 65_000.5))
     assert [one.index for one in stretch.marks] == [1, 2, 3, 4]
-    assert stretch.has(65_000 * S) and not stretch.has(65_001 * S)
+    assert stretch.has(65_000 * S)
+    assert not stretch.has(65_001 * S)
     assert [one.index for one in stretch.around(36_250 * S)] == [1, 2]
     assert [one.index for one in stretch.around(36_350 * S)] == [3, 4]
 
 
 def test_a_clock_that_was_set_before_the_first_marker() -> None:
     stretches = errors_in(mark(1, 43_300, 43_300, spread_s=7200), mark(2, 43_310, 43_310))
-    assert refused(stretches, 43_290) and not refused(stretches, 43_400)
+    assert refused(stretches, 43_290)
+    assert not refused(stretches, 43_400)
 
 
 def test_a_clock_behind_for_a_while_spoils_no_time_before() -> None:
@@ -62,13 +66,16 @@ def test_a_clock_behind_for_a_while_spoils_no_time_before() -> None:
         mark(5, 50_210, 50_210),
         mark(6, 50_300, 50_300),
     )
-    assert not refused(stretches, 50_050) and not refused(stretches, 50_250)
-    assert refused(stretches, 50_150) and refused(stretches, 50_205)
+    assert not refused(stretches, 50_050)
+    assert not refused(stretches, 50_250)
+    assert refused(stretches, 50_150)
+    assert refused(stretches, 50_205)
 
 
 def test_a_clock_that_shows_1970_spoils_no_time_before() -> None:
     stretches = errors_in(mark(1, 50_000, 50_000), mark(2, 50_100, 50_100), mark(3, 50_101, EPOCH_S))
-    assert not refused(stretches, 50_050) and refused(stretches, 50_200)
+    assert not refused(stretches, 50_050)
+    assert refused(stretches, 50_200)
 
 
 def test_a_timeline_that_began_under_a_clock_that_was_ahead() -> None:
@@ -76,7 +83,8 @@ def test_a_timeline_that_began_under_a_clock_that_was_ahead() -> None:
     stretches = errors_in(
         mark(1, 36_100, 36_100), mark(2, 36_101, 28_901, spread_s=7200), mark(3, 40_000, 40_000)
     )
-    assert refused(stretches, 36_050) and not refused(stretches, 40_001)
+    assert refused(stretches, 36_050)
+    assert not refused(stretches, 40_001)
 
 
 def test_a_step_forward_excuses_only_as_much_as_its_size() -> None:
@@ -89,7 +97,8 @@ def test_a_step_forward_excuses_only_as_much_as_its_size() -> None:
         mark(5, 54_010, 54_010, spread_s=3600),
         mark(6, 54_020, 54_020),
     )
-    assert refused(stretches, 52_000) and not refused(stretches, 49_000)
+    assert refused(stretches, 52_000)
+    assert not refused(stretches, 49_000)
 
 
 def test_the_time_that_passes_before_a_small_step_excuses_nothing() -> None:
@@ -113,7 +122,8 @@ def test_a_clock_behind_that_is_corrected_in_two_steps_spoils_no_time_before(res
         mark(5, max(50_201, 50_200 + rest_s), 50_201, spread_s=abs(rest_s)),
         mark(6, 50_300, 50_300),
     )
-    assert not refused(stretches, 50_050) and refused(stretches, 50_150)
+    assert not refused(stretches, 50_050)
+    assert refused(stretches, 50_150)
 
 
 def test_a_step_forward_that_is_taken_back_excuses_nothing() -> None:
@@ -126,7 +136,8 @@ def test_a_step_forward_that_is_taken_back_excuses_nothing() -> None:
         mark(5, 74_000, 74_000),
         mark(6, 74_001, 54_201, spread_s=19_800),
     )
-    assert refused(stretches, 52_000) and not refused(stretches, 49_000)
+    assert refused(stretches, 52_000)
+    assert not refused(stretches, 49_000)
 
 
 @pytest.mark.parametrize("spread_s", [0.0, 1.9])
@@ -150,4 +161,5 @@ def test_a_step_back_that_is_undone_does_not_excuse_an_earlier_correction() -> N
         mark(4, 50_070, 50_068, spread_s=60),
         mark(5, 50_078, 50_078),
     )
-    assert refused(stretches, 50_045) and not refused(stretches, 50_035)
+    assert refused(stretches, 50_045)
+    assert not refused(stretches, 50_035)

@@ -59,7 +59,8 @@ def test_every_time_names_one_state_and_the_plan_shows_its_edges(cluster: Cluste
         assert before is None or before.time_ns < frame.time_ns
         here = plan(cluster, frame.time_ns).path.cut
         assert (here.index, here.time_ns) == (frame.last, frame.time_ns)
-        assert here.last_frame is not None and here.last_frame[1].time_ns == frame.time_ns
+        assert here.last_frame is not None
+        assert here.last_frame[1].time_ns == frame.time_ns
         if before is not None:
             for cut in (plan(cluster, frame.time_ns - 1), plan(cluster, frame.time_ns, exclusive=True)):
                 assert cut.path.cut.index == before.last

@@ -44,7 +44,8 @@ def test_a_log_that_is_not_mounted_is_not_the_end_of_the_log(tmp_path: Path, lef
     at = cluster.manifest.point.index
     with pytest.raises(NotFound, match=f"{repo}/wal holds no log") as refused:
         plan_restore(make_env(DISK), wanted)
-    assert "mounted" in refused.value.remedy and f"--until-index {at}" in refused.value.remedy
+    assert "mounted" in refused.value.remedy
+    assert f"--until-index {at}" in refused.value.remedy
     for target in (parse_target(until_index=at), by_time(cluster.manifest.time_ns)):
         assert plan_restore(make_env(DISK), wanted.replace(target=target)).path.cut.index == at
 
@@ -80,7 +81,8 @@ def test_a_cluster_that_did_not_archive_has_no_log(tmp_path: Path) -> None:
     manifest = cluster.snapshot(f"{repo}/snapshots")
     shutil.rmtree(repo / "wal")
     plan = plan_restore(make_env(DISK), wanted)
-    assert plan.path.cut.index == manifest.point.index and not plan.notes
+    assert plan.path.cut.index == manifest.point.index
+    assert not plan.notes
 
 
 def test_an_empty_source_is_not_replaced_by_the_data_directory(tmp_path: Path) -> None:
@@ -114,7 +116,8 @@ def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
     plan = plan_restore(make_env(DISK), wanted)
     (note,) = plan.notes
     assert plan.path.cut.index == archived.last
-    assert f"continues to index {last.last}" in note and f"--include-tail {cluster.root}" in note
+    assert f"continues to index {last.last}" in note
+    assert f"--include-tail {cluster.root}" in note
     assert not plan_restore(make_env(DISK), wanted.replace(target=parse_target(until_index=1))).notes
     run_restore(wanted.replace(include_tail=cluster.root))
     assert rows_in(DISK, cluster.root) == cluster.rows

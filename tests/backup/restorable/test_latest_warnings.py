@@ -115,7 +115,8 @@ def test_it_leads_forward_again_and_names_the_backup_of_the_checks(months, newes
     go_back(months, older.index)
     write(months.cluster)
     [warning] = restore(newest)
-    assert f" {older.id}" in warning and ADVICE not in warning
+    assert f" {older.id}" in warning
+    assert ADVICE not in warning
 
 
 def test_it_warns_if_a_restore_has_abandoned_every_backup(months, newest, restore):
@@ -179,7 +180,8 @@ def test_it_names_a_later_backup_that_is_lost(months, newest, older, restore, lo
     else:
         next(months.path.glob(f"snapshots/{newest.id}/{lost}")).unlink()
     on_backup, on_log = restore(older)
-    assert newest.id in on_backup and ADVICE in on_log
+    assert newest.id in on_backup
+    assert ADVICE in on_log
 
 
 def test_a_deleted_or_unfinished_backup_is_not_lost(months, newest, older, restore):

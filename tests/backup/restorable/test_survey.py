@@ -59,7 +59,8 @@ def test_a_gap_between_the_newest_snapshot_and_the_log(cluster: Cluster, tmp_pat
     for path in segment_files(cluster.archive)[: count + 1]:
         path.unlink()
     (gap,) = wrong_in(cluster, restored_to=f"{tmp_path}/r")
-    assert isinstance(gap, ArchiveGap) and "entries 3.." in gap.message
+    assert isinstance(gap, ArchiveGap)
+    assert "entries 3.." in gap.message
 
 
 def test_what_runs_names_is_named_once(cluster: Cluster, tmp_path: Path) -> None:
@@ -80,7 +81,8 @@ def test_a_parents_log_that_ends_before_the_fork(cluster: Cluster, tmp_path: Pat
     for path in ends:
         path.unlink()
     (gap,) = wrong_in(child, restored_to=f"{tmp_path}/r")
-    assert isinstance(gap, ArchiveGap) and str(cluster.manifest.history.timeline) in gap.message
+    assert isinstance(gap, ArchiveGap)
+    assert str(cluster.manifest.history.timeline) in gap.message
     child.snapshot(f"{cluster.archive}-snapshots")
     assert wrong_in(child, restored_to=f"{tmp_path}/s") == []
 
@@ -90,7 +92,8 @@ def test_nothing_to_begin_with(cluster: Cluster, tmp_path: Path) -> None:
     shutil.rmtree(f"{cluster.archive}-snapshots")
     segment_files(cluster.archive)[0].unlink()
     (gap,) = wrong_in(cluster, restored_to=f"{tmp_path}/r")
-    assert isinstance(gap, ArchiveGap) and "entries 1.." in gap.message
+    assert isinstance(gap, ArchiveGap)
+    assert "entries 1.." in gap.message
 
 
 def test_a_clone_has_no_empty_beginning(cluster: Cluster, tmp_path: Path) -> None:
@@ -108,7 +111,8 @@ def test_a_log_that_is_not_there_though_it_was_archived(cluster: Cluster, tmp_pa
     shutil.rmtree(cluster.archive)
     DISK.make_dirs(cluster.archive)
     (lost,) = wrong_in(cluster, restored_to=f"{tmp_path}/r")
-    assert isinstance(lost, NotFound) and "is it mounted" in lost.remedy
+    assert isinstance(lost, NotFound)
+    assert "is it mounted" in lost.remedy
     snapshots = f"{cluster.archive}-snapshots"
     shutil.rmtree(snapshots)
     cluster.manifest = cluster.manifest._replace(archiving=Archiving())

@@ -78,7 +78,8 @@ def test_init_cluster_refuses_peers_that_the_repository_has_outdated(run, repo, 
         shutil.rmtree(tmp_path / "data/raft")
     before = files(tmp_path / "data/store"), files(repo)
     refused = run(command, repo)
-    assert refused.code == 7 and peers_line(addresses(1, 4, 5)) in refused.err
+    assert refused.code == 7
+    assert peers_line(addresses(1, 4, 5)) in refused.err
     assert (files(tmp_path / "data/store"), files(repo)) == before
 
 
@@ -90,13 +91,15 @@ def test_rejoin_finds_the_members_in_an_encrypted_repository(run, repo, tmp_path
         for path in (repo / "wal").iterdir():
             repository.backend.write(f"wal/{path.name}", path.read_bytes())
     ended = run(REJOIN, encrypted, key_file)
-    assert ended.code == 0 and peers_line(addresses(1, 4, 5)) in ended.out
+    assert ended.code == 0
+    assert peers_line(addresses(1, 4, 5)) in ended.out
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_the_members_of_another_cluster_are_ignored(run, repo, tmp_path, seed):
     ended = run(NEW_TIMELINE, replace_machines(tmp_path / "other", seed))
-    assert ended.code == 0 and peers_line(addresses(1, 2, 3)) in ended.out
+    assert ended.code == 0
+    assert peers_line(addresses(1, 2, 3)) in ended.out
 
 
 @pytest.mark.parametrize("fault", ["missing", "corrupt", "no key"])
@@ -107,7 +110,9 @@ def test_an_unreadable_repository_gets_a_note(run, repo, tmp_path, fault):
         for path in filter(Path.is_file, repo.rglob("*")):
             flip(path, 10)
     ended = run(NEW_TIMELINE, repo, tmp_path / "lost.key" if fault == "no key" else "")
-    assert ended.code == 0 and str(repo) in ended.out and peers_line(addresses(1, 2, 3)) in ended.out
+    assert ended.code == 0
+    assert str(repo) in ended.out
+    assert peers_line(addresses(1, 2, 3)) in ended.out
 
 
 @pytest.mark.parametrize("command", [NEW_TIMELINE, REJOIN], ids=["new timeline", "rejoin"])
@@ -120,4 +125,6 @@ def test_a_repository_that_never_responds_gets_a_note(run, repo, monkeypatch, co
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
         monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
         ended = run(command, "s3://bucket/silent")
-    assert ended.code == 0 and "within 1.5 s" in ended.out and peers_line(addresses(1, 2, 3)) in ended.out
+    assert ended.code == 0
+    assert "within 1.5 s" in ended.out
+    assert peers_line(addresses(1, 2, 3)) in ended.out

@@ -41,10 +41,12 @@ def test_an_archive_with_files_of_a_clone_needs_a_timeline(tmp_path: Path) -> No
     with pytest.raises(WrongHistory) as refused:
         plan_restore(make_env(DISK), request(LATEST, cluster, f"{tmp_path}/x"))
     assert len(refused.value.detail["clusters"]) == 2
-    assert f"--timeline {ours}" in refused.value.remedy and f"--timeline {theirs}" in refused.value.remedy
+    assert f"--timeline {ours}" in refused.value.remedy
+    assert f"--timeline {theirs}" in refused.value.remedy
     wanted = request(LATEST, cluster, f"{tmp_path}/y", timeline=ours)
     notes = plan_restore(make_env(DISK), wanted).notes
     assert any("not used" in note and copy.manifest.history.cluster_id.hex() in note for note in notes)
     assert recover(LATEST, cluster, f"{tmp_path}/y", timeline=ours) == cluster.rows
     restored = load_newest(DISK, Paths(f"{tmp_path}/y").store)
-    assert restored is not None and restored.history.cluster_id == cluster.manifest.history.cluster_id
+    assert restored is not None
+    assert restored.history.cluster_id == cluster.manifest.history.cluster_id

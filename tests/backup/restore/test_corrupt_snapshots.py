@@ -47,7 +47,8 @@ def test_a_corrupt_snapshot_that_is_needed_is_named(tmp_path: Path) -> None:
     flip(table, 12)
     with pytest.raises(Corrupt, match=f"{table.parent} is corrupt: .*{table.name}") as refused:
         plan_restore(make_env(DISK), wanted)
-    assert "copy it again" in refused.value.remedy and "missing from the archive" in refused.value.remedy
+    assert "copy it again" in refused.value.remedy
+    assert "missing from the archive" in refused.value.remedy
     table.unlink()
     with pytest.raises(ArchiveGap) as incomplete:
         plan_restore(make_env(DISK), wanted)

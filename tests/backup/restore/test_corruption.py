@@ -57,7 +57,8 @@ def refusal(
 ) -> str:
     with pytest.raises(kind) as refused:
         plan(cluster, target)
-    assert refused.value.exit_code == code and detail.items() <= refused.value.detail.items()
+    assert refused.value.exit_code == code
+    assert detail.items() <= refused.value.detail.items()
     return str(refused.value)
 
 
@@ -87,7 +88,8 @@ def test_the_first_segment_missing_and_no_snapshot(cluster: Cluster) -> None:
 def test_the_last_segment_missing_is_the_archives_end(cluster: Cluster) -> None:
     segment_files(cluster.archive)[-1].unlink()
     text = refusal(cluster, BeyondArchive, 3, at(cluster.frames[10].time_ns))
-    assert "recoverable: the beginning .. " in text and "index 0 .. 9" in text
+    assert "recoverable: the beginning .. " in text
+    assert "index 0 .. 9" in text
     assert plan(cluster).path.cut.index == 9
 
 
@@ -220,7 +222,8 @@ def test_a_restore_point_may_be_in_what_is_missing(cluster: Cluster) -> None:
     assert plan(cluster, parse_target(until_name="named")).path.cut.index == 13
     named.unlink()
     text = refusal(cluster, BeyondArchive, 3, parse_target(until_name="named"))
-    assert "entries 13..13 are missing" in text and "it has: none" in text
+    assert "entries 13..13 are missing" in text
+    assert "it has: none" in text
 
 
 def test_duplicates_under_other_names_count_once(cluster: Cluster) -> None:
@@ -230,7 +233,8 @@ def test_duplicates_under_other_names_count_once(cluster: Cluster) -> None:
         shutil.copy(path, path.with_name(name))
     assert plan(cluster).path.cut.index == 12
     log = check_log(Catalog(DISK, cluster.archive), bodies=True)
-    assert log.problems == [] and [run.files for run in log.ranges] == [4]
+    assert log.problems == []
+    assert [run.files for run in log.ranges] == [4]
 
 
 def test_reading_changes_nothing_in_an_archive(cluster: Cluster, tmp_path: Path) -> None:

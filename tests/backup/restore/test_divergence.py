@@ -53,7 +53,8 @@ def rows():
 @pytest.mark.usefixtures("_rolled_back")
 def test_the_nodes_older_snapshot_is_the_base_and_a_quiet_restore_warns(source):
     ended = restore(f"{source} --until latest")
-    assert ended.code == 0 and ended.err.count("aside/") == 1
+    assert ended.code == 0
+    assert ended.err.count("aside/") == 1
     assert rows() == ["later", "old"]
 
 
@@ -84,7 +85,8 @@ def test_without_the_nodes_log_a_warning_names_the_end_of_the_archive():
 def test_without_an_older_snapshot_the_restore_is_refused():
     shutil.rmtree("data/raft/snapshots")
     ended = restore("--repo repo --until latest")
-    assert ended.code == 4 and "rolled back" in ended.err
+    assert ended.code == 4
+    assert "rolled back" in ended.err
     assert not list(Path("data").glob("aside/*"))
 
 
@@ -116,7 +118,8 @@ def roll_back(tmp_path, writes_since):
 def test_a_quiet_restore_warns_of_writes_that_no_snapshot_has(tmp_path, writes_since, tail):
     roll_back(tmp_path, writes_since)
     ended = restore(f"--repo repo --until latest {tail}")
-    assert ended.code == 0 and rows() == ["later", "old"]
+    assert ended.code == 0
+    assert rows() == ["later", "old"]
     assert ("Machines were rolled back" in ended.err) if writes_since else not ended.err
 
 
@@ -129,14 +132,16 @@ def test_a_restore_of_a_backup_beyond_the_archived_log_warns_too(tmp_path, write
     original.snapshot(backup=f"{tmp_path}/repo/snapshots")
     segment_files(original.archive)[-1].unlink()
     ended = restore("--repo repo --until latest")
-    assert ended.code == 0 and rows() == ["later", "old", "only in the backup"]
+    assert ended.code == 0
+    assert rows() == ["later", "old", "only in the backup"]
     assert ("aside/" in ended.err) if writes_since else not ended.err
 
 
 def test_a_contradicted_log_is_not_offered_as_a_tail(tmp_path):
     roll_back(tmp_path, 9)
     plan = restore("--repo repo --until latest --dry-run").out
-    assert "aside/" in plan and "--include-tail" not in plan
+    assert "aside/" in plan
+    assert "--include-tail" not in plan
 
 
 def test_a_restore_of_a_later_timeline_warns_too(tmp_path):
@@ -166,7 +171,8 @@ def lagging(tmp_path):
 @pytest.mark.usefixtures("lagging")
 def test_a_snapshot_that_cannot_be_compared_is_used():
     ended = restore("--repo repo --until latest")
-    assert ended.code == 0 and "--until-index" in ended.err
+    assert ended.code == 0
+    assert "--until-index" in ended.err
     assert rows() == ["old", "unarchived"]
 
 
@@ -177,5 +183,6 @@ def test_no_warning_leads_back_from_a_later_timeline(lagging, tmp_path, fork_ind
     successor.put("new", 1)
     successor.seal()
     ended = restore("--repo repo --until latest")
-    assert ended.code == 0 and "new" in rows()
+    assert ended.code == 0
+    assert "new" in rows()
     assert "--until-index" not in ended.err

@@ -74,14 +74,20 @@ def test_a_restored_backup_is_adopted_and_the_command_repeats_harmlessly(
     newest = newest_data(DISK, Paths(root))
     assert newest == cluster.manifest
     report = begin(root)
-    assert report.outcome is InitOutcome.ADOPTED and "2 rows" in report.text and "are not here" in report.text
+    assert report.outcome is InitOutcome.ADOPTED
+    assert "2 rows" in report.text
+    assert "are not here" in report.text
     assert set(rows_in(DISK, root)) == {("t", "a"), ("t", "b")}
     base = load_newest(DISK, Paths(root).store)
-    assert base is not None and base == report.base
-    assert base.configuration.voters == ("n9",) and base.history.descends_from(newest.history)
-    assert base.archiving.on and base.archiving.through == base.point.index
+    assert base is not None
+    assert base == report.base
+    assert base.configuration.voters == ("n9",)
+    assert base.history.descends_from(newest.history)
+    assert base.archiving.on
+    assert base.archiving.through == base.point.index
     again = begin(root)
-    assert again.outcome is InitOutcome.ALREADY and again.base == base
+    assert again.outcome is InitOutcome.ALREADY
+    assert again.base == base
     assert len(swap.list_aside(DISK, root)) == 1
 
 
@@ -104,7 +110,8 @@ def test_a_named_snapshot_is_adopted(cluster: Cluster, tmp_path: Path) -> None:
 def test_an_empty_directory_becomes_a_new_empty_cluster(tmp_path: Path) -> None:
     root = str(tmp_path / "new")
     report = begin(root)
-    assert report.outcome is InitOutcome.CREATED and "NEW, EMPTY" in report.text
+    assert report.outcome is InitOutcome.CREATED
+    assert "NEW, EMPTY" in report.text
     assert rows_in(DISK, root) == {}
     assert begin(root).outcome is InitOutcome.ALREADY
 
@@ -287,7 +294,8 @@ def test_every_crash_point_of_an_adoption_leaves_data_that_can_be_adopted() -> N
         assert {key for _, key in rows_in(disk, root)} == {"a"}
         identity = node_files.decode_identity(disk.open(Paths(root).identity).pread(4096, 0), "identity")
         base = load_newest(disk, Paths(root).store)
-        assert base is not None and identity.timeline == base.history.timeline
+        assert base is not None
+        assert identity.timeline == base.history.timeline
         assert len(base.history.records) == 2
     assert 20 < crashes < 100
 
@@ -350,7 +358,8 @@ def test_formations_that_crashes_interrupted_leave_nothing_of_each_other() -> No
         assert open_published(disk, f"{paths.snapshots}/{base.snapshot_id}") == base
         disk.unlink(paths.vote)
         state = look(disk, paths)
-        assert state.history is None and state.data is None
+        assert state.history is None
+        assert state.data is None
     write_manifest(disk, paths.store, second)
     assert look(disk, paths).data is None
 
@@ -385,6 +394,7 @@ def test_the_advice_for_members_that_all_lost_their_votes_keeps_the_log(cluster:
     set_mark(cluster, cluster.log.last.index)
     DISK.unlink(cluster.paths.vote)
     on_disk = look(DISK, cluster.paths)
-    assert on_disk.has_member_state and on_disk.end[1] == cluster.log.last.index
+    assert on_disk.has_member_state
+    assert on_disk.end[1] == cluster.log.last.index
     begin(cluster.root, new_timeline=True, if_log_end=on_disk.end[1])
     assert ("t", "tail") in rows_in(DISK, cluster.root)

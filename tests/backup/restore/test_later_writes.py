@@ -204,7 +204,8 @@ def test_the_count_stops_at_its_byte_limit(repo, restore, monkeypatch):
 
     later = restore(repo, *TARGET)
 
-    assert later["puts"] == ROWS and later["unread"]
+    assert later["puts"] == ROWS
+    assert later["unread"]
     assert later["read_until"] == time_text(time_of(1))
     assert later["until"] == time_text(time_of(SEGMENTS - 1) + 1)
 
@@ -265,7 +266,8 @@ def test_a_cold_file_is_not_requested(repo, restore):
         bucket.cold = {cold}
         later = restore(LOCATION, *TARGET, environ=bucket.environ)
 
-    assert later["puts"] == LATER_ROWS - ROWS and later["unread"]
+    assert later["puts"] == LATER_ROWS - ROWS
+    assert later["unread"]
     assert cold not in bucket.downloads
 
 
@@ -276,7 +278,8 @@ def test_an_outage_ends_the_count_without_a_promise_to_retry(repo, restore, capl
         bucket.is_failing = lambda: last_served in bucket.downloads
         later = restore(LOCATION, *TARGET, environ=bucket.environ)
 
-    assert later["puts"] == 2 * ROWS and later["unread"]
+    assert later["puts"] == 2 * ROWS
+    assert later["unread"]
     assert "retrying" not in caplog.text
 
 

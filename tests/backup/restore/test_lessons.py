@@ -85,7 +85,8 @@ def test_pgbackrest_817_615_a_target_before_the_first_backup(cluster: Cluster) -
     without_the_begin(cluster)
     with pytest.raises(BeyondArchive, match="before the first snapshot") as refused:
         plan(cluster, at(cluster.frames[1].time_ns))
-    assert refused.value.exit_code == 3 and "recoverable:" in refused.value.remedy
+    assert refused.value.exit_code == 3
+    assert "recoverable:" in refused.value.remedy
 
 
 def test_pgbackrest_1526_1934_an_idle_log_proves_that_nothing_happened(cluster: Cluster) -> None:
@@ -152,8 +153,10 @@ def test_a_corrupt_entry_after_the_target_is_described_by_its_file(cluster: Clus
     planned = plan(cluster, target)
     path.write_bytes(path.read_bytes().replace(b"unwanted", b"Unwanted"))
     last, first = entries_around(Catalog(DISK, cluster.archive), planned.path.cut)
-    assert last is not None and last.what.endswith("/wanted")
-    assert first is not None and path.name in first.what
+    assert last is not None
+    assert last.what.endswith("/wanted")
+    assert first is not None
+    assert path.name in first.what
 
 
 @pytest.mark.parametrize("kept", [0, 100])
@@ -201,7 +204,8 @@ def test_etcd_16028_kubernetes_118501_revisions_never_go_back(cluster: Cluster) 
     run_restore(request(cluster, at(cluster.frames[1].time_ns)))
     base = load_newest(DISK, Paths(cluster.root).store)
     assert base is not None
-    assert base.point.index > cluster.log.last.index and base.point.term > cluster.term
+    assert base.point.index > cluster.log.last.index
+    assert base.point.term > cluster.term
 
 
 def test_etcd_9096_8169_another_cluster_is_reported_in_one_line_with_the_remedy(
@@ -213,7 +217,9 @@ def test_etcd_9096_8169_another_cluster_is_reported_in_one_line_with_the_remedy(
     text = str(refused.value)
     for cluster_id in (cluster.manifest.history.cluster_id, other.manifest.history.cluster_id):
         assert cluster_id.hex() in text
-    assert "\n" not in text and "rejoin" in text and refused.value.exit_code == 6
+    assert "\n" not in text
+    assert "rejoin" in text
+    assert refused.value.exit_code == 6
 
 
 @pytest.mark.parametrize("kept", [0, 100, -1])
@@ -222,7 +228,8 @@ def test_vault_12168_13234_a_truncated_snapshot_is_not_used(cluster: Cluster, ke
     (table,) = Path(backup_of(cluster)).glob("*/*.table")
     table.write_bytes(table.read_bytes()[:kept])
     planned = plan(cluster, LATEST)
-    assert planned.path.snapshot.kind == "the empty initial state" and planned.notes
+    assert planned.path.snapshot.kind == "the empty initial state"
+    assert planned.notes
     without_the_begin(cluster)
     with pytest.raises(Corrupt, match=f"{table.parent} is corrupt"):
         plan(cluster, LATEST)
@@ -236,7 +243,8 @@ def test_rqlite_1561_rauthy_1204_a_restore_is_done_once(cluster: Cluster) -> Non
     rows = rows_in(DISK, cluster.root)
     for _ in range(3):
         again = run_restore(wanted)
-        assert again.already and again.restored == first.restored
+        assert again.already
+        assert again.restored == first.restored
     assert sorted(str(path) for path in Path(cluster.root).rglob("*")) == before
     assert rows_in(DISK, cluster.root) == rows
 
@@ -253,7 +261,8 @@ def test_tidb_53648_the_report_shows_what_was_reached(cluster: Cluster, tmp_path
     report = run_restore(request(cluster, at(cluster.frames[2].time_ns), str(tmp_path / "to")))
     assert report.restored.reached_index == cluster.frames[2].last
     assert report.restored.reached_time_ns == cluster.frames[2].time_ns
-    assert report.restored.rows == len(cluster.rows_at(cluster.frames[2].last)) and report.restored.digest
+    assert report.restored.rows == len(cluster.rows_at(cluster.frames[2].last))
+    assert report.restored.digest
 
 
 def test_pgbackrest_1490_a_restore_reports_its_progress(cluster: Cluster, tmp_path: Path) -> None:
@@ -261,7 +270,8 @@ def test_pgbackrest_1490_a_restore_reports_its_progress(cluster: Cluster, tmp_pa
     env = make_env(DISK)
     planned = plan_restore(env, request(cluster, LATEST, str(tmp_path / "to")))
     asyncio.run(restore(env, planned, lambda done, of: reports.append((done, of))))
-    assert reports and reports[-1][0] == reports[-1][1] > 0
+    assert reports
+    assert reports[-1][0] == reports[-1][1] > 0
 
 
 def test_pgmoneta_911_a_failed_restore_leaves_nothing_half_written(cluster: Cluster) -> None:
@@ -322,4 +332,5 @@ def test_rqlite_1551_a_restore_holds_a_segment_and_not_the_archive(tmp_path: Pat
         peak_bytes = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert len(sizes) == 40 and peak_bytes < sum(sizes) / 4
+    assert len(sizes) == 40
+    assert peak_bytes < sum(sizes) / 4

@@ -61,7 +61,8 @@ def test_the_service_owns_what_is_left(data, restore_in_vain, monkeypatch, modul
 
     monkeypatch.setattr(module, step, fail)
     restore_in_vain()
-    assert (data / "lock").exists() and (data / "scratch").exists()
+    assert (data / "lock").exists()
+    assert (data / "scratch").exists()
     of_root = [path for path, owner in owners(data).items() if owner != SERVICE]
     if step == "replay_into":  # The service only deletes the staged files.
         of_root = [path for path in of_root if path.is_dir() or not path.is_relative_to(data / "scratch")]

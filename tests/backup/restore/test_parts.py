@@ -59,7 +59,8 @@ def test_every_flipped_byte_of_a_part_is_noticed(tmp_path: Path) -> None:
         assert refused.value.exit_code in (5, 6) and problems(cluster) == {type(refused.value)}, offset
     assert plan(cluster, parse_target(until_index=2)).path.cut.index == 2
     errors: list[NeumannError] = []
-    assert len(list(search(Catalog(DISK, cluster.archive), Query(), errors))) == 1 and len(errors) == 1
+    assert len(list(search(Catalog(DISK, cluster.archive), Query(), errors))) == 1
+    assert len(errors) == 1
 
 
 def test_a_torn_part_is_the_end_of_the_log(tmp_path: Path) -> None:
@@ -88,10 +89,12 @@ def test_a_corrupt_part_matters_until_another_file_has_its_entries(tmp_path: Pat
         plan(cluster)
     stream(cluster, 2, 5)
     stream(cluster, 6, 7)
-    assert plan(cluster).path.cut.index == 9 and Corrupt in problems(cluster)
+    assert plan(cluster).path.cut.index == 9
+    assert Corrupt in problems(cluster)
     assert ArchiveGap not in problems(cluster)
     cluster.seal()
-    assert plan(cluster).path.cut.index == 10 and not problems(cluster)
+    assert plan(cluster).path.cut.index == 10
+    assert not problems(cluster)
 
 
 def restored_with(cluster: Cluster, node: Cluster, to: Path) -> Rows:

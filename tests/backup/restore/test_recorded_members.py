@@ -85,21 +85,25 @@ async def test_outdated_peers_are_refused_until_the_printed_line_is_set(cluster)
     with pytest.raises(InUse) as refused:
         await restored(cluster, peers=addresses(2, 3))
     assert refused.value.detail == {"reason": "outdated_peers", "peers": addresses(1, 4, 5)}
-    assert LINE in refused.value.remedy and files(Path(cluster.paths.raft)) == before
+    assert LINE in refused.value.remedy
+    assert files(Path(cluster.paths.raft)) == before
     report, notes = await restored(cluster, peers=addresses(4, 5))
-    assert report.adopted and not notes
+    assert report.adopted
+    assert not notes
 
 
 @pytest.mark.parametrize("peers", [(), (4,), (2, 4), (2, 4, 5)], ids=str)
 async def test_another_difference_gets_a_note(cluster, peers):
     report, notes = await restored(cluster, peers=addresses(*peers))
-    assert report.adopted and LINE in notes
+    assert report.adopted
+    assert LINE in notes
 
 
 async def test_a_second_restore_does_not_advise_dropping_the_nodes_that_have_yet_to_join(cluster):
     await restored(cluster, peers=addresses(4, 5))
     report, notes = await restored(cluster, peers=addresses(4, 5), again=True)
-    assert report.adopted and not notes
+    assert report.adopted
+    assert not notes
 
 
 @pytest.mark.parametrize("option", ["to", "as_new_cluster", "node_id", "address"])
@@ -107,7 +111,8 @@ async def test_a_trial_or_a_new_site_ignores_the_members(cluster, tmp_path, opti
     values = {"to": str(tmp_path / "trial"), "as_new_cluster": True, "node_id": "m1", "address": "m1:7878"}
     change = {option: values[option]}
     report, notes = await restored(cluster, serving(cluster), peers=addresses(2, 3), **change)
-    assert report.adopted and not notes
+    assert report.adopted
+    assert not notes
 
 
 async def test_an_address_in_peers_wins(cluster):
@@ -138,7 +143,8 @@ async def test_a_fenced_timeline_does_not_hide_the_members(cluster, tmp_path):
 async def test_an_unreadable_membership_gets_a_note(cluster, offset):
     flip(max(Path(cluster.paths.wal).glob("*.wal")), offset)
     report, notes = await restored(cluster, peers=addresses(2, 3))
-    assert report.adopted and cluster.paths.wal in notes
+    assert report.adopted
+    assert cluster.paths.wal in notes
 
 
 @pytest.mark.parametrize("new_timeline", [False, True])
@@ -158,4 +164,5 @@ async def test_init_cluster_follows_the_same_rules(cluster, new_timeline):
         await init(addresses(2, 3))
     assert LINE in refused.value.remedy
     report = await init(addresses(2, 4))
-    assert report.adopted and LINE in report.notes[0]
+    assert report.adopted
+    assert LINE in report.notes[0]

@@ -48,12 +48,16 @@ def test_a_repeat_reports_that_the_directory_has_advanced(tmp_path: Path) -> Non
     run_restore(wanted)
     rows = rows_in(DISK, cluster.root)
     again = run_restore(wanted)
-    assert again.already and not again.has_advanced
+    assert again.already
+    assert not again.has_advanced
     written = Cluster.restored(cluster, cluster.root, rows).put("since", 4)
     again = run_restore(wanted)
-    assert again.already and again.has_advanced and again.end_index == written.last
+    assert again.already
+    assert again.has_advanced
+    assert again.end_index == written.last
     anew = run_restore(wanted.replace(again=True, timeline=own(cluster)))
-    assert not anew.already and rows_in(DISK, cluster.root) == rows
+    assert not anew.already
+    assert rows_in(DISK, cluster.root) == rows
 
 
 @pytest.mark.parametrize(
@@ -91,7 +95,8 @@ def test_what_was_restored_and_is_not_there_is_not_called_restored(
     else:
         assert "--again" in refused.value.remedy
         assert not run_restore(wanted.replace(again=True)).already
-        assert rows_in(DISK, str(root)) == cluster.rows and run_restore(wanted).already
+        assert rows_in(DISK, str(root)) == cluster.rows
+        assert run_restore(wanted).already
 
 
 def test_a_restore_that_ended_too_early_names_the_older_timeline(tmp_path: Path) -> None:
@@ -108,7 +113,8 @@ def test_a_restore_that_ended_too_early_names_the_older_timeline(tmp_path: Path)
     for target in (parse_target(until_index=4), parse_target(until_name="good")):
         with pytest.raises(NeumannError) as refused:
             run_restore(request(target, cluster))
-        assert f"--timeline {left}" in refused.value.remedy and refused.value.exit_code in (2, 3)
+        assert f"--timeline {left}" in refused.value.remedy
+        assert refused.value.exit_code in (2, 3)
     latest = plan_restore(make_env(DISK), request(parse_target(until="latest"), cluster))
     assert any(f"--timeline {left}" in note for note in latest.notes)
     beyond = request(parse_target(until_index=99), cluster)

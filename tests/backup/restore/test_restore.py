@@ -111,18 +111,22 @@ def test_in_place_restore_sets_the_old_state_aside_and_is_repeated_harmlessly(tm
     cluster.seal()
     wanted = request(by_time(reached.time_ns), cluster)
     report = run_restore(wanted)
-    assert not report.already and report.adopted is not None and report.adopted.aside_id
+    assert not report.already
+    assert report.adopted is not None
+    assert report.adopted.aside_id
     rows = rows_in(DISK, cluster.root)
     assert {key for _, key in rows} == {"kept", "last"}
     old = Path(cluster.root, "aside", report.adopted.aside_id)
     assert sorted(path.name for path in old.iterdir()) == ["raft", "store"]
     base = load_newest(DISK, Paths(cluster.root).store)
     assert base is not None
-    assert base.configuration.voters == ("n1",) and base.point.term > cluster.term
+    assert base.configuration.voters == ("n1",)
+    assert base.point.term > cluster.term
     assert base.point.index >= reached.last + 10**9
     assert base.history.records[-1].fork_index == reached.last
     again = run_restore(wanted)
-    assert again.already and again.restored == report.restored
+    assert again.already
+    assert again.restored == report.restored
     assert len(list(Path(cluster.root, "aside").iterdir())) == 1
 
 
@@ -281,7 +285,8 @@ def test_a_restored_node_can_lead_whatever_vote_it_had(tmp_path: Path) -> None:
     TwoSlotFile(DISK, cluster.paths.vote, encode_vote_slot, decode_vote).create(old)
     run_restore(request(parse_target(until="latest"), cluster))
     _, vote = decode_vote(Path(cluster.paths.vote).read_bytes(), "vote")
-    assert (vote.floor_term, vote.floor_index) == (0, 0) and vote.voted_for in ("", "n1")
+    assert (vote.floor_term, vote.floor_index) == (0, 0)
+    assert vote.voted_for in ("", "n1")
 
 
 def test_a_listing_that_fails_is_no_empty_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -319,9 +324,11 @@ def test_a_new_timeline_is_above_all_that_clients_may_have_seen(tmp_path: Path) 
     first = cluster.frames[0]
     run_restore(request(parse_target(until_index=first.last), cluster, f"{tmp_path}/r"))
     base = load_newest(DISK, f"{tmp_path}/r/store")
-    assert base is not None and base.point.term > 33
+    assert base is not None
+    assert base.point.term > 33
     age_s = (make_env(DISK).clock.wall_ns() - first.time_ns) // SECOND
-    assert age_s > 1000 and base.point.index >= first.last + INDEX_JUMP + INDEX_JUMP_PER_SECOND * age_s
+    assert age_s > 1000
+    assert base.point.index >= first.last + INDEX_JUMP + INDEX_JUMP_PER_SECOND * age_s
 
 
 def test_as_new_cluster_shares_nothing_with_the_old(tmp_path: Path) -> None:
@@ -332,7 +339,8 @@ def test_as_new_cluster_shares_nothing_with_the_old(tmp_path: Path) -> None:
     base = load_newest(DISK, f"{tmp_path}/r/store")
     assert base is not None
     assert base.history.cluster_id != cluster.manifest.history.cluster_id
-    assert len(base.history.records) == 1 and not base.archiving.on
+    assert len(base.history.records) == 1
+    assert not base.archiving.on
     assert rows_in(DISK, f"{tmp_path}/r") == cluster.rows
 
 
@@ -373,7 +381,9 @@ def test_start_paused_takes_no_writes_until_resumed(tmp_path: Path) -> None:
     wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r", start_paused=True)
     run_restore(wanted)
     base = load_newest(DISK, Paths(f"{tmp_path}/r").store)
-    assert base is not None and base.pause is not None and base.pause.owner == "wal-replay"
+    assert base is not None
+    assert base.pause is not None
+    assert base.pause.owner == "wal-replay"
     child = Cluster.restored(cluster, f"{tmp_path}/r", rows_in(DISK, f"{tmp_path}/r"))
     child.resume()
     child.put("b", 2)

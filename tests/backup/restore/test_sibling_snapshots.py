@@ -48,7 +48,8 @@ def restore(cluster, target, after_planning=lambda plan: None, progress=None):
 def test_it_replaces_log_that_has_expired(cluster, tmp_path):
     segment_files(cluster.archive)[0].unlink()
     keys, plan = restore(cluster, by_time(cluster.frames[2].time_ns))
-    assert keys == "ab" and f"{tmp_path}/backups/snapshots" in plan.notes[-1]
+    assert keys == "ab"
+    assert f"{tmp_path}/backups/snapshots" in plan.notes[-1]
 
 
 def test_it_bridges_a_gap(cluster):
@@ -69,7 +70,8 @@ def test_corrupt_log_after_its_snapshots_is_still_refused(cluster):
 
 def test_a_complete_log_is_replayed_from_the_nearest_snapshot(cluster):
     keys, plan = restore(cluster, by_time(cluster.frames[4].time_ns))
-    assert keys == "abc" and plan.path.entries == 1
+    assert keys == "abc"
+    assert plan.path.entries == 1
 
 
 def test_a_snapshot_in_the_data_directory_is_preferred_to_its_copy(cluster, tmp_path):
@@ -95,20 +97,24 @@ def test_the_log_replaces_snapshots_that_fail_during_the_restore(cluster, fault)
             shutil.rmtree(sibling)
 
     keys, plan = restore(cluster, LATEST, damage)
-    assert keys == "abc" and not plan.path.snapshot.directory and plan.notes
+    assert keys == "abc"
+    assert not plan.path.snapshot.directory
+    assert plan.notes
 
 
 def test_a_later_state_is_only_a_warning(cluster, tmp_path):
     segment_files(cluster.archive)[-1].unlink()
     keys, plan = restore(cluster, LATEST)
-    assert keys == "ab" and f"--snapshot-dir {tmp_path}/backups/snapshots" in plan.notes[-1]
+    assert keys == "ab"
+    assert f"--snapshot-dir {tmp_path}/backups/snapshots" in plan.notes[-1]
 
 
 def test_a_target_before_all_snapshots_is_refused_with_their_window(cluster):
     segment_files(cluster.archive)[0].unlink()
     with pytest.raises(BeyondArchive) as refused:
         restore(cluster, by_time(cluster.frames[0].time_ns))
-    assert "index 2 .. 6" in refused.value.remedy and "--snapshot-dir" in refused.value.remedy
+    assert "index 2 .. 6" in refused.value.remedy
+    assert "--snapshot-dir" in refused.value.remedy
 
 
 @pytest.mark.parametrize("kind", ["missing", "file", "link", "foreign", "corrupt"])
@@ -127,7 +133,8 @@ def test_an_unusable_directory_is_ignored(cluster, tmp_path, kind):
         (sibling / "99-1").mkdir(parents=True)
         (sibling / "99-1/manifest").write_text("x")
     keys, plan = restore(cluster, LATEST)
-    assert keys == "abc" and bool(plan.notes) == (kind != "missing")
+    assert keys == "abc"
+    assert bool(plan.notes) == (kind != "missing")
 
     shutil.rmtree(plan.destination.to)
     segment_files(cluster.archive)[1].unlink()
@@ -143,7 +150,8 @@ def test_a_later_state_of_another_cluster_is_not_recommended(cluster, tmp_path):
     other.data(20)
     other.snapshot(str(sibling))
     keys, plan = restore(cluster, LATEST)
-    assert keys == "abc" and not any("--snapshot-dir" in note for note in plan.notes)
+    assert keys == "abc"
+    assert not any("--snapshot-dir" in note for note in plan.notes)
 
 
 @pytest.mark.parametrize(
@@ -179,7 +187,8 @@ def test_members_that_only_it_records_are_only_a_warning(cluster, tmp_path, monk
     config.write_text(f"[node]\nid = 'n1'\nadvertise = '{addresses['n1']}'\npeers = {peers}\n")
     assert wal_replay(cluster, monkeypatch, "--config", config, "--snapshot-dir", sibling).code == 7
     ended = wal_replay(cluster, monkeypatch, "--config", config)
-    assert ended.code == 0 and rows_in(DISK, f"{cluster.root}-restored") == cluster.rows
+    assert ended.code == 0
+    assert rows_in(DISK, f"{cluster.root}-restored") == cluster.rows
     assert f"--snapshot-dir {sibling}" in ended.err
 
 
@@ -217,7 +226,9 @@ def test_the_log_replaces_a_snapshot_that_fails_after_its_copy(cluster, fault):
             copy.write_bytes(b"corrupt")
 
     keys, plan = restore(cluster, LATEST, progress=fail)
-    assert keys == "abcd" and not plan.path.snapshot.directory and plan.notes
+    assert keys == "abcd"
+    assert not plan.path.snapshot.directory
+    assert plan.notes
 
 
 def test_a_corrupt_snapshot_is_not_replaced_by_a_later_state(cluster, tmp_path):
@@ -241,7 +252,8 @@ def test_it_stays_optional_after_an_interrupted_swap(cluster, tmp_path, is_reada
             shutil.rmtree(tmp_path / "backups/snapshots")
 
     keys, plan = restore(cluster, LATEST, damage)
-    assert keys == "abc" and bool(plan.path.snapshot.directory) == is_readable
+    assert keys == "abc"
+    assert bool(plan.path.snapshot.directory) == is_readable
 
 
 def corrupt(path, fault):
@@ -262,7 +274,8 @@ def test_the_plan_names_the_corrupt_segment_that_it_avoids(cluster, monkeypatch,
     path = corrupt(segment_files(cluster.archive)[position], fault)
     assert path in wal_replay(cluster, monkeypatch, "--dry-run").out
     ended = wal_replay(cluster, monkeypatch, "--quiet", "--format", "json")
-    assert ended.code == 0 and path in ended.err
+    assert ended.code == 0
+    assert path in ended.err
     assert any(note.startswith("warning") and path in note for note in ended.json["plan"]["notes"])
 
 
@@ -270,7 +283,8 @@ def test_a_read_of_the_past_names_it_too(cluster, monkeypatch):
     path = corrupt(segment_files(cluster.archive)[0], "flipped bit")
     words = ("export", "t", "--wal-dir", cluster.archive, "--until", "latest")
     ended = run_admin(words, {}, monkeypatch)
-    assert ended.code == 0 and path in ended.err
+    assert ended.code == 0
+    assert path in ended.err
 
 
 def test_the_warning_stays_if_the_restore_changes_its_snapshot(cluster):
@@ -282,7 +296,9 @@ def test_the_warning_stays_if_the_restore_changes_its_snapshot(cluster):
 
     keys, plan = restore(cluster, LATEST, damage)
     [warning] = warnings_in(plan.notes)
-    assert keys == "abc" and plan.corrupt and path in warning
+    assert keys == "abc"
+    assert plan.corrupt
+    assert path in warning
 
 
 def test_expired_log_is_no_reason_for_a_warning(cluster):
@@ -302,12 +318,14 @@ def test_corruption_does_not_lead_to_a_timeline_without_log(cluster, tmp_path, m
     path = corrupt(segment_files(cluster.archive)[1], fault)
     with pytest.raises((ArchiveGap, Corrupt)) as refused:
         restore(cluster, LATEST)
-    assert path in str(refused.value) and not Path(root).exists()
+    assert path in str(refused.value)
+    assert not Path(root).exists()
 
     option = f"--timeline {cluster.manifest.history.timeline}"
     assert option in refused.value.remedy
     words = ("wal-replay", "--wal-dir", cluster.archive, "--until", "latest", "--to", root, *option.split())
-    assert run_admin(words, {}, monkeypatch).code == 0 and rows_in(DISK, root) == cluster.rows
+    assert run_admin(words, {}, monkeypatch).code == 0
+    assert rows_in(DISK, root) == cluster.rows
     shutil.rmtree(root)
     Path(path).unlink()  # Missing log may have expired, so it is only a warning.
     [warning] = warnings_in(restore(cluster, LATEST)[1].notes)

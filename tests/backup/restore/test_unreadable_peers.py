@@ -83,7 +83,8 @@ async def test_a_tls_mismatch_blocks_a_restore(tmp_path, tls, server, client):
             )
         finally:
             await served.close()
-    assert not matching.silent and not matching.denying
+    assert not matching.silent
+    assert not matching.denying
     with pytest.raises(InUse):
         replies.refuse_if_serving(b"")
 

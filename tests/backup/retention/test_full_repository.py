@@ -49,7 +49,8 @@ def test_expire_deletes_the_oldest_backups_until_its_records_fit(months):
     fill(storage, 6)
     done = expire(repository, KEEP, lambda: NOW_NS, confirm=True)
     assert done.deleted == (f"snapshots/{first}", f"snapshots/{second}")
-    assert done.marked and not set(done.marked) & set(done.deleted)
+    assert done.marked
+    assert not set(done.marked) & set(done.deleted)
     assert oldest_first(repository) == [pinned, *others]
     assert shared_files(storage) == shared
     assert not copy(months.repository(), repository, lambda: NOW_NS).backups

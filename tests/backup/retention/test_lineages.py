@@ -147,7 +147,8 @@ def test_an_unverified_backup_replaces_no_later_base(job):
     unverified, _ = work(job, verified=False)
     first, second, _ = runs(job, 3)
     left = thin(job)
-    assert {unverified, first} <= left and second not in left
+    assert {unverified, first} <= left
+    assert second not in left
 
 
 @pytest.mark.parametrize("running", ["child", "parent"])

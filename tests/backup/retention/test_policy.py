@@ -265,7 +265,8 @@ def test_nothing_expires_while_another_timeline_may_be_alive():
     for _ in range(KEEP.full_days):
         live(world, "days", 1)
         planned = world.expire()
-        assert not planned.going and str(old) in planned.held
+        assert not planned.going
+        assert str(old) in planned.held
     ended = copy.deepcopy(world)
     ended.timelines[old] = ended.timelines[old]._replace(ended=True)
     assert ended.expire().going
@@ -280,7 +281,8 @@ def test_the_first_timeline_is_not_dated_1970():
     other = Timeline(2, 1)
     world.timelines[other] = TimelineItem(other, FIRST, ENTRIES, JUMP, world.now_ns, False, world.now_ns)
     held = world.expire().held
-    assert str(other) in held and "1970" not in held
+    assert str(other) in held
+    assert "1970" not in held
 
 
 @pytest.mark.integration

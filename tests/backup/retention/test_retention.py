@@ -41,7 +41,8 @@ def test_two_runs_delete_what_the_first_one_marks(tmp_path: Path) -> None:
     assert run_expire(months, now_ns) == run_expire(months, now_ns + HOUR - 1) == []
     assert files_in(months.path) == before
     deleted = run_expire(months, now_ns + HOUR)
-    assert deleted and run_expire(months, now_ns + 2 * HOUR) == []
+    assert deleted
+    assert run_expire(months, now_ns + 2 * HOUR) == []
     assert not any((months.path / path).exists() for path in deleted)
     since = months.cluster.index_at(now_ns - KEEP.full_days * DAY)
     ends = [frame.last for frame in months.cluster.frames if frame.last >= since]
@@ -65,7 +66,8 @@ def test_a_copy_on_every_backend_expires(repository: RepositoryFiles, tmp_path: 
     for at_ns in (T0, T0 + HOUR):
         expire.expire(repository, keep, lambda at_ns=at_ns: at_ns, confirm=True)
     left = repository.backups()
-    assert len(left) == 2 and problems_in(repository) == []
+    assert len(left) == 2
+    assert problems_in(repository) == []
     if not repository.backend.capabilities.hard_links:
         assert set(files.list(f"{repository.location}/tables")) == left[0].tables | left[1].tables
     assert len(files.list(f"{repository.location}/wal")) < len(files.list(f"{months.path}/wal"))
@@ -120,7 +122,8 @@ def test_the_headers_of_a_known_segment_are_not_read_again(tmp_path: Path) -> No
     remember_log(months.repository())
     months.pass_days(1)
     read = check_log(Catalog(RealDisk(), f"{months.path}/wal"), bodies=False)
-    assert check_log(open_log(months.repository()), bodies=False) == read and not read.problems
+    assert check_log(open_log(months.repository()), bodies=False) == read
+    assert not read.problems
     first, *_, last = segment_files(f"{months.path}/wal")
     for segment in (first, last):
         data = bytearray(segment.read_bytes())
@@ -129,8 +132,10 @@ def test_the_headers_of_a_known_segment_are_not_read_again(tmp_path: Path) -> No
         segment.write_bytes(data)
     read = check_log(Catalog(RealDisk(), f"{months.path}/wal"), bodies=False)
     known = check_log(open_log(months.repository()), bodies=False)
-    assert first.name in str(read.problems) and last.name in str(read.problems)
-    assert first.name not in str(known.problems) and last.name in str(known.problems)
+    assert first.name in str(read.problems)
+    assert last.name in str(read.problems)
+    assert first.name not in str(known.problems)
+    assert last.name in str(known.problems)
 
 
 def test_the_commands_report_what_they_do(tmp_path: Path) -> None:
@@ -143,18 +148,22 @@ def test_the_commands_report_what_they_do(tmp_path: Path) -> None:
         return json.loads(must([BIN / "neumann-admin", *words, "--repo", months.path, "--format", "json"]))
 
     plan = admin("expire")
-    assert len(plan["condemns"]) == 18 and not plan["done"]
+    assert len(plan["condemns"]) == 18
+    assert not plan["done"]
     assert plan | {"done": True} == admin("expire", "--confirm")
     assert admin("backup-pin", "latest", "--until", "2030-01-31")["pinned"] == {
         "until": "2030-01-31T00:00:00Z"
     }
     copied = admin("backup-copy", tmp_path / "offsite")
-    assert len(copied["backups"]) == 15 and not copied["wrong"]
+    assert len(copied["backups"]) == 15
+    assert not copied["wrong"]
     assert not admin("backup-copy", tmp_path / "offsite")["moved_bytes"]
     listed = admin("backup-list")
     assert listed["expire"]["waits"] == plan["condemns"]
     assert [one["pinned"] for one in listed["backups"]][:2] == [{"until": "2030-01-31T00:00:00Z"}, None]
-    assert sum(one["goes"] for one in listed["backups"]) == 2 and listed["backups"][-1]["why"]
+    assert sum(one["goes"] for one in listed["backups"]) == 2
+    assert listed["backups"][-1]["why"]
     assert listed["copies"][0]["place"] == f"{tmp_path}/offsite"
     text = must([BIN / "neumann-admin", "backup-list", "--repo", months.path])
-    assert "copied       " in text and "waiting      2 backups, 16 log files" in text
+    assert "copied       " in text
+    assert "waiting      2 backups, 16 log files" in text

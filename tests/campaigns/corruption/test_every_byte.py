@@ -42,7 +42,8 @@ def test_the_directory_has_a_file_of_each_kind(case: Case) -> None:
         "history",
         "",
     }
-    assert len(case.truth.rows) >= 5 and case.truth.frames
+    assert len(case.truth.rows) >= 5
+    assert case.truth.frames
     assert judge.serve(case.disk, case.config, case.truth) is Served.REPAIRED
 
 

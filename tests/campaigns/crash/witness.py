@@ -187,7 +187,8 @@ class Witness(World):
 
     async def once(self, machine: Machine, call: Any) -> Any:
         """Call that machine's node, in its process."""
-        assert machine.process is not None and machine.node is not None
+        assert machine.process is not None
+        assert machine.node is not None
         coroutine: Coroutine[Any, Any, Any] = machine.process.run(call, machine.node)
         return await machine.process.call(coroutine)
 

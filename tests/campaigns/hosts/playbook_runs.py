@@ -51,7 +51,8 @@ def under_writes(**credentials: str) -> Iterator[None]:
             while not done.wait(0.25):
                 db.put("writes", str(count), count)
                 count += 1
-            assert count and all(db.get("writes", str(number)).value == number for number in range(count))
+            assert count
+            assert all(db.get("writes", str(number)).value == number for number in range(count))
             print(f"{count} writes were acknowledged and read back")
 
     with ThreadPoolExecutor() as pool:

@@ -305,7 +305,8 @@ class Emulator:
             case "scale", "statefulset/neumann", "--replicas", count:
                 self.replicas = int(count)
             case "wait", "--for", "delete", "pod", "--selector", "app=neumann", "--timeout", _:
-                assert self.reconcile() and not self.pods
+                assert self.reconcile()
+                assert not self.pods
             case "exec", name, "--", *command:
                 return self._exec(self.pods[name], command)
             case "delete", "pvc", *claims, "--wait=false":  # they stay until their pods are deleted

@@ -131,7 +131,8 @@ def test_an_api_server_admits_the_pods_under_the_restricted_policy(kubectl):
         kubectl("create", "--dry-run=server", "-f", "-", given=json.dumps(pod))
     del spec["securityContext"]
     refused = kubectl("create", "--dry-run=server", "-f", "-", given=json.dumps(pod), check=False)
-    assert refused.returncode and "PodSecurity" in refused.stderr
+    assert refused.returncode
+    assert "PodSecurity" in refused.stderr
 
 
 class Kubelet:

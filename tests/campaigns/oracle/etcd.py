@@ -52,7 +52,8 @@ class Etcd:
 
     def run(self, lines: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """The state of etcd's nodes after each line."""
-        assert self._process.stdin is not None and self._process.stdout is not None
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
         text = "\n".join([json.dumps(line) for line in lines] + ['{"reset": true}\n'])
         self._process.stdin.write(text.encode())
         self._process.stdin.flush()

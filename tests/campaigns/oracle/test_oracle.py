@@ -32,7 +32,9 @@ def test_we_and_etcd_decide_alike(oracle: Etcd) -> None:
     report = Report()
     for seed in range(SCHEDULES):
         compare(oracle, seed, report)
-    assert report.steps > SCHEDULES * 100 and report.elections > SCHEDULES and report.commits > SCHEDULES
+    assert report.steps > SCHEDULES * 100
+    assert report.elections > SCHEDULES
+    assert report.commits > SCHEDULES
     assert set(report.met) == set(ALLOWED), "a difference that is never met is not to be allowed"
 
 

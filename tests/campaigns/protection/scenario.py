@@ -215,7 +215,8 @@ class Scenario:
         assert self.needs_operator, f"no fault justifies this remedy: {status.reason}"
         world.note("remedy", remedy)
         if "--init" in remedy:
-            assert world.capabilities.directories and status.protection.broken
+            assert world.capabilities.directories
+            assert status.protection.broken
             writer = SimpleNamespace(has_log_point=lambda point: None)
             admission.admit(
                 world.direct()[1], host.node.replica.manifest, writer, protect=world.location, init=True

@@ -12,7 +12,8 @@ pytestmark = pytest.mark.integration
 @pytest.mark.parametrize("seed", [1, 2, *in_release("campaigns", [0, *range(3, 8)])])
 def test_a_seed(seed, tmp_path):
     counts = simulate(seed, new_key_file(tmp_path) if seed % 2 else "", kind=Lasting).counts
-    assert counts["backups restored"] and counts["times restored"]
+    assert counts["backups restored"]
+    assert counts["times restored"]
 
 
 @pytest.mark.parametrize("seed", [0, 2], ids=["directory", "bucket"])

@@ -27,8 +27,10 @@ from tests.support.tiers import in_integration, in_release
 
 def check(report: Report) -> None:
     print(report)
-    assert report.operations >= scenario.OPERATIONS_MIN and report.counts["faults"] >= scenario.FAULTS_MIN
-    assert report.counts["acknowledged"] > 100 and report.counts["reads"] > 50
+    assert report.operations >= scenario.OPERATIONS_MIN
+    assert report.counts["faults"] >= scenario.FAULTS_MIN
+    assert report.counts["acknowledged"] > 100
+    assert report.counts["reads"] > 50
 
 
 @pytest.mark.parametrize(
@@ -71,7 +73,8 @@ def test_a_seed_mixes_kinds() -> None:
     drawn = [draw(Random(seed)) for seed in range(200)]
     counts = Counter(kind for kinds in drawn for kind in kinds)
     assert {len(kinds) for kinds in drawn} >= {1, 2, 3, len(counts)}
-    assert min(counts.values()) > 20 and counts.keys() == KINDS.keys()
+    assert min(counts.values()) > 20
+    assert counts.keys() == KINDS.keys()
 
 
 @pytest.mark.integration
@@ -138,9 +141,11 @@ def test_a_campaign_that_is_stopped_reports_exactly_what_was_done(
     )
     report = json.loads(report_path.read_text())
     last = report["last_seed"]
-    assert 5 <= last < 5 + 2 * int(jobs) and report["seeds"] == last + 1
+    assert 5 <= last < 5 + 2 * int(jobs)
+    assert report["seeds"] == last + 1
     assert report["operations"] == sum(range(last + 1))
-    assert signal.getsignal(signal.SIGTERM) is before and list(tmp_path.iterdir()) == [report_path]
+    assert signal.getsignal(signal.SIGTERM) is before
+    assert list(tmp_path.iterdir()) == [report_path]
 
 
 @pytest.mark.integration
@@ -158,7 +163,9 @@ def test_a_seed_whose_process_ends_fails_and_the_others_continue(
     report_path = tmp_path / "report.json"
     assert campaign.main(["--seeds", "0..9", "--quiet", "--jobs", "2", "--json", str(report_path)]) == 1
     report = json.loads(report_path.read_text())
-    assert report["failed"] == [3] and report["seeds"] == 10 and report["operations"] == 9
+    assert report["failed"] == [3]
+    assert report["seeds"] == 10
+    assert report["operations"] == 9
     assert "FAILED seed 3: its process ended without a word" in capsys.readouterr().out
 
 

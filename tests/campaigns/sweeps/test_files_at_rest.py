@@ -209,7 +209,8 @@ def undo(disk, original, path):
 def targets(disk, fault):
     """Removing all of raft/ is how an operator asks for the snapshot alone."""
     paths = [path for path in walk(disk, PATHS.root) if (path, fault) != (PATHS.raft, "missing")]
-    assert {PATHS.vote, PATHS.identity, PATHS.sync_mark} < {*paths} and len(disk.list(PATHS.wal)) > 2
+    assert {PATHS.vote, PATHS.identity, PATHS.sync_mark} < {*paths}
+    assert len(disk.list(PATHS.wal)) > 2
     return [path for path in paths if fault != "empty" or is_file(disk, path)]
 
 

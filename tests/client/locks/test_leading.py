@@ -38,11 +38,13 @@ async def test_another_instance_leads_when_the_leader_fails(tmp_path):
         follower = asyncio.create_task(db.lead("boss", second))
         while "neumann_lock_queue" not in await db.tables():
             await asyncio.sleep(0.01)
-        assert not follower.done() and not held.is_lost
+        assert not follower.done()
+        assert not held.is_lost
         failing.set()
         with pytest.raises(KeyError):
             await leader
-        assert (await follower).number > held.number and held.is_lost
+        assert (await follower).number > held.number
+        assert held.is_lost
 
 
 async def test_a_leader_is_cancelled_or_fenced_and_leads_again(tmp_path):
@@ -58,7 +60,8 @@ async def test_a_leader_is_cancelled_or_fenced_and_leads_again(tmp_path):
 
     async with neumann.open(tmp_path) as db:
         await db.lead("boss", work, ttl=3)
-        assert len(turns) >= 3 and (await db.get("t", "turn")).value == turns[-1]
+        assert len(turns) >= 3
+        assert (await db.get("t", "turn")).value == turns[-1]
         assert not asyncio.current_task().cancelling()
 
 
@@ -80,7 +83,8 @@ def test_a_sync_leader_stops_its_loop_and_leads_again(db):
                 time.sleep(0.01)
         return len(turns)
 
-    assert db.lead("boss", work, ttl=2) >= 2 and set(turns) == {threading.current_thread()}
+    assert db.lead("boss", work, ttl=2) >= 2
+    assert set(turns) == {threading.current_thread()}
 
 
 async def test_a_lease_is_lost_while_the_event_loop_is_blocked(tmp_path):

@@ -86,7 +86,8 @@ async def test_an_embedded_store_releases_ahead_of_its_own_writes(tmp_path):
             writes = asyncio.gather(*(db.put("t", "k", bytes(500_000)) for _ in range(20)))
             await asyncio.sleep(0)
         _, release = await anext(changes), await anext(changes)
-        assert release.is_delete and release.revision < max(await writes)
+        assert release.is_delete
+        assert release.revision < max(await writes)
 
 
 @pytest.mark.integration

@@ -141,7 +141,8 @@ async def test_an_outdated_stale_read_does_not_mislead_the_first_waiter(connect,
         waiting = await queue_up(hold(waiter))
         assert not stale_reads
     await asyncio.wait_for(waiting, 1.0)
-    assert stale_reads == ["job"] and not await leftovers(db)
+    assert stale_reads == ["job"]
+    assert not await leftovers(db)
 
 
 @simulated
@@ -214,7 +215,8 @@ async def test_waiters_keep_their_order_for_many_leases_and_when_one_leaves(conn
         await db.delete(LOCK_QUEUE_TABLE, (await keys(db, LOCK_QUEUE_TABLE))[0])  # it is written again
         await asyncio.sleep(3)
     await asyncio.gather(*waiters)
-    assert served == list("acd") and not await leftovers(db)
+    assert served == list("acd")
+    assert not await leftovers(db)
 
 
 @pytest.mark.parametrize("wait_s", [0, 2.0])

@@ -96,7 +96,8 @@ def test_a_run_is_one_opening_in_one_process(tmp_path):
         db.wait_protected()
     changes = neumann.Repository(tmp_path / "repo").history("t")
     small, large, child, parent, reopened, expired = (change.writer for change in changes)
-    assert small == large == parent and len({parent, child, reopened}) == 3
+    assert small == large == parent
+    assert len({parent, child, reopened}) == 3
     assert all(writer.startswith("job.py:") for writer in (parent, child, reopened))
     assert expired is None
 
@@ -127,4 +128,5 @@ def test_an_import_is_one_run_even_if_its_session_expires(tmp_path):
         importing.stdin.close()
         assert importing.wait() == 0
     changes = list(neumann.Repository(tmp_path / "repo").history(writer="import"))
-    assert len(changes) == 60 and len({change.writer for change in changes}) == 1
+    assert len(changes) == 60
+    assert len({change.writer for change in changes}) == 1

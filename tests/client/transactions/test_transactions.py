@@ -279,7 +279,8 @@ async def test_a_state_that_never_existed_does_not_reach_the_caller(db, ending):
             tx.put("t", "", 1)
         return seen[-1]
 
-    assert await db.transact(count) == 1 and seen == [0, 1]
+    assert await db.transact(count) == 1
+    assert seen == [0, 1]
 
 
 async def test_a_write_that_is_queued_but_not_applied_conflicts(db):
@@ -327,7 +328,8 @@ async def test_failures_write_nothing(db):
         await db.transact(lambda tx: tx.put("t", "a", 1))
     with pytest.raises(Unavailable) as raised:
         await db.transact(conflicts, timeout_s=0.05)
-    assert raised.value.detail["reason"] == "conflict" and await keys(db) == []
+    assert raised.value.detail["reason"] == "conflict"
+    assert await keys(db) == []
     assert "db.lock" in raised.value.remedy
 
 
@@ -395,7 +397,8 @@ async def test_a_commit_whose_response_was_lost_is_applied_once(tmp_path):
 
     async with intercepted(tmp_path, intercept) as (_, db):
         await db.transact(append)
-        assert await keys(db) == ["0"] and len(commits) == 2
+        assert await keys(db) == ["0"]
+        assert len(commits) == 2
 
 
 async def test_a_delayed_commit_cannot_pass_after_its_second_copy_was_refused(tmp_path):
@@ -414,7 +417,8 @@ async def test_a_delayed_commit_cannot_pass_after_its_second_copy_was_refused(tm
 
     async with intercepted(tmp_path, intercept) as (_, db):
         await db.transact(append)
-        assert await keys(db) == ["0"] and len(commits) == 3
+        assert await keys(db) == ["0"]
+        assert len(commits) == 3
 
 
 async def test_an_unknown_outcome_is_not_retried(tmp_path):
@@ -475,7 +479,8 @@ async def test_invariants_hold_on_three_nodes_whose_leader_is_killed(tmp_path, k
         while not is_over:
             calls = [db.transact(partial(add_job, len(users), n)) for n in range(20)]
             results = await asyncio.gather(*calls, return_exceptions=True)
-            assert results.count(None) == 3 and sum(isinstance(r, OverflowError) for r in results) == 17
+            assert results.count(None) == 3
+            assert sum(isinstance(r, OverflowError) for r in results) == 17
             users.append(len(users))
 
     async def progress():
@@ -528,4 +533,5 @@ async def test_a_find_returns_a_row_once_although_another_client_moves_it_ahead(
                 await db.put("t", row.key, {"price": 2000})
 
     await db.transact(read)
-    assert len(runs[-1]) == 1100 and all(len(seen) == len(set(seen)) for seen in runs)
+    assert len(runs[-1]) == 1100
+    assert all(len(seen) == len(set(seen)) for seen in runs)

@@ -102,7 +102,8 @@ def test_changes_in_place_and_resets_are_undone(library):
 
     value = define(library, start, events=Any, state=str)(events=[], state="")
     value.state = "paid"
-    assert round_trip(value) == value and value.events == ["created"]
+    assert round_trip(value) == value
+    assert value.events == ["created"]
 
 
 @pytest.mark.parametrize("decorate", [dataclass, pydantic.dataclasses.dataclass])
@@ -221,7 +222,8 @@ class Cheque(Deposit):
 def test_a_value_that_would_change_is_refused(library, kind, value):
     with pytest.raises(ModelMismatch, match="booking") as raised:
         round_trip(define(library, booking=kind)(booking=value))
-    assert raised.value.remedy and SECRET not in str(raised.value)
+    assert raised.value.remedy
+    assert SECRET not in str(raised.value)
 
 
 @dataclass(eq=False)
@@ -270,7 +272,8 @@ def test_aliases_are_read_and_a_stored_name_wins(library, model):
     outer = define(library, parts=list[Box[model]] | None)
     for plain in ({"credit": 7}, {"old": [7]}, {"credit": 1, "balance": 7}):
         for value in (read(model, plain), read(outer, {"parts": [{"item": plain}]}).parts[0].item):
-            assert (value.balance, value.limit) == (7, 0) and round_trip(value) == value
+            assert (value.balance, value.limit) == (7, 0)
+            assert round_trip(value) == value
 
 
 def test_a_union_uses_the_aliases_of_the_stored_member():

@@ -45,7 +45,8 @@ def test_keys_sort_as_their_tuples_and_split_into_them(data):
     tuples = data.draw(st.lists(st.tuples(*shape), max_size=8))
     tuples += [one[:-1] for one in tuples]
     keys = sorted((key(*one) for one in tuples), key=str.encode)
-    assert [split_key(one) for one in keys] == sorted(tuples) and "\0" not in "".join(keys)
+    assert [split_key(one) for one in keys] == sorted(tuples)
+    assert "\0" not in "".join(keys)
     for one in tuples:
         assert all(key(*other).startswith(key(*one)) == (other[: len(one)] == one) for other in tuples)
 

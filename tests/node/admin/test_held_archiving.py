@@ -63,7 +63,8 @@ async def test_a_clone_with_the_settings_of_production_does_not_archive(
         async with one_node(config_of(tmp_path, "clone", **shared)) as node:
             await write_and_drop(node)
             status = await node.status()
-            assert status["verdict"] == "DEGRADED" and "archive-check --begin" in status["remedy"]
+            assert status["verdict"] == "DEGRADED"
+            assert "archive-check --begin" in status["remedy"]
             assert (status["archive"]["state"], archiving(node)) == ("off", (False, 0))
             for request in (node.archive_check(5.0), node.archive_flush(5.0)):
                 with pytest.raises(RefusedByState, match="archiving is held") as refused:
@@ -82,7 +83,8 @@ async def test_a_clone_with_the_settings_of_production_does_not_archive(
         assert (await node.status())["verdict"] == "SAFE"
     async with one_node(config_of(tmp_path, "clone", **own)) as node:
         await node.archive_check(10.0)
-    assert {*listed(tmp_path / "own")} > {done["file"]} and listed(archive_in(tmp_path)) == before
+    assert {*listed(tmp_path / "own")} > {done["file"]}
+    assert listed(archive_in(tmp_path)) == before
 
 
 def test_which_clusters_hold_archiving() -> None:
@@ -96,6 +98,8 @@ def test_which_clusters_hold_archiving() -> None:
             timeline=record.timeline._replace(counter=2), parent=record.timeline, base_index=2_000
         )
     )
-    assert is_held(copy, Archiving()) and is_held(child, Archiving())
+    assert is_held(copy, Archiving())
+    assert is_held(child, Archiving())
     assert not is_held(empty, Archiving())
-    assert not is_held(copy, Archiving(True, 1_000)) and not is_held(copy, Archiving(False, 1_000))
+    assert not is_held(copy, Archiving(True, 1_000))
+    assert not is_held(copy, Archiving(False, 1_000))

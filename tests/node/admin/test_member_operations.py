@@ -89,7 +89,8 @@ async def test_a_fourth_node_is_added_stays_learner_is_promoted_and_removed(tmp_
         with refused_for("is_voter"):
             await follower.member_promote("n4")
         result = await follower.member_remove("n4")
-        assert list(result["removed"]) == ["n4"] and "n4" not in await _roles(running[0])
+        assert list(result["removed"]) == ["n4"]
+        assert "n4" not in await _roles(running[0])
         await until(
             lambda: "n4 was removed" in running[-1].node.serving()[1], "it says why it does not serve"
         )

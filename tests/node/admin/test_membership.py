@@ -190,7 +190,8 @@ async def test_a_new_leader_finishes_a_replacement(tmp_path: Path, monkeypatch: 
         suspend_election_timeouts(running)
         await leader.node.leader_transfer(other.node.config.node.id)
         await until(lambda: _is_named(again, running), "it votes with its new storage")
-        assert leads(other.node) and not _replica_of(other).raft.configuration.replaced
+        assert leads(other.node)
+        assert not _replica_of(other).raft.configuration.replaced
 
 
 def test_a_second_replacement_does_not_end_the_first(tmp_path: Path) -> None:
@@ -218,7 +219,8 @@ def test_a_second_replacement_does_not_end_the_first(tmp_path: Path) -> None:
         heard.add(name)
         membership.check()
         raft.configuration = proposed[-1]
-    assert [c.voters for c in proposed] == [("n1", "n3"), names] and raft.configuration.replaced == ()
+    assert [c.voters for c in proposed] == [("n1", "n3"), names]
+    assert raft.configuration.replaced == ()
     heard.clear()
     membership.check()
     assert len(proposed) == 2
@@ -230,9 +232,11 @@ async def test_a_storage_is_replaced_only_after_ten_silent_election_timeouts(tmp
         leader, lost = _leader(running), _follower(running)
         own = lost.node.config.node
         announced = await leader.node.call("announce", [own.id, b"n" * 16, own.listen])
-        assert not announced["accepted"] and "silent" in announced["text"]
+        assert not announced["accepted"]
+        assert "silent" in announced["text"]
         elsewhere = await leader.node.call("announce", [own.id, b"n" * 16, "127.0.0.1:1"])
-        assert not elsewhere["accepted"] and own.listen in elsewhere["text"]
+        assert not elsewhere["accepted"]
+        assert own.listen in elsewhere["text"]
 
 
 async def test_a_disk_that_returns_before_its_successor_has_caught_up_stays_the_voter(

@@ -47,13 +47,16 @@ def test_an_only_voter_whose_disk_stalls_leads_on() -> None:
         await world.start(machine)
         await world.until(lambda: world.leader() is not None, LIMIT_S, "it leads")
         process, node, member = machine.process, machine.node, world.leader()
-        assert process is not None and node is not None and member is not None
+        assert process is not None
+        assert node is not None
+        assert member is not None
         term, began_s = member.raft.term, world.loop.time()
         machine.pace.slowness = 2000
         made = await process.call(node.snapshot(1000.0))
         timeouts = (world.loop.time() - began_s) * 1000 / machine.config.raft.election_timeout_ms
         assert timeouts > 20, "it stood still for longer than a leader of several may"
-        assert made["term"] == member.raft.term == term and member.leads
+        assert made["term"] == member.raft.term == term
+        assert member.leads
 
     with world:
         world.loop.run(script())
@@ -98,7 +101,8 @@ def test_the_reason_for_the_end_of_a_leadership_is_reported() -> None:
                 await process.call(write)
             except OutcomeUnknown:
                 break
-        assert node.replica is not None and node.replica.raft.step_down_reason == "its disk is full"
+        assert node.replica is not None
+        assert node.replica.raft.step_down_reason == "its disk is full"
         machine.disk.heal()
         await world.until(lambda: world.leader() is not None, LIMIT_S, "it leads again")
         machine.pace.slowness = 1000
@@ -125,7 +129,8 @@ def test_a_leader_whose_disk_stalls_lets_another_lead() -> None:
         leading.pace.slowness = 30_000
         await process.call(node.write(encode_put("t", "a", pack_value(1))))
         await world.until(lambda: world.leader() not in (None, leader), LIMIT_S, "another leads")
-        assert world.replica(leading) is leader and leader.failure is None
+        assert world.replica(leading) is leader
+        assert leader.failure is None
         leading.pace.slowness = 1
         await world.until(world.is_converged, 200, "all replicas equal")
 

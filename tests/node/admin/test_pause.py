@@ -46,7 +46,8 @@ async def test_a_pause_replaces_the_last_with_a_warning_if_it_is_shorter(
         await node.pause_writes(max_s=600)
         assert state.pause.until_ns < first_ns
     [warning] = [record for record in caplog.records if record.module == "leader_operations"]
-    assert warning.levelname == "WARNING" and "migration" in warning.getMessage()
+    assert warning.levelname == "WARNING"
+    assert "migration" in warning.getMessage()
 
 
 async def test_a_new_leader_applies_its_log_before_it_evaluates_a_pause(

@@ -68,7 +68,8 @@ def test_the_next_leader_takes_the_snapshot(world, attempts, role, stalls):
             old_term = world.replica(await next_attempt(world, attempts)).raft.term
             await stall(world.machines)
         taken = await request
-        assert taken["term"] > old_term and asked.name in taken["durable_on"]
+        assert taken["term"] > old_term
+        assert asked.name in taken["durable_on"]
         assert attempts.qsize() == 1
 
     world.loop.run(script())

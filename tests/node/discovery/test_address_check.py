@@ -70,7 +70,8 @@ def test_config_check_warns_and_passes(tmp_path, monkeypatch):
     config = tmp_path / "config.toml"
     config.write_text('[node]\nid = "n1"\npeers = ["n1=192.0.2.1:7878", "n2=192.0.2.2:7878"]')
     ended = run_admin(("config-check", config), {}, monkeypatch)
-    assert ended.code == 0 and "[node] listen" in ended.err
+    assert ended.code == 0
+    assert "[node] listen" in ended.err
 
 
 async def test_a_waiting_node_names_the_mistake_until_a_probe_arrives(tmp_path):

@@ -44,6 +44,7 @@ def test_the_founder_does_not_take_its_peers_for_empty(has_peers):
         for host in others:
             host.crash(loses_power=False)
         drastic = [remedy for remedy in await remedies(n1) if "neumann-admin" in remedy]
-        assert drastic and all(remedy.startswith("start n2 at n2:7878, n3 at n3:7878;") for remedy in drastic)
+        assert drastic
+        assert all(remedy.startswith("start n2 at n2:7878, n3 at n3:7878;") for remedy in drastic)
 
     simulate(script)

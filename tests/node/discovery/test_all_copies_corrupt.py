@@ -12,4 +12,5 @@ pytestmark = pytest.mark.integration
 def test_a_node_that_finds_every_copy_corrupt_names_the_restore() -> None:
     """Bug: it tried to join for ever, and had no remedy."""
     outcome = DeadEnd(71364).run()
-    assert not outcome.serves and "docs/runbook.md, Restore to a point in time" in outcome.story
+    assert not outcome.serves
+    assert "docs/runbook.md, Restore to a point in time" in outcome.story

@@ -49,8 +49,10 @@ def test_member_whose_peers_are_silent_runs() -> None:
 def test_member_of_an_ancestor_waits_while_the_descendant_is_led() -> None:
     decision = choose(DiskState(has_member_state=True, history=OLD), leader(history=NEW))
     assert decision.action is Action.WAIT
-    assert "1-000000000000000b" in decision.reason and "2-0000000000000016" in decision.reason
-    assert "forked at index 50" in decision.reason and "rejoin" in decision.remedy
+    assert "1-000000000000000b" in decision.reason
+    assert "2-0000000000000016" in decision.reason
+    assert "forked at index 50" in decision.reason
+    assert "rejoin" in decision.remedy
 
 
 def test_member_of_a_descendant_waits_while_the_ancestor_is_led() -> None:
@@ -65,7 +67,8 @@ def test_a_member_that_was_removed_waits_and_reports_it() -> None:
     on_disk = DiskState(has_member_state=True, history=OLD, members_index=7)
     decision = choose(on_disk, leader()._replace(members=REMOVED, members_index=9))
     assert decision.action is Action.WAIT
-    assert "n1 was removed" in decision.reason and "member-add n1=" in decision.remedy
+    assert "n1 was removed" in decision.reason
+    assert "member-add n1=" in decision.remedy
 
 
 def test_a_member_runs_if_a_peer_lists_it_or_knows_nothing_newer() -> None:
@@ -109,13 +112,15 @@ def test_formation_guard_ignores_leaderless_and_silent_peers() -> None:
 def test_data_without_vote_joins_a_leader_of_its_cluster() -> None:
     decision = choose(DiskState(history=OLD, data=DATA), leader(history=NEW))
     assert decision.action is Action.JOIN
-    assert decision.leader is not None and decision.leader.node_id == "n2"
+    assert decision.leader is not None
+    assert decision.leader.node_id == "n2"
 
 
 def test_data_without_vote_does_not_join_another_cluster() -> None:
     decision = choose(DiskState(history=OLD, data=DATA), leader(history=FOREIGN))
     assert decision.action is Action.WAIT
-    assert CLUSTER.hex() in decision.reason and OTHER.hex() in decision.reason
+    assert CLUSTER.hex() in decision.reason
+    assert OTHER.hex() in decision.reason
 
 
 def test_data_without_vote_and_without_a_leader_waits_with_a_remedy() -> None:
@@ -130,7 +135,8 @@ def test_an_empty_node_joins_a_leader_that_lists_it() -> None:
 
 def test_an_empty_node_does_not_join_a_leader_that_does_not_list_it() -> None:
     decision = choose(DiskState(), leader(lists_us=False))
-    assert decision.action is Action.WAIT and "peers" in decision.reason
+    assert decision.action is Action.WAIT
+    assert "peers" in decision.reason
 
 
 def test_a_leader_without_a_known_address_is_not_joined() -> None:
@@ -142,7 +148,8 @@ def test_a_leader_without_a_known_address_is_not_joined() -> None:
 def test_an_empty_node_joins_neither_of_two_clusters_and_names_both() -> None:
     decision = choose(DiskState(), leader("n2", OLD), leader("n3", FOREIGN))
     assert decision.action is Action.WAIT
-    assert CLUSTER.hex() in decision.reason and OTHER.hex() in decision.reason
+    assert CLUSTER.hex() in decision.reason
+    assert OTHER.hex() in decision.reason
 
 
 def test_an_empty_node_without_the_flag_never_forms_a_cluster() -> None:
@@ -152,12 +159,14 @@ def test_an_empty_node_without_the_flag_never_forms_a_cluster() -> None:
 def test_bootstrap_without_data_forms_at_the_smallest_id_only() -> None:
     assert choose(DiskState(), empty("n2"), empty("n3"), bootstrap=True).action is Action.FORM
     others = choose(DiskState(), empty("n1"), empty("n3"), bootstrap=True, node_id="n2")
-    assert others.action is Action.WAIT and "n1 bootstraps" in others.reason
+    assert others.action is Action.WAIT
+    assert "n1 bootstraps" in others.reason
 
 
 def test_bootstrap_waits_for_every_configured_peer_and_names_the_silent_ones() -> None:
     decision = choose(DiskState(), empty("n2"), bootstrap=True)
-    assert decision.action is Action.WAIT and "n3" in decision.reason
+    assert decision.action is Action.WAIT
+    assert "n3" in decision.reason
 
 
 @pytest.mark.parametrize("bootstrap", [True, False])
@@ -165,7 +174,8 @@ def test_no_remedy_creates_an_empty_cluster_while_a_peer_may_have_data(bootstrap
     """Bug: n1 had restored data and was not started yet. The remedy that the empty n2 printed was
     init-cluster. That created an empty cluster, and then n1 was asked to set its data aside."""
     silent = choose(DiskState(), empty("n1"), bootstrap=bootstrap, node_id="n2")
-    assert silent.remedy.startswith("start n3 at n3:1;") and "init-cluster" not in silent.remedy
+    assert silent.remedy.startswith("start n3 at n3:1;")
+    assert "init-cluster" not in silent.remedy
     holding = choose(DiskState(), empty("n1", DATA), empty("n3"), bootstrap=bootstrap, node_id="n2")
     assert holding.remedy == "stop n1; neumann-admin init-cluster --bootstrap on n1; start n1"
     holder = choose(DiskState(history=OLD, data=DATA), empty("n2"), empty("n3"), bootstrap=bootstrap)
@@ -182,7 +192,8 @@ def test_only_a_first_start_without_peers_or_a_repository_is_told_to_bootstrap()
         return decide(on_disk, "n1", {}, {}, bootstrap=False, repo=repo).remedy
 
     new = DiskState(is_empty=True)
-    assert "with --bootstrap" in remedy(new) and "init-cluster" not in remedy(new)
+    assert "with --bootstrap" in remedy(new)
+    assert "init-cluster" not in remedy(new)
     assert decide(new, "n1", {}, {}, bootstrap=True).action is Action.FORM
     assert "--bootstrap" not in remedy(new, "/mnt/backup") + choose(new).remedy
     assert "with --bootstrap" not in remedy(DiskState(log_alone=True))
@@ -201,8 +212,10 @@ def test_the_remedy_beside_a_vote_that_can_not_lead(on_disk: DiskState, bootstra
     voting = PeerReport("n2", has_member_state=True, history=OLD, peers=ALL)
     for others in ((voting,), (voting, empty("n3"))):
         decision = choose(on_disk, *others, bootstrap=bootstrap)
-        assert decision.action is Action.WAIT and decision.reason.startswith("no quorum: n2 has a vote")
-        assert "--new-timeline" in decision.remedy and "empty cluster" not in decision.remedy
+        assert decision.action is Action.WAIT
+        assert decision.reason.startswith("no quorum: n2 has a vote")
+        assert "--new-timeline" in decision.remedy
+        assert "empty cluster" not in decision.remedy
 
 
 def test_bootstrap_with_the_same_data_everywhere_adopts_at_the_smallest_id() -> None:
@@ -215,7 +228,8 @@ def test_bootstrap_with_the_same_data_everywhere_adopts_at_the_smallest_id() -> 
 def test_bootstrap_with_data_on_some_nodes_waits_and_lists_them() -> None:
     decision = choose(DiskState(history=OLD, data=DATA), empty("n2", DATA), empty("n3"), bootstrap=True)
     assert decision.action is Action.WAIT
-    assert "n3: nothing" in decision.reason and "n2: timeline" in decision.reason
+    assert "n3: nothing" in decision.reason
+    assert "n2: timeline" in decision.reason
 
 
 def test_bootstrap_with_data_that_differ_waits() -> None:
@@ -223,13 +237,15 @@ def test_bootstrap_with_data_that_differ_waits() -> None:
     decision = choose(
         DiskState(history=OLD, data=DATA), empty("n2", DATA), empty("n3", other), bootstrap=True
     )
-    assert decision.action is Action.WAIT and "different" in decision.reason
+    assert decision.action is Action.WAIT
+    assert "different" in decision.reason
 
 
 def test_bootstrap_waits_if_the_configured_peers_differ() -> None:
     odd = PeerReport("n2", peers=frozenset({"n1", "n2"}))
     decision = choose(DiskState(), odd, empty("n3"), bootstrap=True)
-    assert decision.action is Action.WAIT and "other peers" in decision.reason
+    assert decision.action is Action.WAIT
+    assert "other peers" in decision.reason
 
 
 def test_bootstrap_with_a_vote_is_a_no_op() -> None:
@@ -241,7 +257,8 @@ def test_bootstrap_with_a_vote_is_a_no_op() -> None:
 
 def test_foreign_files_are_refused_by_name() -> None:
     decision = choose(DiskState(foreign=("holiday.jpg",)))
-    assert decision.action is Action.REFUSE and "holiday.jpg" in decision.reason
+    assert decision.action is Action.REFUSE
+    assert "holiday.jpg" in decision.reason
 
 
 UNREADABLE = DiskState(has_member_state=True, history=OLD, unreadable="raft/vote: fails its checksum")
@@ -254,7 +271,8 @@ def test_a_node_with_an_unreadable_vote_joins_as_new() -> None:
 def test_a_node_with_an_unreadable_vote_forms_and_adopts_nothing() -> None:
     """The node had state. It may have acknowledged entries that no other disk has."""
     decision = choose(UNREADABLE, empty("n2"), empty("n3"), bootstrap=True)
-    assert decision.action is Action.WAIT and "raft/vote" in decision.reason
+    assert decision.action is Action.WAIT
+    assert "raft/vote" in decision.reason
     assert "neumann-admin init-cluster --bootstrap --new-timeline on n1" in decision.remedy
 
 
@@ -268,7 +286,8 @@ def test_a_replica_that_has_diverged_stays_out_until_it_is_rejoined() -> None:
     on_disk = DiskState(has_member_state=True, history=OLD, diverged="snapshot 7 differs from the majority's")
     for reports, remedy in (((), "start n2 at"), ((leader(),), "neumann-admin rejoin on n1,")):
         decision = choose(on_disk, *reports, bootstrap=True)
-        assert decision.action is Action.WAIT and "snapshot 7 differs" in decision.reason
+        assert decision.action is Action.WAIT
+        assert "snapshot 7 differs" in decision.reason
         assert decision.remedy.startswith(remedy)
 
 
@@ -281,7 +300,8 @@ def test_an_old_manifest_does_not_make_a_node_the_sole_voter() -> None:
     manifest = adopt.empty_base("n1", "n1:7878", b"s" * 16, 1, b"c" * 16, 7, 4096)
     adopt.write_member(disk, paths, manifest, "n2", b"t" * 16, 64 * 1024, 0)
     on_disk = look(disk, paths)
-    assert on_disk.has_member_state and not on_disk.sole_voter
+    assert on_disk.has_member_state
+    assert not on_disk.sole_voter
     assert refusal(on_disk, "n2", {}, is_stopped=True) is None
 
 
@@ -314,6 +334,5 @@ def test_only_the_log_after_the_manifest_is_read(tmp_path: Path) -> None:
     cluster.put("a", 4)
     assert look(Watched(), cluster.paths).sole_voter
     segments = [path for path in opened if path.endswith(".wal")]
-    assert (
-        segments == [str(segment_files(cluster.paths.wal)[-1])] and len(segment_files(cluster.paths.wal)) > 3
-    )
+    assert segments == [str(segment_files(cluster.paths.wal)[-1])]
+    assert len(segment_files(cluster.paths.wal)) > 3

@@ -136,7 +136,8 @@ async def expect(node, caplog, step):
 
     await until(lambda: problem() and problem().step == step and logged(caplog, problem().cause), step)
     await until(lambda: node.serving()[2] == problem().remedy, "the remedy is that of the problem")
-    assert "restore" not in node.serving()[2] and problem().cause in node.serving()[1]
+    assert "restore" not in node.serving()[2]
+    assert problem().cause in node.serving()[1]
 
 
 async def test_an_unknown_name_differs_from_a_stopped_peer(tmp_path):

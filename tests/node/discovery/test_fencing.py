@@ -94,7 +94,8 @@ def test_a_cluster_that_ran_on_through_the_restore_keeps_running() -> None:
     """n1 was cut off at 10:00 and restored at 10:05, while n2 and n3 wrote until 14:00."""
     old, restored = Leader(1, 0, terms(("8:00", "14:00"))), Leader(2, at("10:05"), RESTORED)
     assert remaining([old, restored]) == [1]
-    assert old.writes and not restored.writes
+    assert old.writes
+    assert not restored.writes
 
 
 def test_a_later_term_does_not_hide_that_it_ran_on() -> None:
@@ -224,7 +225,8 @@ def test_only_evidence_ends_the_higher_timeline(reports: list[PeerReport], verdi
     for _ in range(ROUNDS):
         wait = fencing.next_wait(NEW, {report.node_id: report for report in reports}, wait)
 
-    assert wait is not None and wait.verdict is verdict
+    assert wait is not None
+    assert wait.verdict is verdict
     assert wait.must_end_now == (verdict in (Verdict.ACTIVE, Verdict.UNREPORTED))
 
 
@@ -233,4 +235,5 @@ def test_a_gap_is_remembered_when_only_an_earlier_release_still_responds() -> No
     for _ in range(ROUNDS):
         wait = fencing.next_wait(NEW, {"n3": FOLLOWER}, wait)
 
-    assert wait is not None and not wait.is_ending
+    assert wait is not None
+    assert not wait.is_ending

@@ -197,7 +197,8 @@ def test_the_printed_step_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None
         await meet_before_a_commit(world, monkeypatch)
         serves, reason, remedy = n1.running[1].serving()
         assert not serves
-        assert "active" not in reason and "rejoin" not in remedy
+        assert "active" not in reason
+        assert "rejoin" not in remedy
         assert list(steps(remedy, "n1", lambda _: True)) == [Step("stop", ("n2", "n3"))]
 
         for machine in old:

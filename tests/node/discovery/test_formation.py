@@ -53,9 +53,11 @@ async def test_a_joining_node_keeps_nothing_of_an_interrupted_formation(tmp_path
     try:
         await until(lambda: all(one.node.serving()[0] for one in running), "n2 has joined")
         leader, joiner = (one.node.replica for one in running)
-        assert leader is not None and joiner is not None
+        assert leader is not None
+        assert joiner is not None
         [published] = list_published(disk, paths.snapshots)
-        assert published.manifest is not None and published.manifest.history == leader.manifest.history
+        assert published.manifest is not None
+        assert published.manifest.history == leader.manifest.history
         assert joiner.snapshots.published == published.manifest
     finally:
         await asyncio.gather(*(one.stop() for one in running))

@@ -84,7 +84,8 @@ async def test_one_member_moves(tmp_path: Path) -> None:
         await until(lambda: serves(moved) and is_formed(running), "it votes again")
         assert leading.node.replica is not None
         named = leading.node.replica.raft.configuration.member(config.node.id)
-        assert named is not None and named.address == address
+        assert named is not None
+        assert named.address == address
         assert await keys_of(moved.node) == [f"{n:05d}" for n in range(20)]
 
 

@@ -25,7 +25,9 @@ CHOICE = choose_a_cluster({"n1": CLUSTER, "n2": OTHER})
 
 def test_the_remedy_names_the_nodes_of_each_cluster():
     remedy = choose_a_cluster({"n3": CLUSTER, "n2": OTHER, "n1": CLUSTER})
-    assert "on n1, n3 " in remedy and "on n2 " in remedy and "rejoin" not in remedy
+    assert "on n1, n3 " in remedy
+    assert "on n2 " in remedy
+    assert "rejoin" not in remedy
     assert choose_a_cluster({"n1": CLUSTER, "n2": CLUSTER}) == ""
 
 

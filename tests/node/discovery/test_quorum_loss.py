@@ -47,7 +47,8 @@ def test_every_start_from_one_node_is_guarded(state: NodeState) -> None:
 def test_members_that_can_not_vote_are_no_majority() -> None:
     corrupt = MEMBER._replace(can_vote=False)
     remedy = printed_steps({"n1": MEMBER, "n2": corrupt}, {"n3": "h:1"}, "")
-    assert "if n3 is permanently lost" in remedy and "they are a majority" not in remedy
+    assert "if n3 is permanently lost" in remedy
+    assert "they are a majority" not in remedy
 
 
 def test_a_corrupt_state_starts_no_cluster() -> None:
@@ -59,7 +60,8 @@ def test_a_corrupt_state_starts_no_cluster() -> None:
     )
     remedy = printed_steps({"n1": corrupt, "n2": NodeState()}, {"n3": "h:1"}, "")
     assert remedy.startswith("start n3 at h:1; if n3 is permanently lost: the state of n1 is corrupt")
-    assert "neumann-admin" not in remedy and "docs/runbook.md" in remedy
+    assert "neumann-admin" not in remedy
+    assert "docs/runbook.md" in remedy
 
 
 def test_an_archive_makes_up_for_corruption() -> None:

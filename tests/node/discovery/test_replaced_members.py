@@ -70,7 +70,8 @@ def test_a_reported_member_is_refused_after_its_removal() -> None:
         await miss_an_addition(world)
         _, n2, n4 = world.machines
         await replacing.replace_machine(world, n4)
-        assert node_admits(n2, "n5") and not node_admits(n2, "n4")
+        assert node_admits(n2, "n5")
+        assert not node_admits(n2, "n4")
 
     simulate(script)
 
@@ -87,7 +88,8 @@ def test_a_node_whose_peers_are_gone_advises_to_copy_peers() -> None:
         world.wipe(n1)
         await world.start(n1)
         _, node = n1.running
-        assert COPY_PEERS in node.not_serving().remedy and not node_admits(n1, "n5")
+        assert COPY_PEERS in node.not_serving().remedy
+        assert not node_admits(n1, "n5")
         n1.set_peers(world.machines)
         await world.until(world.is_formed, LIMIT_S, "n1 votes again")
 

@@ -54,12 +54,14 @@ async def test_a_meeting_of_an_earlier_term_does_not_stop_a_leader(node):
     guard, peer.history = TimelineGuard(peer), renumbered(node.replica.manifest.history, 0)
     for _ in range(fencing.LIMIT_ROUNDS):
         await guard.probe(node.replica)
-    assert guard.is_ending and not guard.serves
+    assert guard.is_ending
+    assert not guard.serves
     peer.history = None
     await next_term(node)
     assert not guard.is_ending
     await guard.probe(node.replica)
-    assert guard.serves and not guard.is_ending
+    assert guard.serves
+    assert not guard.is_ending
 
 
 async def test_a_round_of_probes_ends_with_its_replica(node):

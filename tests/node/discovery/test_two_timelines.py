@@ -60,11 +60,9 @@ async def rejoined(running: list[Running], losers: list[Running]) -> None:
     """What the remedy says brings them together."""
     for loser in losers:
         serves, reason, remedy = loser.node.serving()
-        assert (
-            not serves
-            and "has ended" in reason
-            and f"neumann-admin rejoin on {loser.node.config.node.id}" in remedy
-        )
+        assert not serves
+        assert "has ended" in reason
+        assert f"neumann-admin rejoin on {loser.node.config.node.id}" in remedy
         await loser.node.rejoin(loser.node.config.node.data_dir)
     await until(lambda: is_formed(running) and all(one.node.serving()[0] for one in running), "one line")
 
@@ -115,7 +113,8 @@ async def test_the_end_of_a_timeline_can_be_overturned(tmp_path: Path) -> None:
         first, second, third = running
         await until(lambda: has_ended(second) and leads(first.node), "the line that had won has ended")
         replica = first.node.replica
-        assert replica is not None and replica.identity.timeline.counter == 3
+        assert replica is not None
+        assert replica.identity.timeline.counter == 3
         await second.node.rejoin()
         await third.node.rejoin()
         await until(lambda: is_formed(running), "three voters")
@@ -296,7 +295,9 @@ async def test_a_suspended_leader_begins_another_term_before_it_writes(tmp_path,
         await leading.write(put("late"))
         await until(lambda: replica.raft.commit_index > last, "it is written")
         end = replica.raft.log.end_at(last + 1)
-        assert end is not None and end.term > term
-        assert "election_timeout_ms" in caplog.text and replica.raft.step_down_reason in caplog.text
+        assert end is not None
+        assert end.term > term
+        assert "election_timeout_ms" in caplog.text
+        assert replica.raft.step_down_reason in caplog.text
     finally:
         await asyncio.gather(*(one.stop() for one in running))

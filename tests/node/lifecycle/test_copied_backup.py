@@ -35,7 +35,8 @@ async def test_both_ways_on(tmp_path: Path, *, takes_backup: bool) -> None:
     waiting = await start(config)
     serves, reason, remedy = waiting.node.serving()
     await waiting.stop()
-    assert not serves and "copied over" in reason
+    assert not serves
+    assert "copied over" in reason
     first, second = re.findall(r"neumann-admin (init-cluster [-a-z0-9 ]+) takes", remedy)
     assert first.startswith(second + " --snapshot ")
     snapshot_id = first.rpartition(" ")[2] if takes_backup else ""

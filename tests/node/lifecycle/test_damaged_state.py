@@ -38,7 +38,8 @@ async def test_a_node_reports_that_its_state_is_corrupt(tmp_path: Path) -> None:
         assert alone.node.life_cycle.peer_watch.who()["whole"]
         await until(lambda: not alone.node.life_cycle.peer_watch.who()["whole"], "it has read its tables")
         remedy = alone.node.serving()[2]
-        assert f"the state of {own.node.id} is corrupt" in remedy and "init-cluster" not in remedy
+        assert f"the state of {own.node.id} is corrupt" in remedy
+        assert "init-cluster" not in remedy
     finally:
         await alone.stop()
 
@@ -89,7 +90,8 @@ async def test_a_node_that_can_not_open_its_tables_does_not_count_as_a_voter(tmp
     try:
         await until(lambda: "is missing" in alone.node.serving()[1], "it looks for its table")
         report = alone.node.life_cycle.peer_watch.who()
-        assert report["vote"] and not report["votes"]
+        assert report["vote"]
+        assert not report["votes"]
     finally:
         await alone.stop()
 

@@ -52,7 +52,8 @@ def test_connections_that_break_never_depose_a_live_leader():
         for _ in range(200):
             world.network.reset(leading.address)
             await asyncio.sleep(random.uniform(0.005, 0.1))
-        assert world.leading() is leading and world.leader().raft.term == term
+        assert world.leading() is leading
+        assert world.leader().raft.term == term
         assert changes == [world.replica(machine).metrics.leader_changes for machine in world.machines]
 
     run(world, script)
@@ -69,6 +70,7 @@ def test_a_follower_that_cannot_call_its_leader_does_not_depose_it():
         for _ in range(10):
             world.network.reset(leading.address)
             await asyncio.sleep(0.4)
-        assert world.leading() is leading and world.leader().raft.term == term
+        assert world.leading() is leading
+        assert world.leader().raft.term == term
 
     run(world, script)

@@ -65,7 +65,8 @@ async def test_a_rejoin_without_room_is_finished_or_undone(tmp_path: Path, *, be
             await until(lambda: leads(running[0].node), "n1 leads")
             leading = running[0].node
         leader, before = leading.replica, node.replica
-        assert leader is not None and before is not None
+        assert leader is not None
+        assert before is not None
         await until(lambda: "n3" in leader.membership.spares(), "it can be spared")
         disk.no_room = "/aside/" if begun else names.RESTORE_JOURNAL
         with pytest.raises(DiskFull, match="not enough disk space") as raised:
@@ -74,7 +75,8 @@ async def test_a_rejoin_without_room_is_finished_or_undone(tmp_path: Path, *, be
         if begun:
             with pytest.raises(DiskFull, match="not enough disk space"):
                 await node.rejoin()
-            assert node.replica is None and not node.serving()[0]
+            assert node.replica is None
+            assert not node.serving()[0]
             disk.no_room = "nothing"
         await until(lambda: node.replica is not None, "it runs again")
         again = node.replica
@@ -112,7 +114,8 @@ def test_a_replica_that_met_a_full_disk_at_its_start_is_opened_again() -> None:
 
         machine.disk.has_no_room = is_of_debris
         await world.start(machine)
-        assert world.replica(machine) is None and machine.node is not None
+        assert world.replica(machine) is None
+        assert machine.node is not None
         assert "not enough disk space" in machine.node.serving()[1]
         await asyncio.sleep(10.0)
         assert 3 < _start_number(machine) - before < 10
@@ -138,7 +141,8 @@ def test_a_stop_that_can_not_write_its_mark_unlocks_the_directory() -> None:
         await world.on(machine, lambda node: node.hand_over())  # archiving the tail writes marks too
         await world.settled()
         machine.disk.has_no_room = lambda change: change.path == machine.paths.sync_mark
-        assert machine.process is not None and machine.node is not None
+        assert machine.process is not None
+        assert machine.node is not None
         with pytest.raises(StorageFailed, match="sync-mark"):
             await machine.process.call(machine.node.stop())
         machine.disk.has_no_room = None

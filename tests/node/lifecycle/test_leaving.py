@@ -40,7 +40,8 @@ async def _formed(world: World) -> tuple[Machine, list[Machine]]:
 
 
 async def _call(machine: Machine, verb: Callable[[Node], Coroutine[Any, Any, Any]]) -> Any:
-    assert machine.process is not None and machine.node is not None
+    assert machine.process is not None
+    assert machine.node is not None
     return await machine.process.call(verb(machine.node))
 
 
@@ -97,9 +98,8 @@ def test_another_leader_between_the_question_and_the_going(monkeypatch: pytest.M
         assert "nothing was changed" in response
         await _serves(world)
         leader = world.leader()
-        assert leader is not None and leader.raft.configuration.voters == tuple(
-            sorted((second.name, goer.name))
-        )
+        assert leader is not None
+        assert leader.raft.configuration.voters == tuple(sorted((second.name, goer.name)))
 
     _run(world, script)
 
@@ -151,7 +151,8 @@ def test_a_node_that_is_refused_at_the_last_question_counts_again(monkeypatch: p
     async def script() -> None:
         _, (second, goer) = await _formed(world)
         node, before = goer.node, world.replica(goer)
-        assert node is not None and before is not None
+        assert node is not None
+        assert before is not None
 
         async def crash() -> None:
             world.crash(second)
@@ -162,7 +163,9 @@ def test_a_node_that_is_refused_at_the_last_question_counts_again(monkeypatch: p
         assert "nothing was changed" in await _rejoin(goer)
         await _serves(world)
         after = world.replica(goer)
-        assert after is not None and after.identity == before.identity and goer.node is node
+        assert after is not None
+        assert after.identity == before.identity
+        assert goer.node is node
         await world.start(second)
         await world.until(world.is_formed, LIMIT_S, "three voters and a leader")
 
@@ -175,10 +178,12 @@ def test_a_leader_of_an_earlier_term_has_no_say() -> None:
 
     async def script() -> None:
         leading, (goer, _) = await _formed(world)
-        assert goer.process is not None and goer.node is not None
+        assert goer.process is not None
+        assert goer.node is not None
         going = goer.process.run(rejoin.departure_of_disk, goer.disk, goer.paths, goer.name)
         leader = world.leader()
-        assert leader is not None and going.term == leader.raft.term
+        assert leader is not None
+        assert going.term == leader.raft.term
         later = going._replace(term=going.term + 1)
         response = await _call(leading, lambda node: node.call("leave", [*later]))
         assert f"older than {later.term}" in response["text"]

@@ -131,7 +131,8 @@ def test_a_deleted_lock_file_admits_no_second_holder(tmp_path):
     path.unlink()
     with pytest.raises(InUse):
         RealDisk().lock(str(path))
-    assert not path.exists() and lock_holder(str(path)) == os.getpid()
+    assert not path.exists()
+    assert lock_holder(str(path)) == os.getpid()
     lock.release()
     with lock_as_earlier_releases(path), pytest.raises(InUse):
         RealDisk().lock(str(path))

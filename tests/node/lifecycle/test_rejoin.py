@@ -62,8 +62,10 @@ def test_a_new_learner_does_not_prove_a_removal() -> None:
 def test_a_state_that_the_leader_needs_stays() -> None:
     needed = leader()._replace(members=ALL, spares=frozenset({"n3"}))
     refused = refusal(VOTER_DISK, "n1", {"n2": needed}, is_stopped=True)
-    assert refused is not None and refused.exit_code == 9
-    assert "n2 is the leader" in refused.message and refused.remedy
+    assert refused is not None
+    assert refused.exit_code == 9
+    assert "n2 is the leader" in refused.message
+    assert refused.remedy
 
 
 @pytest.mark.parametrize("on_disk", [VOTER_DISK, SOLE])
@@ -126,7 +128,8 @@ async def test_a_follower_rejoins_and_votes_with_a_new_storage(
         one = next(other for other in running if other is not leading)
         await write_rows(leading.node, range(20))
         replica = leading.node.replica
-        assert replica is not None and one.node.replica is not None
+        assert replica is not None
+        assert one.node.replica is not None
         old = one.node.replica.identity.storage_id
         node_id = one.node.config.node.id
         await until(lambda: node_id in replica.membership.spares(), "it can be spared")
@@ -144,7 +147,8 @@ async def test_a_follower_rejoins_and_votes_with_a_new_storage(
             )
 
         await until(votes_again, "it votes again")
-        assert one.node.replica is not None and one.node.replica.identity.storage_id != old
+        assert one.node.replica is not None
+        assert one.node.replica.identity.storage_id != old
         assert await keys_of(one.node) == [f"{n:05d}" for n in range(20)]
 
 
@@ -174,7 +178,8 @@ async def test_a_learner_that_gives_up_its_state_is_not_promoted(tmp_path: Path)
         silence_s = SILENT_TIMEOUTS * config.raft.election_timeout_ms / 1000
         await asyncio.sleep(2 * silence_s)
         await rounds(leading.node.replica)
-        assert not votes() and again.node.replica is not None
+        assert not votes()
+        assert again.node.replica is not None
         running.remove(again)
         await again.stop()
         running.append(await start(config))
@@ -188,7 +193,8 @@ async def test_a_cancelled_rejoin_is_still_finished(tmp_path: Path, monkeypatch:
         leading = _leader(running)
         one = next(other for other in running if other is not leading)
         old, replica = one.node.replica, leading.node.replica
-        assert old is not None and replica is not None
+        assert old is not None
+        assert replica is not None
         await until(lambda: one.node.config.node.id in replica.membership.spares(), "it can be spared")
         closing, closed = asyncio.Event(), asyncio.Event()
         stop = old.stop

@@ -162,7 +162,8 @@ async def test_checks_are_rare_and_do_not_pile_up_on_a_hung_mount(it):
     host.process.run(node.take_config, replace(node.config, backup=BackupConfig(protect="/share")))
     for _ in range(6):
         await it.segments(1)
-    assert len(starts) == 1 and node.host.protector.backup_setup().obstacles == (UNRESPONSIVE,)
+    assert len(starts) == 1
+    assert node.host.protector.backup_setup().obstacles == (UNRESPONSIVE,)
     responds.set()
     for _ in range(6):
         await it.segments(1)

@@ -36,11 +36,15 @@ async def test_a_new_backup_follows_and_the_cold_one_stays(it, tmp_path, caplog,
     before = set(it.keys("manifest"))
     storage.cold.update(it.keys(".table"), it.keys(".wal")[:-1] if variant == "old log too" else ())
     protection = (await it.ask()).protection
-    assert protection.window is None and [problem.step for problem in protection.problems] == ["restore"]
+    assert protection.window is None
+    assert [problem.step for problem in protection.problems] == ["restore"]
     await asyncio.sleep(60)
     status = await it.ask()
-    assert status.verdict == "SAFE" and status.protection.damage is None and it.is_uploaded()
-    assert before < set(it.keys("manifest")) and len(it.keys("manifest")) == len(before) + 1
+    assert status.verdict == "SAFE"
+    assert status.protection.damage is None
+    assert it.is_uploaded()
+    assert before < set(it.keys("manifest"))
+    assert len(it.keys("manifest")) == len(before) + 1
     assert "lifecycle rule" in caplog.text
 
 
@@ -54,7 +58,8 @@ async def test_a_rule_that_moves_every_new_backup_does_not_fill_the_bucket(it):
 
     storage.on_request = move_before_each_probe
     await asyncio.sleep(120)
-    assert len(it.keys("manifest")) < 15 and "restore" in await it.steps()
+    assert len(it.keys("manifest")) < 15
+    assert "restore" in await it.steps()
 
 
 @pytest.mark.parametrize("variant", ["all", "encrypted", "oldest"])
@@ -71,7 +76,8 @@ async def test_backups_continue_beside_cold_manifests(it, tmp_path, variant):
     else:
         storage.cold.update(before)
         protection = (await it.ask()).protection
-        assert protection.window is None and [problem.step for problem in protection.problems] == ["restore"]
+        assert protection.window is None
+        assert [problem.step for problem in protection.problems] == ["restore"]
         assert "lifecycle rule" in protection.problems[0].remedy
         with pytest.raises(ColdObject):
             restore_latest(world.file_env(SimDisk()), world.hosts[0].config)
@@ -81,9 +87,11 @@ async def test_backups_continue_beside_cold_manifests(it, tmp_path, variant):
     await world.write()
     it.suspend(1)
     await asyncio.sleep(60)
-    assert len(it.keys("manifest")) == count + 1 and set(before) < set(it.keys("manifest"))
+    assert len(it.keys("manifest")) == count + 1
+    assert set(before) < set(it.keys("manifest"))
     status = await it.ask()
-    assert status.protection.window is not None and status.protection.damage is None
+    assert status.protection.window is not None
+    assert status.protection.damage is None
     assert await it.steps() <= {"expire"}
     await world.hosts[0].stop()
     world.hosts[0].disk = SimDisk()

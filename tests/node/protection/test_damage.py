@@ -29,7 +29,8 @@ async def test_damage_in_an_old_backup_that_the_newest_shares_is_repaired_immedi
     storage.corrupt(it.keys(min(newest.tables & older.tables))[0], 20)
     assert not verify(repository, ONE_BACKUP._replace(backup=older.id), env=env).ok
     status = await it.ask()
-    assert status.verdict == "DEGRADED" and status.protection.damage.backups == 2
+    assert status.verdict == "DEGRADED"
+    assert status.protection.damage.backups == 2
     await it.heals()
     assert (await it.ask()).protection.damage is None
     assert verify(repository, ONE_BACKUP._replace(backup=older.id), env=env).ok
@@ -46,5 +47,6 @@ async def test_the_status_has_the_lost_part_of_the_window(it, kind):
     storage.corrupt(it.keys(min(newest.tables & oldest.tables))[0], 20)
     assert not verify(repository, ONE_BACKUP, env=env).ok
     damage = (await it.ask()).protection.damage
-    assert damage.backups == 3 and round(damage.lost_s / DAY_S) == 2
+    assert damage.backups == 3
+    assert round(damage.lost_s / DAY_S) == 2
     assert abs(damage.first_time_ns - oldest.published.time_ns) < 10**9

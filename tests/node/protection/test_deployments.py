@@ -67,7 +67,8 @@ async def test_wait_protected_lists_the_earlier_logs_concurrently(it):
     storage.on_request = count
     it.world.link.lane_s = lambda random: random.uniform(0.9, 1) * it.world.link.latency_s
     assert not (await step(it.world.leader()))["problem"]
-    assert listings.total() <= 6 and max(listings.values()) <= 2
+    assert listings.total() <= 6
+    assert max(listings.values()) <= 2
     assert max(listings) - min(listings) <= 2 * it.world.link.latency_s
 
 
@@ -152,7 +153,8 @@ async def test_a_restore_finishes_a_large_merge_only_when_files_pile_up(it, monk
         await it.world.write()
         await deploy(it)
         counts.append(len(it.world.leader().node.replica.manifest.tables))
-    assert max(counts) == OVERDUE_FILES and counts[-1] < compaction.FAN
+    assert max(counts) == OVERDUE_FILES
+    assert counts[-1] < compaction.FAN
 
 
 @pytest.mark.parametrize(("step_name", "is_advised"), [("replay_into", True), ("finish_compaction", False)])

@@ -35,7 +35,8 @@ async def test_the_directories_of_deleted_backups_are_neither_bases_nor_damage(i
     await host.stop()
     await host.boot()
     protection = (await it.until_safe()).protection
-    assert protection.last_backup == backup and protection.damage is None
+    assert protection.last_backup == backup
+    assert protection.damage is None
 
 
 @pytest.mark.integration
@@ -50,4 +51,5 @@ async def test_backups_expire_beside_foreign_files_and_with_windows_names(it):
         await asyncio.sleep(10)
     await it.recover()
     other_programs.cancel()
-    assert it.world.counts["foreign files in deleted backups"] and not storage.foreign_deletes
+    assert it.world.counts["foreign files in deleted backups"]
+    assert not storage.foreign_deletes

@@ -85,7 +85,8 @@ async def test_a_stop_installs_a_finished_merge_of_any_size(it, monkeypatch, cap
     store = host.node.replica.store
     pending = store.manifest.compaction
     await host.stop()
-    assert store.manifest.compaction != pending and not warnings_of(caplog)
+    assert store.manifest.compaction != pending
+    assert not warnings_of(caplog)
 
 
 @simulated
@@ -100,4 +101,5 @@ async def test_the_wait_takes_no_time_from_the_last_upload(it, monkeypatch, capl
     monkeypatch.setattr(Leadership, "finish", slow_finish)
     began_s = it.world.loop.time()
     await host.stop()
-    assert it.world.loop.time() - began_s > SHUTDOWN_S and not warnings_of(caplog)
+    assert it.world.loop.time() - began_s > SHUTDOWN_S
+    assert not warnings_of(caplog)

@@ -87,14 +87,16 @@ async def test_one_node_with_a_shorter_retention_deletes_no_backup(it):
     assert backups < await backups_after(2)
     status = await it.ask()
     [note] = status.notes
-    assert status.verdict == "SAFE" and odd.node.gauges()["backup_setup_ok"] == 0
+    assert status.verdict == "SAFE"
+    assert odd.node.gauges()["backup_setup_ok"] == 0
     assert [host for host in it.world.hosts if host.config.node.id in note.cause] == [odd]
 
     for host, days in ((first, 90), (second, 1)):
         keep(1, host)
         await asyncio.sleep(5)
         assert recorded_days(it) == days
-    assert not (await it.ask()).notes and odd.node.gauges()["backup_setup_ok"] == 1
+    assert not (await it.ask()).notes
+    assert odd.node.gauges()["backup_setup_ok"] == 1
     assert not backups & await backups_after(2)
 
 
@@ -144,7 +146,8 @@ async def test_a_voter_without_a_report(it, third, days):
     await transfer(it, second)
     keep(2, first, second)
     await asyncio.sleep(20)
-    assert recorded_days(it) == days and not (await it.ask()).notes
+    assert recorded_days(it) == days
+    assert not (await it.ask()).notes
 
 
 async def recover_on_a_node_that_keeps_two_days(it):

@@ -128,7 +128,8 @@ async def test_a_part_that_is_lost_before_the_first_backup_is_uploaded_again(it)
     assert await is_protected(new)
     del storage.objects[it.keys(".part")[-1]]
     await asyncio.sleep(5)
-    assert await is_protected(new) and it.is_uploaded()
+    assert await is_protected(new)
+    assert it.is_uploaded()
 
 
 async def overlap(it, kind):
@@ -176,7 +177,8 @@ async def test_a_known_conflict_is_not_reported_during_an_outage(it):
     assert "remedy" in await step(old)
     it.world.storage.is_down = True
     reply = await step(old)
-    assert reply["problem"] and "remedy" not in reply
+    assert reply["problem"]
+    assert "remedy" not in reply
     it.world.storage.is_down = False
     await asyncio.sleep(2)
     assert "remedy" in await step(old, reply["index"])

@@ -22,7 +22,8 @@ async def test_no_clear_text_is_uploaded_after_a_reload_has_set_a_key(it, tmp_pa
     before = dict(storage.objects)
     await it.world.write()
     await asyncio.sleep(10)
-    assert storage.objects == before and (await it.ask()).verdict != "SAFE"
+    assert storage.objects == before
+    assert (await it.ask()).verdict != "SAFE"
     host.process.run(lambda: host.node.take_config(plain))
     await it.until_safe()
     assert it.is_uploaded()
@@ -38,4 +39,5 @@ async def test_an_idle_node_has_nothing_to_upload_when_it_stops(it):
     last = replica.wal.synced.point
     await it.call("stop")
     assert replica.wal.synced.point.index == last.index + 1
-    assert storage.objects == before and it.is_uploaded()
+    assert storage.objects == before
+    assert it.is_uploaded()

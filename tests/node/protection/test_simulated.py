@@ -32,7 +32,9 @@ def test_merges_and_an_upgrade_beside_the_faults():
 
 def test_a_volume_that_is_back_is_not_reported_as_missing_during_a_slow_upload():
     counts = simulate(13, with_merges=True, with_bandwidth=True).counts
-    assert counts["slow links"] and counts["unmounted"] and not counts["remedy"]
+    assert counts["slow links"]
+    assert counts["unmounted"]
+    assert not counts["remedy"]
 
 
 # 188 deletes both wrapped keys during a job. In 1759, the leader uploads with a key that was just replaced.
@@ -94,7 +96,8 @@ async def test_a_bad_segment_that_the_leader_still_has_is_uploaded_again(it, kin
     else:
         del storage.objects[key]
     await it.heals()
-    assert storage.objects[key] == intact and it.keys("manifest") == backups
+    assert storage.objects[key] == intact
+    assert it.keys("manifest") == backups
 
 
 @pytest.mark.parametrize("every_s", [0, DAY_S])
@@ -108,8 +111,10 @@ async def test_a_gap_that_the_leader_cannot_fill_is_reported_and_closed_by_a_bac
     backups = it.keys("manifest")
     del storage.objects[it.keys(".wal")[-6]]
     status = await it.ask()
-    assert status.verdict == "DEGRADED" and status.remedy
-    assert status.protection.broken and status.protection.window is None
+    assert status.verdict == "DEGRADED"
+    assert status.remedy
+    assert status.protection.broken
+    assert status.protection.window is None
     assert it.world.leader().node.gauges()["archive_broken"] == 1
     await it.heals()
     assert len(it.keys("manifest")) == len(backups) + 1
@@ -170,7 +175,8 @@ async def test_a_silently_corrupt_part_is_replaced_once_a_check_has_found_it(it,
     it.check_repository()
     await it.heals()
     env, repository = it.world.direct()
-    assert it.is_uploaded() and verify.verify(repository, verify.FULL._replace(cluster=False), env=env).ok
+    assert it.is_uploaded()
+    assert verify.verify(repository, verify.FULL._replace(cluster=False), env=env).ok
 
 
 @pytest.mark.parametrize("suffix", [".wal", ".part"])
@@ -225,7 +231,9 @@ async def test_a_directory_without_its_history_file_gets_nothing_until_it_is_bac
     await it.world.write()
     await asyncio.sleep(60)
     status = await it.ask()
-    assert status.protection.broken and "--init" in status.remedy and storage.objects == before
+    assert status.protection.broken
+    assert "--init" in status.remedy
+    assert storage.objects == before
     storage.objects[key] = history
     await asyncio.sleep(1)
     await it.heals()
@@ -241,7 +249,8 @@ async def test_a_missing_permission_is_named(it, permission):
     it.world.leader().process.run(it.world.leader().node.replica.archiving._log.seal)
     await asyncio.sleep(4)
     status = await it.ask()
-    assert status.verdict == "DEGRADED" and f"{permission} is denied" in status.reason
+    assert status.verdict == "DEGRADED"
+    assert f"{permission} is denied" in status.reason
     storage.denied = set()
     await it.heals()
 
@@ -276,7 +285,8 @@ async def test_a_new_leader_and_a_status_need_few_requests_and_no_segment_body(i
     await asyncio.sleep(0.3)
     await it.world.write()
     await asyncio.sleep(0.7)
-    assert it.is_uploaded() and (await it.ask()).verdict == "SAFE"
+    assert it.is_uploaded()
+    assert (await it.ask()).verdict == "SAFE"
     assert storage.requests.total() <= 35, storage.requests
     await asyncio.sleep(5)
     storage.requests.clear()
@@ -296,7 +306,9 @@ async def test_the_listing_of_a_large_repository_is_cheap_and_shows_a_new_pin(it
     listings = host.process.run(Listings, host.node)
     storage.requests.clear()
     newest, _ = (await host.process.call(listings.read()))["backups"]
-    assert storage.requests.total() <= 10 and newest["verified"] and not newest["pinned"]
+    assert storage.requests.total() <= 10
+    assert newest["verified"]
+    assert not newest["pinned"]
     manage.pin(it.world.direct()[1], newest["id"])
     await asyncio.sleep(6)
     assert (await host.process.call(listings.read()))["backups"][0]["pinned"]
@@ -308,7 +320,8 @@ async def test_a_recent_unverified_backup_is_verified_and_not_taken_again(it):
     [check], backups = [key for key in storage.objects if "/check/" in key], it.keys("manifest")
     del storage.objects[check]
     await asyncio.sleep(20)
-    assert it.keys("manifest") == backups and (await it.ask()).protection.last_verification.error == ""
+    assert it.keys("manifest") == backups
+    assert (await it.ask()).protection.last_verification.error == ""
 
 
 @simulated
@@ -384,7 +397,8 @@ async def test_an_expiry_that_keeps_failing_does_not_starve_backups(it):
     for _ in range(30):
         await it.world.write()
         await asyncio.sleep(10)
-    assert await it.steps() == {"expire"} and len(it.keys("manifest")) >= 4
+    assert await it.steps() == {"expire"}
+    assert len(it.keys("manifest")) >= 4
 
 
 @pytest.mark.parametrize("loss", ["", "the parent", "the first backup"])
@@ -406,8 +420,10 @@ async def test_a_restored_cluster_without_a_backup_is_broken_only_after_a_loss(i
             del storage.objects[key]
         await asyncio.sleep(4)  # the last probe is too old for a status then
     status = await it.ask()
-    assert status.verdict == "DEGRADED" and "restore" in await it.steps()
-    assert status.protection.broken == bool(loss) and status.protection.window is None
+    assert status.verdict == "DEGRADED"
+    assert "restore" in await it.steps()
+    assert status.protection.broken == bool(loss)
+    assert status.protection.window is None
     if not loss:
         await it.world.write()
         await asyncio.sleep(2)
@@ -423,9 +439,11 @@ async def test_upload_interval_saves_requests_and_moves_the_limit(it):
         await it.world.write()
         await asyncio.sleep(1)
         status = await it.ask()
-        assert status.verdict == "SAFE" and status.protection.lag_limit_s == 25
+        assert status.verdict == "SAFE"
+        assert status.protection.lag_limit_s == 25
         lags.append(status.protection.lag_s)
-    assert 15 < max(lags) < 21 and len(it.keys(".part")) <= 5
+    assert 15 < max(lags) < 21
+    assert len(it.keys(".part")) <= 5
     await it.world.hosts[0].stop()
     assert it.is_uploaded()
 
@@ -469,7 +487,8 @@ async def test_a_node_that_stops_before_its_backend_has_loaded_uploads_its_log(i
     acknowledged = len(it.world.acknowledged)
     await it.world.write()
     await host.stop()
-    assert len(it.world.acknowledged) > acknowledged and it.is_uploaded()
+    assert len(it.world.acknowledged) > acknowledged
+    assert it.is_uploaded()
 
 
 @simulated
@@ -528,7 +547,8 @@ async def test_a_copy_with_a_log_of_the_same_length_does_not_continue_the_origin
         await it.world.write()
     storage.is_down = False
     await asyncio.sleep(30)
-    assert (await it.ask()).protection.broken and storage.objects == before
+    assert (await it.ask()).protection.broken
+    assert storage.objects == before
 
 
 @simulated
@@ -564,7 +584,8 @@ async def test_a_shutdown_waits_for_the_backup_that_repairs_the_repository(it):
     await asyncio.sleep(5)
     backups = it.keys("manifest")
     del storage.objects[it.keys(".wal")[-8]]
-    assert "restore" in await it.steps() and it.keys("manifest") == backups
+    assert "restore" in await it.steps()
+    assert it.keys("manifest") == backups
     await it.world.hosts[0].stop()
     assert it.is_uploaded()
 
@@ -579,7 +600,8 @@ async def test_a_restored_cluster_does_not_start_an_archive_on_an_empty_mount_po
     host.disk, storage.objects = disk, {}
     await host.boot()
     await asyncio.sleep(20)
-    assert not storage.objects and "--init" in (await it.ask()).remedy
+    assert not storage.objects
+    assert "--init" in (await it.ask()).remedy
 
 
 def test_a_symbolic_link_into_the_data_directory_is_inside_it(tmp_path):

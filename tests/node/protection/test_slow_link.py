@@ -28,7 +28,8 @@ async def test_the_log_is_sent_at_most_twice(it, kind):
         await it.world.write_large(SIZE)
     await it.world.write()
     await asyncio.sleep(6 * SIZE / MBIT + 5)
-    assert it.is_uploaded() and (await it.ask()).verdict == "SAFE"
+    assert it.is_uploaded()
+    assert (await it.ask()).verdict == "SAFE"
     assert 3 * SIZE < link.carried_bytes["up"] < 6.1 * SIZE
 
 

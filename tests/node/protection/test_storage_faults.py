@@ -42,8 +42,10 @@ async def test_a_part_of_another_size_is_replaced_by_its_segment(
         storage.fail("put")
         await write_parts(it, 1)
     await asyncio.sleep(20)
-    assert (await it.ask()).verdict == "SAFE" and it.is_uploaded()
-    assert storage.objects.get(key, data).startswith(data) and b"x" * 99 not in storage.objects.get(key, b"")
+    assert (await it.ask()).verdict == "SAFE"
+    assert it.is_uploaded()
+    assert storage.objects.get(key, data).startswith(data)
+    assert b"x" * 99 not in storage.objects.get(key, b"")
 
 
 @pytest.mark.integration
@@ -55,7 +57,8 @@ async def test_intact_encrypted_parts_cause_no_seal(it, kind, tmp_path):
     segments = it.keys(".wal")
     await write_parts(it)
     await asyncio.sleep(20)
-    assert it.keys(".wal") == segments and (await it.ask()).verdict == "SAFE"
+    assert it.keys(".wal") == segments
+    assert (await it.ask()).verdict == "SAFE"
 
 
 @pytest.mark.integration
@@ -71,7 +74,8 @@ async def test_after_a_short_first_run_nothing_is_written_to_an_empty_mount_poin
     storage.fail("put", "*.wal" if stored == ".part" else "*.wal*", times=10_000)
     await host.boot()
     await asyncio.sleep(5)
-    assert it.keys(stored) and not it.keys(".wal")
+    assert it.keys(stored)
+    assert not it.keys(".wal")
     await host.stop() if end == "stop" else host.crash(loses_power=True)
     volume, storage.objects = storage.objects, {}
     storage._planned.clear()

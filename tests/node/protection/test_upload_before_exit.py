@@ -41,7 +41,8 @@ async def test_the_last_member_uploads_without_a_quorum(it, kind):
     await asyncio.gather(*(host.stop() for host in it.world.hosts if host is not last))
     await asyncio.sleep(5)
     it.world.storage.is_down = False
-    assert not last.node.replica.leads and not it.is_uploaded()
+    assert not last.node.replica.leads
+    assert not it.is_uploaded()
     await begin_exit(last)
     assert it.is_uploaded()
 
@@ -95,4 +96,5 @@ async def test_the_first_backup_of_a_new_store_does_not_run_beside_the_cleanup(i
     [host] = it.create_hosts()
     await host.boot()
     await begin_exit(host)
-    assert it.keys("/manifest") and it.keys("expiry.json")
+    assert it.keys("/manifest")
+    assert it.keys("expiry.json")

@@ -17,9 +17,11 @@ async def test_a_follower_confirms_a_write_only_after_the_outage(it, kind):
     storage.is_down = True
     await it.world.write()
     reply = await step(follower)
-    assert reply["problem"] and not await steps(follower, reply, 20)
+    assert reply["problem"]
+    assert not await steps(follower, reply, 20)
     storage.is_down = False
-    assert await steps(follower, reply, 20) and it.is_uploaded()
+    assert await steps(follower, reply, 20)
+    assert it.is_uploaded()
 
 
 @simulated
@@ -28,7 +30,8 @@ async def test_a_waiting_client_does_not_wait_for_the_upload_interval(it):
     leader = it.world.leader()
     for _ in range(3):
         await it.world.write()
-        assert await steps(leader, await step(leader), 2) and it.is_uploaded()
+        assert await steps(leader, await step(leader), 2)
+        assert it.is_uploaded()
     await it.world.write()
     await asyncio.sleep(5)
     assert not it.is_uploaded()
@@ -42,4 +45,5 @@ async def test_a_leader_that_missed_the_first_step_uploads_at_once(it):
     await asyncio.sleep(5)
     await it.world.write()
     assert not it.is_uploaded()
-    assert await steps(leader, {"index": leader.node.replica.raft.last.index}, 2) and it.is_uploaded()
+    assert await steps(leader, {"index": leader.node.replica.raft.last.index}, 2)
+    assert it.is_uploaded()

@@ -105,7 +105,8 @@ async def test_short_reads_do_not_wait_for_stats_or_a_long_query(tmp_path, monke
                 assert len((await node.scan("t")).rows) == 1
                 assert await node.tables() == ["t"]
                 assert (await node.query("SELECT n FROM t")).rows == [(1,)]
-            assert not stats.done() and not query.done()
+            assert not stats.done()
+            assert not query.done()
         finally:
             release.set()
             query.cancel()

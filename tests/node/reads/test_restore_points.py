@@ -70,11 +70,13 @@ async def test_a_sealed_segment_is_read_once(tmp_path: Path) -> None:
         sealed = {segment.path for segment in replica.wal.segments() if segment.sealed}
         disk.read.clear()
         assert _names(await node.admin.run("restore_points")) == ["a", "b", "last"]
-        assert len(sealed) >= 2 and sealed == set(disk.read)
+        assert len(sealed) >= 2
+        assert sealed == set(disk.read)
         disk.read.clear()
         await node.restore_point("later")
         assert _names(await node.admin.run("restore_points")) == ["a", "b", "last", "later"]
-        assert disk.read and not sealed & set(disk.read)
+        assert disk.read
+        assert not sealed & set(disk.read)
 
 
 async def test_wal_receive_does_not_wait_for_a_listing(tmp_path: Path) -> None:
@@ -95,7 +97,8 @@ async def test_wal_receive_does_not_wait_for_a_listing(tmp_path: Path) -> None:
             params = [identity.cluster_id, str(identity.timeline), before.index, before.chain, 1 << 20, 0.0]
             async with asyncio.timeout(5):
                 reached, _, data = await node.call("log.read", params)
-            assert reached > before.index and data
+            assert reached > before.index
+            assert data
         assert _names(await listing) == ["a", "last"]
 
 

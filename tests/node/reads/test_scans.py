@@ -46,9 +46,11 @@ async def test_a_row_larger_than_a_page_gets_its_own_page(
         await node.write(put("a", "x" * 50))
         await node.write(put("b", "x" * 50))
         page = await node.scan("t")
-        assert [row[0] for row in page.rows] == ["a"] and page.cursor == "b"
+        assert [row[0] for row in page.rows] == ["a"]
+        assert page.cursor == "b"
         page = await node.scan("t", start=page.cursor)
-        assert [row[0] for row in page.rows] == ["b"] and page.cursor == ""
+        assert [row[0] for row in page.rows] == ["b"]
+        assert page.cursor == ""
 
 
 async def test_a_client_scans_large_rows(tmp_path: Path) -> None:

@@ -77,7 +77,8 @@ class Alone:
         self.context.io_threads.read.submit(lambda: None, lambda *_: read.append(1))
         await until(lambda: bool(read), "all reads before this one have ended")
         await until(lambda: not self.applier._scheduled, "no other turn follows")
-        assert not self.failures and self.applier.applied_index == last
+        assert not self.failures
+        assert self.applier.applied_index == last
 
     def close(self) -> None:
         """Close everything in the directory."""
@@ -100,7 +101,8 @@ async def alone(root: Path, *commands: bytes) -> AsyncIterator[Alone]:
     one = Alone(config, env)
     try:
         *one.frames, stop = one.frames  # a leader logs a marker when it stops: Replica.record_activity
-        assert stop.header.kind == Kind.MARKER and len(one.frames) == len(commands)
+        assert stop.header.kind == Kind.MARKER
+        assert len(one.frames) == len(commands)
         yield one
     finally:
         one.close()
@@ -122,7 +124,8 @@ async def test_a_frame_that_waits_for_its_rows_is_applied_once(
             await one.reached(one.frames[-1])
         assert not errors
         version = one.store.get(row_key("t", "cold"))
-        assert version is not None and version[0] == pack_value(2)
+        assert version is not None
+        assert version[0] == pack_value(2)
 
 
 async def test_committed_entries_are_read_back_during_a_truncation(tmp_path: Path) -> None:

@@ -99,7 +99,8 @@ async def test_a_single_read_above_the_limit_is_taken(tmp_path: Path) -> None:
     async with one_node(limited(config_of(tmp_path))) as node:
         sink = FutureSink()
         node.submit_gets(sink, range(LIMIT), [row_key("t", "a")] * LIMIT, stale=False)
-        assert await sink.future is None and node.replica is not None
+        assert await sink.future is None
+        assert node.replica is not None
         assert node.replica.reader._waiting_bytes == 0
 
 
@@ -113,7 +114,8 @@ async def test_a_run_that_needs_two_frames_is_counted_once(tmp_path: Path) -> No
         node.submit_writes(FutureSink(), range(len(commands)), commands)
         await node.write(put("last"))
 
-        assert node.replica is not None and node.replica.proposer._unanswered_bytes == 0
+        assert node.replica is not None
+        assert node.replica.proposer._unanswered_bytes == 0
 
 
 async def test_bad_commands_leave_nothing_behind(tmp_path: Path) -> None:
@@ -123,7 +125,8 @@ async def test_bad_commands_leave_nothing_behind(tmp_path: Path) -> None:
             node.submit_writes(sink, (0, 1, 2), (put("a"), b"\xc1" * 1000, put("b")))
             await node.write(put("c"))
             assert isinstance(sink.future.exception(), BadInput)
-        assert node.replica is not None and node.replica.proposer._unanswered_bytes == 0
+        assert node.replica is not None
+        assert node.replica.proposer._unanswered_bytes == 0
 
 
 @pytest.mark.integration
@@ -139,13 +142,15 @@ async def test_a_follower_limits_the_writes_that_it_forwards(tmp_path: Path, sta
         overflow = send(follower, 5)
         await asyncio.sleep(0.05)
         refused = sum(isinstance(task.exception(), BackPressure) for task in writing if task.done())
-        assert 10 < refused < 20 and await refused_of(overflow) == 5
+        assert 10 < refused < 20
+        assert await refused_of(overflow) == 5
         stalled.is_on = False
         for one in running:
             stalled.end(one.node)
         ended = await asyncio.gather(*writing, return_exceptions=True)
         assert sum(isinstance(end, tuple) for end in ended) == 20 - refused
-        assert follower._forwarded._bytes == 0 and leader is not follower
+        assert follower._forwarded._bytes == 0
+        assert leader is not follower
 
 
 @pytest.mark.integration
@@ -170,7 +175,8 @@ async def test_reads_that_wait_for_the_disk_count(tmp_path: Path, stale: bool) -
                 node.submit_gets(sink, (0,), (row,), stale=stale)
                 await asyncio.sleep(0.001)
             refused = await refused_of([sink.future for sink in sinks])
-            assert 100 < refused < 190 and reader._waiting_bytes <= LIMIT
+            assert 100 < refused < 190
+            assert reader._waiting_bytes <= LIMIT
         finally:
             gate.set()
         found = await asyncio.gather(*(sink.future for sink in sinks), return_exceptions=True)

@@ -44,7 +44,8 @@ def test_a_flush_waits_for_the_log_that_replaced_another() -> None:
     async def script() -> None:
         old = await formed(world)
         world.network.isolate(old.name, (machine.name for machine in world.machines))
-        assert old.process is not None and old.node is not None
+        assert old.process is not None
+        assert old.node is not None
         never_committed = [put_command(key) for key in range(1000)]
         sink = FutureSink()
         old.process.run(old.node.submit_writes, sink, range(1000), never_committed)
@@ -56,7 +57,8 @@ def test_a_flush_waits_for_the_log_that_replaced_another() -> None:
         await world.until(lambda: world.leader() is not None, LIMIT_S, "another leads")
         new = world.leading()
         await write(new, range(20))
-        assert new.process is not None and new.node is not None
+        assert new.process is not None
+        assert new.node is not None
         await new.process.call(new.node.snapshot())
         assert isinstance(sink.future.exception(), OutcomeUnknown)
         old.pace.slowness = 50

@@ -29,7 +29,8 @@ async def test_all_parts_are_closed_and_the_first_error_is_raised(caplog: pytest
     with pytest.raises(OSError, match="first"):
         await end_all(lambda: calls.append("good"), _failing("first", calls), _failing("second", calls))
     assert calls == ["good", "first", "second"]
-    assert "second" in caplog.text and "first" not in caplog.text
+    assert "second" in caplog.text
+    assert "first" not in caplog.text
     with pytest.raises(KeyError):
         await end_all(_failing("third", calls), failed=KeyError())
     assert calls[3:] == ["third"]
@@ -66,7 +67,8 @@ async def test_a_node_is_closed_even_if_parts_fail_to_close(
         with pytest.raises(StorageFailed, match="the archive"):
             await running.stop()
     await archiving.close()
-    assert calls == ["the archive", "the scrub"] and node.replica is None
+    assert calls == ["the archive", "the scrub"]
+    assert node.replica is None
     marks = TwoSlotFile(
         node.env.disk, node.paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark
     )

@@ -87,7 +87,9 @@ def test_one_of_three_goes_back_to_the_manifest_before_and_is_supplied(how: str)
         watched.rotten["of the log"] = Rotten("segment", 0)
         await world.start(watched)
         back = world.replica(watched)
-        assert back is not None and back.raft.floor != (0, 0) and back.manifest.point.index < index
+        assert back is not None
+        assert back.raft.floor != (0, 0)
+        assert back.manifest.point.index < index
         await world.until(is_supplied, LIMIT_S, "the leader has supplied it")
         await world.settled()
         back = world.replica(watched)

@@ -43,9 +43,12 @@ async def test_a_divergence_is_remembered_after_a_restart(tmp_path: Path) -> Non
         back = await start(follower.node.config)
         running.append(back)
         serves, reason, remedy = back.node.serving()
-        assert not serves and "snapshot 7 differs" in reason and "rejoin" in remedy
+        assert not serves
+        assert "snapshot 7 differs" in reason
+        assert "rejoin" in remedy
         status = await back.node.status()
-        assert status["verdict"] == "DOWN" and "snapshot 7 differs" in status["reason"]
+        assert status["verdict"] == "DOWN"
+        assert "snapshot 7 differs" in status["reason"]
         assert back.node.replica is None
         assert sorted((tmp_path / follower.node.config.node.id / "raft/wal").iterdir()) == log_before
 
@@ -79,11 +82,13 @@ async def test_a_failed_replica_serves_no_reads(tmp_path: Path) -> None:
         replica.diverged("snapshot 7 differs from the majority's")
         for what, ask in asked.items():
             with pytest.raises(Unavailable, match="snapshot 7 differs"):
-                assert what and not await ask()
+                assert what
+                assert not await ask()
         for begun in (scanning, waiting):
             with pytest.raises(Unavailable, match="snapshot 7 differs"):
                 await begun
-        assert (await node.status())["verdict"] == "DOWN" and not node.serving()[0]
+        assert (await node.status())["verdict"] == "DOWN"
+        assert not node.serving()[0]
 
 
 async def test_an_unreadable_note_counts_as_a_divergence(tmp_path: Path) -> None:
@@ -134,7 +139,8 @@ async def test_a_diverged_replica_publishes_no_snapshot(tmp_path: Path) -> None:
         await leading.snapshot()
         assert isinstance(await follower.node.failed, Corrupt)
         await _comes_to_rest(replica)
-        assert _published(follower.node) == before and before[1].startswith(f"{first}-")
+        assert _published(follower.node) == before
+        assert before[1].startswith(f"{first}-")
         assert replica.manifest.point.index == first
 
 
@@ -201,7 +207,8 @@ async def test_an_install_does_not_replace_a_diverged_replica(tmp_path: Path) ->
             await write_rows(leading, range(10))
             made = await leading.snapshot()
             published = _replica_of(leading).snapshots.published
-            assert published is not None and published.snapshot_id == made["id"]
+            assert published is not None
+            assert published.snapshot_id == made["id"]
             point, term = published.point, _replica_of(leading).raft.term
             offer = SnapshotOffer(term, point.index, point.term, point.chain, 1)
 
@@ -215,5 +222,7 @@ async def test_an_install_does_not_replace_a_diverged_replica(tmp_path: Path) ->
         await follower.life_cycle.starter.close_and_wait(
             replica, Decision(Action.WAIT, "peers serve another timeline")
         )
-        assert follower.replica is replica and isinstance(await follower.failed, Corrupt)
-        assert replica.manifest.point.index == 0 and "snapshot 7 differs" in follower.serving()[1]
+        assert follower.replica is replica
+        assert isinstance(await follower.failed, Corrupt)
+        assert replica.manifest.point.index == 0
+        assert "snapshot 7 differs" in follower.serving()[1]

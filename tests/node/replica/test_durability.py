@@ -140,7 +140,8 @@ async def test_replies_go_out_in_the_order_of_staging(tmp_path: Path) -> None:
             durability.write()
         assert sent == [], "nothing is promised before it is durable"
         await until(lambda: len(sent) == 3 or bool(bench.failures), "three answers")
-        assert sent == replies and not bench.failures
+        assert sent == replies
+        assert not bench.failures
         await durability.stop()
 
 
@@ -162,7 +163,8 @@ async def test_a_durable_end_is_reported_with_the_truncations_before_it(
             if truncations == 0:
                 await until(lambda: len(notified) == 1, "the first write")
         await until(lambda: len(notified) == 3 or bool(bench.failures), "the others")
-        assert notified == [(2, 0), (2, 1), (2, 2)] and not bench.failures
+        assert notified == [(2, 0), (2, 1), (2, 2)]
+        assert not bench.failures
         await durability.stop()
 
 
@@ -221,4 +223,5 @@ async def test_frames_of_an_earlier_term_count_as_durable(tmp_path: Path) -> Non
     finally:
         await asyncio.gather(*(one.stop() for one in running))
     earlier = [(synced.point.index, index) for synced, term, index in seen if synced.point.term < term]
-    assert earlier and all(synced == believed for synced, believed in earlier)
+    assert earlier
+    assert all(synced == believed for synced, believed in earlier)

@@ -136,7 +136,8 @@ async def test_locks_pass_from_one_to_the_next(tmp_path: Path) -> None:
 
         async with asyncio.timeout(20):
             await asyncio.gather(*(work(f"w{number}") for number in range(5)))
-        assert len(order) == 5 and numbers == sorted(numbers)
+        assert len(order) == 5
+        assert numbers == sorted(numbers)
 
 
 async def test_a_late_write_of_a_dead_holder_is_refused(tmp_path: Path, clock: Clock) -> None:

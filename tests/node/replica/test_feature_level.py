@@ -35,8 +35,10 @@ async def test_a_node_without_the_cluster_s_level_stops_and_names_it(tmp_path: P
         own.proposer.propose_now(Marker(snapshot=True, feature_level=NEXT))
         await until(lambda: own.failure is not None, "it stops")
         assert isinstance(own.failure, FormatTooNew)
-        assert f"feature level {NEXT}" in str(own.failure) and str(NEXT) in own.failure.remedy
-        assert own.manifest == before and not node.serving()[0]
+        assert f"feature level {NEXT}" in str(own.failure)
+        assert str(NEXT) in own.failure.remedy
+        assert own.manifest == before
+        assert not node.serving()[0]
 
 
 async def test_one_member_without_the_level_holds_it_back(

@@ -75,7 +75,8 @@ async def test_the_leader_supplies_a_follower_with_corruption_above_its_manifest
         await write_rows(leading, range(200, 300))
         back = await _comes_back(running, stopped, 300)
         [warning] = [r.getMessage() for r in caplog.records if "does not campaign until" in r.getMessage()]
-        assert str(path) in warning and "entries" in warning
+        assert str(path) in warning
+        assert "entries" in warning
         assert back.node.gauges()["corruption_total"] == {("log", "set_aside"): 1}
         assert back.node.gauges()["voting_floor"] == 0
         [copy] = (tmp_path / node_id / "aside").rglob("*.torn")
@@ -105,7 +106,8 @@ async def test_a_follower_whose_log_ends_early_votes_again_after_a_later_leader(
         path = segments(tmp_path, node_id)[-1]
         path.write_bytes(path.read_bytes()[: mark.offset - 100])
         back = await _comes_back(running, stopped, 100)
-        assert back.node.replica is not None and back.node.replica.raft.term > term
+        assert back.node.replica is not None
+        assert back.node.replica.raft.term > term
 
 
 async def test_a_sole_voter_with_corruption_above_its_manifest_refuses_and_changes_nothing(
@@ -119,7 +121,8 @@ async def test_a_sole_voter_with_corruption_above_its_manifest_refuses_and_chang
     corrupt = path.read_bytes()
     with pytest.raises(Corrupt, match="once durable") as failure:
         await start(config)
-    assert "neumann-admin restore" in failure.value.remedy and path.read_bytes() == corrupt
+    assert "neumann-admin restore" in failure.value.remedy
+    assert path.read_bytes() == corrupt
 
 
 async def test_a_sole_voter_with_corruption_below_its_manifest_continues(tmp_path: Path) -> None:

@@ -83,7 +83,8 @@ async def test_a_joining_node_never_gets_a_snapshot_that_a_user_put_there(tmp_pa
         shutil.copytree(tmp_path / f"other/n1/raft/snapshots/{foreign['id']}", copied)
         joining = await start(second)
         await until(lambda: joining.node.replica is not None, "n2 has joined anew")
-        assert leading.node.replica is not None and joining.node.replica is not None
+        assert leading.node.replica is not None
+        assert joining.node.replica is not None
         assert joining.node.replica.manifest.history == leading.node.replica.manifest.history
     finally:
         await joining.stop()
@@ -155,7 +156,8 @@ async def test_a_member_without_space_for_a_snapshot_continues(
 
         await until(is_tried_again, "it tries again")
         assert time.monotonic() - began_s >= 0.15, "but not at once"
-        assert not node.failed.done() and len(await keys_of(node)) == 10
+        assert not node.failed.done()
+        assert len(await keys_of(node)) == 10
 
 
 def _bad_sector(*_: object) -> dict[str, Any]:
@@ -175,7 +177,8 @@ async def test_a_member_continues_when_the_leader_can_not_read_its_own_snapshot(
         offer = SnapshotOffer(replica.raft.term, *replica.manifest.point, 1)
         node.host.needs_snapshot("n1", offer)
         await until(lambda: not node.host.is_installing, "the install has ended")
-        assert len(await keys_of(node)) == 10 and not node.failed.done()
+        assert len(await keys_of(node)) == 10
+        assert not node.failed.done()
 
 
 async def test_a_joining_node_waits_while_the_leader_can_not_read_its_snapshot(

@@ -116,7 +116,8 @@ def test_one_voter_alone_reports_that_its_clock_stepped_and_when_time_is_right_a
         machine.clock.skew_ns = skew_ns
         await world.until(lambda: len(markers(machine)) > before, LIMIT_S, "a marker that nobody asked for")
         _, marker = markers(machine)[before]
-        assert marker.seal and marker.spread_ns == pytest.approx(abs(skew_ns), abs=SECOND_NS)
+        assert marker.seal
+        assert marker.spread_ns == pytest.approx(abs(skew_ns), abs=SECOND_NS)
         machine.clock.set_right()
         if skew_ns < 0:
             await world.until(lambda: len(markers(machine)) > before + 1, LIMIT_S, "the step back")
@@ -177,7 +178,8 @@ def test_a_time_that_two_steps_back_repeat_is_refused(node_count: int, step_s: i
             TimeMark(0, time_ns, one.clock_ns, one.time_error_ns(time_ns)) for time_ns, one in seals.items()
         ]
         [stretch] = find_stretches(marks, begun_ns)
-        assert stretch.has(corrected_ns + SECOND_NS) and not stretch.has(true_ns(world))
+        assert stretch.has(corrected_ns + SECOND_NS)
+        assert not stretch.has(true_ns(world))
 
     run(script, node_count)
 

@@ -73,7 +73,8 @@ async def test_frames_for_a_follower_far_behind_are_read_once(
                 lambda: (node := again.node.replica) is not None and node.raft.durable_index >= end,
                 "it has caught up",
             )
-        assert leads(leader.node) and replica.raft.term == term
+        assert leads(leader.node)
+        assert replica.raft.term == term
         log_bytes = sum(segment.bytes for segment in replica.wal.segments())
         assert log_bytes / 2 < read_bytes < 1.5 * log_bytes
 

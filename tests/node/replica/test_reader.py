@@ -88,7 +88,8 @@ class Desk(LoneContext):
         self.pump()
         self.core.step("a", vote_reply(self.core.term, True, False))
         self.pump()
-        assert self.core.role == "leader" and not self.core.own_term_committed
+        assert self.core.role == "leader"
+        assert not self.core.own_term_committed
 
     def read(self) -> asyncio.Future[Any]:
         """Read a row that does not exist."""
@@ -127,10 +128,12 @@ async def test_one_question_serves_all_waiting_reads(desk: Desk) -> None:
     assert len(desk.questions) == 1, "the next one waits for the answer"
     desk.questions[0].set_result(0)
     await turn()
-    assert all(one.done() for one in first) and len(desk.questions) == 2
+    assert all(one.done() for one in first)
+    assert len(desk.questions) == 2
     desk.questions[1].set_result(0)
     await turn()
-    assert all(one.done() for one in later) and barrier.done()
+    assert all(one.done() for one in later)
+    assert barrier.done()
 
 
 async def test_an_earlier_request_does_not_serve_a_read(desk: Desk) -> None:
@@ -141,7 +144,8 @@ async def test_an_earlier_request_does_not_serve_a_read(desk: Desk) -> None:
     desk.questions[0].set_result(3)
     desk.apply(3)
     await turn()
-    assert early.done() and not late.done()
+    assert early.done()
+    assert not late.done()
     desk.questions[1].set_result(4)
     await turn()
     assert not late.done(), "the state is behind the index"
@@ -162,7 +166,8 @@ async def test_a_failed_question_is_repeated(desk: Desk, error: NeumannError) ->
     await until(lambda: len(desk.questions) == 3, "again")
     desk.questions[2].set_result(0)
     await turn()
-    assert read.done() and joined.done()
+    assert read.done()
+    assert joined.done()
 
 
 async def test_a_read_that_times_out_without_a_leader_reports_why(
@@ -200,12 +205,15 @@ async def test_reads_of_a_former_leader_go_to_the_next_one(desk: Desk) -> None:
     desk.core.step_down("the test wants it")
     desk.pump()
     await turn()
-    assert not first.done() and not second.done() and len(desk.questions) == 1
+    assert not first.done()
+    assert not second.done()
+    assert len(desk.questions) == 1
     with pytest.raises(NotLeader):
         await asked
     desk.questions[0].set_result(0)
     await turn()
-    assert first.done() and second.done()
+    assert first.done()
+    assert second.done()
 
 
 async def test_a_follower_forwards_no_question(desk: Desk) -> None:
@@ -264,7 +272,8 @@ async def test_a_follower_serves_gets_scans_and_queries_itself(
         assert asked["questions"] < 5
         for number in range(20):
             await leader.write(put("new", number))
-            assert (row := await follower.get("t", "new")) is not None and row[0] == bytes([number])
+            assert (row := await follower.get("t", "new")) is not None
+            assert row[0] == bytes([number])
             page = await follower.scan("t", prefix="new")
             assert [found[1] for found in page.rows] == [row[0]]
         result = await follower.query("SELECT count(*) FROM t")

@@ -48,7 +48,8 @@ def test_the_learner_of_two_servers_is_to_be_promoted(auto_promote):
 
         await world.stop(n2)
         await asyncio.sleep(4)
-        assert says_to_start(n2, [unready(n1).remedy]) and "member-promote" not in unready(n1).remedy
+        assert says_to_start(n2, [unready(n1).remedy])
+        assert "member-promote" not in unready(n1).remedy
 
         await world.start(n2)
         await asyncio.sleep(3)

@@ -66,7 +66,8 @@ def test_a_bound_in_log_that_a_restore_undid(repo, cluster, tmp_path):
         assert [(one.key, bool(one.after)) for one in repo.diff(since)] == [("b", False), ("new", True)]
     calls = []
     repo.diff("b", progress=lambda *call: calls.append(call))
-    assert calls == sorted(calls) and calls[-1][0] == calls[-1][1] > 0
+    assert calls == sorted(calls)
+    assert calls[-1][0] == calls[-1][1] > 0
 
 
 @pytest.mark.parametrize("error", [errors.ArchiveGap, errors.Corrupt])
@@ -99,7 +100,8 @@ def test_only_the_default_start_of_a_table_moves_past_a_gap(tmp_path):
     segment.unlink()
 
     changes = repo.history("t")
-    assert [change.key for change in changes] == ["after"] and changes.notes
+    assert [change.key for change in changes] == ["after"]
+    assert changes.notes
     for since in (before, "1 day ago"):
         with pytest.raises(errors.ArchiveGap) as refusal:
             repo.history("t", since=since)
@@ -172,4 +174,5 @@ def test_progress_counts_the_replayed_entries(repo, cluster):
     calls = []
     repo.diff("a", progress=lambda *call: calls.append(call))
     entries = cluster.archived_end.last
-    assert calls[0] == (0, entries) and calls[-1] == (entries, entries)
+    assert calls[0] == (0, entries)
+    assert calls[-1] == (entries, entries)

@@ -75,7 +75,8 @@ def test_backups_change_no_answer(tmp_path):
     for key, count in counts.items():
         changes, entries = history_and_entries(repo, "t", key)
         expected, all_entries = history_and_entries(log_alone, "t", key)
-        assert changes == expected and len(changes) == count
+        assert changes == expected
+        assert len(changes) == count
         assert (entries < all_entries) == (key != "brief")
         since = changes[0].index + 1
         assert list(repo.history("t", key, since)) == list(log_alone.history("t", key, since))

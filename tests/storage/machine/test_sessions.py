@@ -198,7 +198,8 @@ def test_the_least_recently_used_session_is_evicted_and_its_commands_are_not_tak
 def test_a_session_that_nobody_opened_is_expired() -> None:
     machine = Machine()
     assert machine.tell(put(77, 1)) == [(1, Outcome.SESSION_EXPIRED)]
-    assert machine.rows == {} and len(machine.state.sessions) == 0
+    assert machine.rows == {}
+    assert len(machine.state.sessions) == 0
 
 
 def test_a_copy_of_the_state_stays_as_it_is() -> None:
@@ -223,7 +224,8 @@ def test_a_manifest_carries_the_table_and_its_digest_covers_it() -> None:
     assert records[-1].id == 1, "the most recently used comes last"
     manifest = MANIFEST._replace(sessions=records)
     found = manifest_format.decode(manifest_format.encode(manifest), "here")
-    assert found == manifest and Sessions(found.sessions) == machine.state.sessions
+    assert found == manifest
+    assert Sessions(found.sessions) == machine.state.sessions
     digests = {
         manifest_format.layout_digest(MANIFEST._replace(sessions=some))
         for some in (records, records[1:], (*records[1:], records[0]), ())

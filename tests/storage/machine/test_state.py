@@ -26,7 +26,8 @@ def after(*entries: Special) -> MachineState:
         index, _, chain = state.applied
         frame = frame_format.encode(kind, index + 1, 1, state.time_ns + 1, chain, [body])
         apply_special(state, frame.header, special_format.decode(frame))
-        assert state.applied == frame.header.end and state.time_ns == frame.header.time_ns
+        assert state.applied == frame.header.end
+        assert state.time_ns == frame.header.time_ns
     return state
 
 
@@ -64,7 +65,8 @@ def test_the_feature_level_only_grows() -> None:
 def test_the_newest_gaps_between_terms_are_kept_from_feature_level_2_on() -> None:
     state = after(Noop(), Marker(feature_level=2), Noop(), Marker(), *[Noop()] * TERM_GAPS_MAX)
     assert len(state.term_gaps) == TERM_GAPS_MAX
-    assert state.term_gaps[0] == (4, 5) and state.term_gaps[-1] == (state.time_ns - 1, state.time_ns)
+    assert state.term_gaps[0] == (4, 5)
+    assert state.term_gaps[-1] == (state.time_ns - 1, state.time_ns)
     manifest = state.manifest(MANIFEST, ())
     assert manifest_format.decode(manifest_format.encode(manifest), "m").term_gaps == state.term_gaps
     assert MachineState.from_manifest(manifest).term_gaps == state.term_gaps

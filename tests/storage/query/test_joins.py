@@ -71,7 +71,8 @@ def test_another_in_leaves_lookups_alone(shop, where):
     view = Counting(shop)
     sql = f"SELECT u.key FROM orders o JOIN users u ON u.key = o.user WHERE o.key IN ('o1', 'o2') AND {where}"
     assert rows_of(view, sql) == [("1",), ("2",)]
-    assert view.points == 4 and view.rows < ROWS
+    assert view.points == 4
+    assert view.rows < ROWS
 
 
 @pytest.mark.parametrize("tables", ["users chosen JOIN users other", "users other JOIN users chosen"])
@@ -124,7 +125,8 @@ def test_or_needs_one_scan(shop, where):
     whole, page = Counting(shop), Counting(shop)
     assert rows_of(whole, sql, params)[-2:] == [("o1",), ("o10",)]
     assert len(rows_of(page, f"{sql} ORDER BY key LIMIT 2", params)) == 2
-    assert whole.rows < 2 * ROWS and page.rows < ROWS
+    assert whole.rows < 2 * ROWS
+    assert page.rows < ROWS
 
 
 def test_a_field_that_using_misses_is_pointed_out(tmp_path):

@@ -32,7 +32,8 @@ def reads_of(shop, sql):
     view, built = shop
     counting = Counting(view)
     result = run_with(counting, sql, indexes=[IndexCopy(table, entries, []) for table, entries in built])
-    assert result.rows and result.rows == rows_of(view, sql)
+    assert result.rows
+    assert result.rows == rows_of(view, sql)
     return counting.rows, counting.points
 
 
@@ -56,7 +57,8 @@ def reads_of(shop, sql):
 )
 def test_a_selective_equality_reads_few_rows(shop, rest):
     rows, points = reads_of(shop, f"SELECT o.key FROM orders o {rest}")
-    assert rows < USERS and points < 20
+    assert rows < USERS
+    assert points < 20
 
 
 def test_a_common_value_is_scanned(shop):

@@ -108,7 +108,8 @@ def test_a_repeated_statement_decodes_few_rows_even_if_a_field_was_added_late(tm
     monkeypatch.setattr(columns, "unpack_value", lambda packed: decoded.append(packed) or unpack(packed))
     view = Counting(View(versions({1000: {"new": 1}}), (), [file]))
     assert [row[3:] for row in rows_of(view, sql)] == [(7, None, None)]
-    assert 0 < len(decoded) < 20 and view.rows < 100
+    assert 0 < len(decoded) < 20
+    assert view.rows < 100
 
 
 def test_statements_that_time_out_among_deleted_rows_make_progress(tmp_path):
@@ -118,7 +119,8 @@ def test_statements_that_time_out_among_deleted_rows_make_progress(tmp_path):
     for _ in range(100):
         with suppress(TooLarge):
             results.append(all_fields(View({}, (), [deleted, written]), "t", timeout_after(2)))
-    assert 0 < len(results) < 100 and results[0] == ["a"]
+    assert 0 < len(results) < 100
+    assert results[0] == ["a"]
 
 
 def test_too_many_fields_are_not_remembered_and_count_only_while_their_row_lives(tmp_path):

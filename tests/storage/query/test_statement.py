@@ -222,7 +222,8 @@ def test_a_value_that_is_nested_deeply(tmp_path: Path) -> None:
         value = [value]
     state.put("t", "deep", {"field": value, "other": 2})
     deep, shallow = rows_of(state.view(tmp_path), "SELECT field, other FROM t ORDER BY key")
-    assert deep[1] == 2 and shallow == ("[1]", 1)
+    assert deep[1] == 2
+    assert shallow == ("[1]", 1)
     assert '{"$msgpack":"' in str(deep[0])
 
 

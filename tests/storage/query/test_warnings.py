@@ -46,7 +46,8 @@ def test_integers_and_texts(warnings, authors):
         "SELECT 1 FROM (SELECT * FROM posts) p WHERE p.author = 1",
     ):
         [warning] = warnings(by(*authors), sql)
-        assert all(word in warning for word in ("posts", "author", "CAST")) and "471" not in warning
+        assert all(word in warning for word in ("posts", "author", "CAST"))
+        assert "471" not in warning
     for shown in ("title", "*", "key, posts.author", "count(author), typeof(author)", "author IS NOT NULL"):
         assert not warnings(by(*authors), f"SELECT {shown} FROM posts ORDER BY key LIMIT 9"), shown
     assert not warnings(by(*authors), 'SELECT 1 FROM posts p WHERE CAST(p."author" AS NUMERIC) = 1')
@@ -106,7 +107,8 @@ def test_integers_and_floats_beside_text(warnings, rest, params, count):
 )
 def test_text_beside_a_number(warnings, sql, params, count):
     found = warnings(by("70174", None, "9"), sql, params)
-    assert len(found) == count and all('CAST("author"' in warning for warning in found)
+    assert len(found) == count
+    assert all('CAST("author"' in warning for warning in found)
     assert not warnings(by(70174, None, 9), sql, params)
 
 

@@ -122,7 +122,8 @@ def check_installed(disk: SimDisk, manifest: Manifest) -> None:
     _, mark = decode_mark(read_file(disk, JOINER.sync_mark), "mark")
     files = LogFiles(disk, JOINER.wal, history.cluster_id, history.timeline)
     log, recovery = Log.recover(files, Expected(mark, manifest.point), SEGMENT_BYTES, JOINER.aside)
-    assert log.last == manifest.point and recovery.cut is None
+    assert log.last == manifest.point
+    assert recovery.cut is None
     log.close()
 
 
@@ -354,7 +355,8 @@ def test_corruption_in_transit_is_never_installed(leader: Leader) -> None:
     point = leader.cluster.manifest.point
     with pytest.raises(Corrupt, match="offered"):
         fetch(leader, disk, SnapshotOffer(1, point.index, point.term, point.chain ^ 1, 1))
-    assert not disk.exists(JOINER.store) and not disk.exists(JOINER.raft)
+    assert not disk.exists(JOINER.store)
+    assert not disk.exists(JOINER.raft)
 
 
 @pytest.mark.parametrize("bytes_per_s", [10_000, 180_000, 100_000_000])

@@ -202,7 +202,8 @@ def test_a_file_is_freed_with_its_last_link() -> None:
             disk.link(f"{paths.snapshots}/{snapshot_id}/{name}", f"{target}/{name}")
 
     first, second, _ = _freed_by_hourly(disk, paths)
-    assert first and second
+    assert first
+    assert second
     link_tables("1-1", f"{paths.snapshots}/2-1")
     link_tables("3-1", paths.store)
     assert _freed_by_hourly(disk, paths) == [0, first + second, 0]

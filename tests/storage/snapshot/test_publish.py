@@ -36,7 +36,8 @@ def test_a_published_snapshot_is_self_contained(paths: Paths) -> None:
     directory = publish(DISK, paths, manifest)
     assert publish(DISK, paths, manifest) == directory
     latest = Path(paths.snapshots, "latest")
-    assert latest.is_symlink() and str(latest.readlink()) == "10-1"
+    assert latest.is_symlink()
+    assert str(latest.readlink()) == "10-1"
     copy = f"{paths.root}-copy"
     shutil.copytree(directory, copy)
     shutil.rmtree(paths.store)
@@ -72,7 +73,8 @@ def test_latest_names_the_newest_that_is_complete_and_older_ones_are_not_read(
 
     monkeypatch.setattr(publishing, "read_file", read_and_tell)
     publish(DISK, paths, snapshot(DISK, paths, 15))
-    assert str(latest.readlink()) == "20-1" and read == ["100-1", "20-1"]
+    assert str(latest.readlink()) == "20-1"
+    assert read == ["100-1", "20-1"]
     shutil.copytree(latest.resolve(), Path(paths.snapshots, "by-hand"))
     shutil.rmtree(latest.resolve())
     publish(DISK, paths, snapshot(DISK, paths, 15))
@@ -137,7 +139,8 @@ def test_find_delete_takes_files_out_and_the_audit_brings_them_back(paths: Paths
     assert audit(DISK, paths, manifest) == 0
     next(directory.glob("*.table")).unlink()
     (found,) = list_published(DISK, paths.snapshots)
-    assert not found.complete and "1 of its 2 table files" in found.corruption
+    assert not found.complete
+    assert "1 of its 2 table files" in found.corruption
     with pytest.raises(Corrupt):
         open_published(DISK, str(directory))
     assert audit(DISK, paths, manifest) == 1

@@ -63,7 +63,8 @@ def test_a_newer_table_s_rows_are_forgotten(tmp_path: Path) -> None:
     """A row that was cached before it was written again would reappear when its memtable is dropped."""
     store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
     flush(tmp_path, store, 5, {ROW: version(1), OTHER: version(2)})
-    assert store.get(ROW) == version(1) and store.get(OTHER) == version(2)
+    assert store.get(ROW) == version(1)
+    assert store.get(OTHER) == version(2)
     flush(tmp_path, store, 9, {ROW: version(7)})
     assert store.get(ROW) == version(7)
     assert store.peek(OTHER) == version(2), "others stay"
@@ -86,13 +87,16 @@ def test_a_memtable_that_nobody_read_empties_the_cache(tmp_path: Path) -> None:
     """Nobody knows which rows it changed, and an old one must not come back when it is dropped."""
     store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
     flush(tmp_path, store, 5, {ROW: version(1), OTHER: version(2)})
-    assert store.get(ROW) == version(1) and store.get(OTHER) == version(2)
+    assert store.get(ROW) == version(1)
+    assert store.get(OTHER) == version(2)
     store.freeze(LogPoint(7, 1, 7), 7)
     frozen = store.freeze(LogPoint(9, 1, 9), 9)
     ref = write_table(DISK, str(tmp_path), in_order({ROW: version(7)}), 256)
-    assert ref is not None and not frozen.is_read
+    assert ref is not None
+    assert not frozen.is_read
     store.adopt(manifest_of(ref, *store.manifest.tables)._replace(point=frozen.point))
-    assert store.peek(ROW) is COLD and store.get(ROW) == version(7)
+    assert store.peek(ROW) is COLD
+    assert store.get(ROW) == version(7)
 
 
 def test_random_reads_and_writes_against_a_dictionary(tmp_path: Path) -> None:
@@ -114,9 +118,11 @@ def test_only_the_start_of_a_repeated_scan_is_cached(tmp_path: Path) -> None:
     store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
     rows = {f"t\0{number:03}": version(number) for number in range(200)}
     flush(tmp_path, store, 500, rows)
-    assert store.view().scan() == in_order(rows) and store.cache.size_bytes == 0
+    assert store.view().scan() == in_order(rows)
+    assert store.cache.size_bytes == 0
     assert store.peek_scan("", "u", 5, False, 1 << 20) is None
-    assert store.view().scan() == in_order(rows) and 0 < store.cache.size_bytes < 10_000
+    assert store.view().scan() == in_order(rows)
+    assert 0 < store.cache.size_bytes < 10_000
     for file in tmp_path.iterdir():
         file.write_bytes(b"")
     assert store.view().scan(limit=5) == in_order(rows)[:5]
@@ -135,4 +141,5 @@ def test_a_scan_over_many_tombstones_is_left_to_a_thread(tmp_path: Path) -> None
 def test_a_scan_on_the_loop_does_not_read_a_backlog_of_memtables(tmp_path: Path) -> None:
     store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)
     frozen = store.freeze(LogPoint(5, 1, 5), 5)
-    assert store.peek_scan("", "u", 1, False, 1 << 20) is None and not frozen.is_read
+    assert store.peek_scan("", "u", 1, False, 1 << 20) is None
+    assert not frozen.is_read

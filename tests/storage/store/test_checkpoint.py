@@ -95,7 +95,8 @@ class Node:
     # checkpoint.Owner
 
     def snapshot_made(self, manifest: Manifest, digest: bytes, marker: Marker) -> None:
-        assert marker.snapshot and manifest == self.store.manifest
+        assert marker.snapshot
+        assert manifest == self.store.manifest
         self.made[manifest.point.index] = digest
 
     def pinned(self) -> list[bytes]:
@@ -106,7 +107,8 @@ class Node:
         return "path" in error.detail
 
     def merged(self, seconds: float, written_bytes: int) -> None:
-        assert seconds >= 0 and written_bytes >= 0
+        assert seconds >= 0
+        assert written_bytes >= 0
 
     def failed(self, error: Exception) -> None:
         self.failures.append(error)
@@ -224,7 +226,8 @@ def check_state(node: Node, truth: Truth) -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_the_layout_does_not_depend_on_the_pace(seed: int) -> None:
     truth = made_truth(seed)
-    assert len(truth.made) == 60 and truth.installed >= 3
+    assert len(truth.made) == 60
+    assert truth.installed >= 3
     for pace in (FAST, SLOW):
         with SimLoop() as loop:
             process = loop.process("follower")
@@ -255,7 +258,8 @@ def test_the_layout_does_not_depend_on_restarts(seed: int) -> None:
 
 
 def check_prefix(node: Node, truth: Truth) -> None:
-    assert node.failures == [] and node.made.items() <= truth.made.items()
+    assert node.failures == []
+    assert node.made.items() <= truth.made.items()
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -299,7 +303,8 @@ def test_one_loss_of_power_at_each_change_of_the_disk() -> None:
         disk = disk.crash(rng)
         assert max(made, default=0) <= (load_newest(disk, STORE) or manifest_of()).point.index
         finished, is_over = follow_once(disk, truth, rng)
-        assert is_over and (made | finished).items() <= truth.made.items()
+        assert is_over
+        assert (made | finished).items() <= truth.made.items()
     assert changes > 80
 
 
@@ -402,7 +407,9 @@ def test_a_new_table_that_rots_before_it_is_opened_is_repaired() -> None:
         node.repair_file = repair_file
         process.spawn(rot())
         run(loop, process, node.follow(log))
-        assert rotten and node.failures == [] and list(node.made) == [2]
+        assert rotten
+        assert node.failures == []
+        assert list(node.made) == [2]
 
 
 def test_a_full_disk_is_waited_for() -> None:
@@ -413,10 +420,13 @@ def test_a_full_disk_is_waited_for() -> None:
         disk.capacity_bytes = 0
         task = process.spawn(node.follow(log))
         loop.run(asyncio.sleep(60))
-        assert node.made == {} and node.failures == [] and not task.done()
+        assert node.made == {}
+        assert node.failures == []
+        assert not task.done()
         disk.capacity_bytes = 1 << 30
         loop.run(asyncio.sleep(10))
-        assert list(node.made) == [2] and task.done()
+        assert list(node.made) == [2]
+        assert task.done()
 
 
 def test_a_failed_sync_of_a_manifest_is_reported() -> None:
@@ -426,7 +436,8 @@ def test_a_failed_sync_of_a_manifest_is_reported() -> None:
         node = Node(process, disk, FAST, random.Random(1))
         disk.fail_sync(".manifest")
         run(loop, process, node.follow(log))
-        assert node.made == {} and isinstance(node.failures[0], StorageFailed)
+        assert node.made == {}
+        assert isinstance(node.failures[0], StorageFailed)
 
 
 def test_a_snapshot_submitted_during_the_start_is_not_cleared_away() -> None:
@@ -446,5 +457,6 @@ def test_a_snapshot_submitted_during_the_start_is_not_cleared_away() -> None:
             await node.checkpointer.drain()
 
         run(loop, process, work())
-        assert list(node.made) == [2] and node.failures == []
+        assert list(node.made) == [2]
+        assert node.failures == []
         assert all(disk.exists(f"{STORE}/{names.table_name(r.digest)}") for r in node.store.manifest.tables)

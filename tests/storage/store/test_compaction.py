@@ -66,7 +66,8 @@ def test_neighbours_of_one_tier_are_merged(sizes: list[int], inputs: range) -> N
 def test_nothing_is_chosen_while_one_is_in_flight_or_writes_are_paused() -> None:
     manifest = tables(*[SMALL] * FAN)
     in_flight = choose(manifest)
-    assert in_flight is not None and in_flight.chosen_index == 9
+    assert in_flight is not None
+    assert in_flight.chosen_index == 9
     assert choose(manifest._replace(compaction=in_flight)) is None
     assert choose(manifest._replace(pause=Pause("op", 0, ""))) is None
 
@@ -136,9 +137,11 @@ def test_only_the_marker_that_names_it_installs_a_compaction() -> None:
     before = before._replace(compaction=in_flight)
     for named in (0, 8, 12345):
         after = snapshot_at(before, Marker(snapshot=True, compaction=named), FLUSHED)
-        assert after.tables == (FLUSHED, *before.tables) and after.compaction == in_flight
+        assert after.tables == (FLUSHED, *before.tables)
+        assert after.compaction == in_flight
     after = snapshot_at(before, Marker(snapshot=True, compaction=9), FLUSHED)
-    assert after.tables == (FLUSHED, MERGED) and after.compaction is None
+    assert after.tables == (FLUSHED, MERGED)
+    assert after.compaction is None
 
 
 def test_a_snapshot_of_nothing_new_still_has_its_own_point() -> None:
@@ -149,7 +152,8 @@ def test_a_snapshot_of_nothing_new_still_has_its_own_point() -> None:
 
 def test_the_next_compaction_is_chosen_by_the_snapshot_that_makes_it_due() -> None:
     after = snapshot_at(tables(*[SMALL] * (FAN - 1)), Marker(snapshot=True), FLUSHED)
-    assert after.compaction is not None and after.compaction.chosen_index == after.point.index
+    assert after.compaction is not None
+    assert after.compaction.chosen_index == after.point.index
     assert after.compaction.inputs == tuple(t.digest for t in after.tables)
 
 
@@ -210,7 +214,8 @@ def test_from_level_4_a_marker_that_names_itself_chooses_all_tables() -> None:
     order = Marker(snapshot=True, compaction=10)
     before = tables(SMALL, LARGE)._replace(feature_level=4)
     after = snapshot_at(before, order, FLUSHED)
-    assert inputs_of(after) == [FLUSHED, *before.tables] and is_optional(after)
+    assert inputs_of(after) == [FLUSHED, *before.tables]
+    assert is_optional(after)
     many = tables(*[SMALL] * (INPUTS_MAX + 1))._replace(feature_level=4)
     assert inputs_of(snapshot_at(many, order, None)) == list(many.tables)
     assert not is_optional(many._replace(compaction=choose(many)))

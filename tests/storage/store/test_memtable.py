@@ -56,7 +56,8 @@ def test_the_first_reader_finds_every_row(seed: int) -> None:
             assert memtable.rows == rows
     frozen = FrozenMemtable(memtable, state.applied, 1)
     assert frozen.is_read == (read_from < 20)
-    assert frozen.rows == rows and View({}, [frozen], ()).scan() == sorted(rows.items())
+    assert frozen.rows == rows
+    assert View({}, [frozen], ()).scan() == sorted(rows.items())
 
 
 def test_io_threads_read_while_the_event_loop_writes() -> None:

@@ -50,7 +50,8 @@ class Owner:
         raise error
 
     def merged(self, seconds: float, written_bytes: int) -> None:
-        assert seconds >= 0 and written_bytes > 0
+        assert seconds >= 0
+        assert written_bytes > 0
 
     def failed(self, error: Exception) -> None:
         self.failures.append(error)
@@ -90,8 +91,11 @@ async def checkpoints(directory: Path) -> None:
             await checkpointer.drain()
             assert failures == []
             assert await read_thread.run(store.view().scan) == expected
-    assert failures == [] and len(made) == MARKERS
-    assert made[FAN - 1].compaction is not None and made[-1].compaction is None and len(made[-1].tables) < FAN
+    assert failures == []
+    assert len(made) == MARKERS
+    assert made[FAN - 1].compaction is not None
+    assert made[-1].compaction is None
+    assert len(made[-1].tables) < FAN
     await checkpointer.close()
     await jobs.close()
     io_thread.close()

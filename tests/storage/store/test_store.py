@@ -73,7 +73,8 @@ def test_reads_against_a_dictionary(tmp_path: Path, seed: int) -> None:
         model.update(rows)
         if rng.random() < 0.4:
             waiting.append(store.freeze(LogPoint(revision, 1, revision), revision))
-            assert not store.active.rows and store.backlog == len(waiting)
+            assert not store.active.rows
+            assert store.backlog == len(waiting)
         if waiting and rng.random() < 0.6:
             flushed(str(tmp_path), store, waiting.pop(0))
             assert store.backlog == len(waiting)
@@ -136,4 +137,6 @@ def test_collect_leaves_what_somebody_needs(tmp_path: Path) -> None:
 
 def test_a_new_store_begins_after_its_manifest(tmp_path: Path) -> None:
     store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 0)
-    assert store.active.first == HISTORY.base and store.backlog == 0 and store.tables == ()
+    assert store.active.first == HISTORY.base
+    assert store.backlog == 0
+    assert store.tables == ()

@@ -220,7 +220,8 @@ def test_a_peek_is_cold_until_two_lookups_needed_the_block(tmp_path: Path) -> No
     cache = BlockCache(1 << 20)
     table = Table(DISK, str(path), ref, cache)
     row, other = sorted(rows)[3], sorted(rows)[5]
-    assert peek(table, "a") is None and peek(table, "ü\0~") is None
+    assert peek(table, "a") is None
+    assert peek(table, "ü\0~") is None
     assert peek(table, row) is COLD
     assert get(table, other) == rows[other]
     assert peek(table, row) is COLD, "the first lookup decoded only its row"
@@ -296,7 +297,8 @@ def test_the_cache_stays_within_its_bytes_and_keeps_what_is_used(tmp_path: Path)
     table = Table(DISK, str(path), ref, cache)
     first = min(rows)
     for row in sorted(rows):
-        assert get(table, row) == rows[row] and get(table, first) == rows[first]
+        assert get(table, row) == rows[row]
+        assert get(table, first) == rows[first]
         assert cache.size_bytes <= cache.bytes_max
     assert peek(table, first) == rows[first]
     assert peek(table, sorted(rows)[len(rows) // 2]) is COLD
@@ -363,7 +365,8 @@ def test_a_copy_from_another_lz4_replaces_the_file_during_a_read(
     (tmp_path / "peer").mkdir()
     monkeypatch.setattr(lz4.block, "compress", partial(lz4.block.compress, mode="fast", acceleration=50))
     same_ref, copy = write(tmp_path / "peer", rows, 1024)
-    assert same_ref == ref and copy.stat().st_size != table.file_bytes
+    assert same_ref == ref
+    assert copy.stat().st_size != table.file_bytes
     copy.replace(path)
     reads, pread = [], os.pread
 

@@ -204,6 +204,7 @@ def refused(bench: Bench, match: str) -> str:
     before = _image(bench.disk, bench.wal)
     with pytest.raises(Corrupt, match=match) as failure:
         bench.recover()
-    assert _image(bench.disk, bench.wal) == before and not bench.disk.exists(bench.aside)
+    assert _image(bench.disk, bench.wal) == before
+    assert not bench.disk.exists(bench.aside)
     assert failure.value.remedy
     return str(failure.value)

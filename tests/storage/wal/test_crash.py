@@ -130,7 +130,8 @@ def test_a_crash_at_every_change_of_the_disk(name: str) -> None:
 def test_a_crash_at_every_change_of_a_recovery(name: str) -> None:
     """Recovery cuts, sets aside and creates files. A crash in it must not lose what it was about to keep."""
     bench, truth, crashed = run_until_crash(SCRIPTS[name], 19)
-    assert crashed and isinstance(bench.disk, SimDisk)
+    assert crashed
+    assert isinstance(bench.disk, SimDisk)
     for seed in range(10):
         image = bench.disk.fork().crash(Random(seed))
         at, crashed = 0, True

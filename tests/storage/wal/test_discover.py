@@ -34,7 +34,8 @@ def test_a_corrupt_segment_before_the_manifests_is_left_out(
         assert isinstance(bench.disk, SimDisk)
         bench.disk.flip(second, SEGMENT_HEADER_BYTES + 3, 0)
     recovery = bench.recover()
-    assert recovery.before == ((first,) if corruption == "gone" else (first, second)) and recovery.cut is None
+    assert recovery.before == ((first,) if corruption == "gone" else (first, second))
+    assert recovery.cut is None
     assert (bench.log.base.index, bench.log.last) == (8, end)
     assert [segment.path for segment in bench.log.segments()] == [third]
 
@@ -56,14 +57,17 @@ def test_the_log_resumes_at_the_manifests_point_after_corruption_in_the_same_seg
         bench.disk.flip(path, offset, 0)
         bench.mark_file = Bench(bench.disk).mark_file
         recovery = bench.recover()
-        assert recovery.before == tuple(paths_before(bench)) and recovery.cut is None
+        assert recovery.before == tuple(paths_before(bench))
+        assert recovery.cut is None
         assert (bench.log.base, bench.log.last) == (bench.manifest_point, end)
         assert not bench.log.segments()[0].sealed
         bench.append(".S.", term=3)
         bench.mark()
-        assert not bench.log.segments()[0].sealed and bench.log.segments()[1].first_index == 18
+        assert not bench.log.segments()[0].sealed
+        assert bench.log.segments()[1].first_index == 18
         again = bench.recover()
-        assert again.base == bench.manifest_point and bench.log.last.index == 18
+        assert again.base == bench.manifest_point
+        assert bench.log.last.index == 18
 
 
 def sealed_at_the_manifest(bench: Bench, behind: str) -> tuple[str, int, int]:
@@ -92,7 +96,8 @@ def test_a_seal_at_the_manifests_point_ends_its_segment_even_after_corruption(
     good = read_file(bench.disk, path)
     overwrite(bench.disk, path, b"X", offset=SEGMENT_HEADER_BYTES + 3)
     recovery = bench.recover()
-    assert recovery.before == tuple(paths_before(bench)) and recovery.cut is None
+    assert recovery.before == tuple(paths_before(bench))
+    assert recovery.cut is None
     assert bench.log.base == bench.log.last == bench.manifest_point
     bench.append(".S.", term=3)
     assert bench.disk.stat(path).size_bytes == end == len(good)
@@ -138,7 +143,8 @@ def test_frames_acknowledged_after_a_seal_at_the_mark_are_known(bench: Bench) ->
     bench.log.close()
     assert isinstance(bench.disk, SimDisk)
     bench.disk.flip(path, SEGMENT_HEADER_BYTES + 3, 0)
-    assert bench.give_up()[1].tail == end and bench.log.last.index == 8
+    assert bench.give_up()[1].tail == end
+    assert bench.log.last.index == 8
 
 
 def paths_before(bench: Bench) -> list[str]:

@@ -34,13 +34,16 @@ def sealed_flags(bench: Bench) -> list[bool]:
 
 def test_an_empty_log(bench: Bench) -> None:
     log = bench.log
-    assert log.base == log.last == BASE and log.take_batch() is None
+    assert log.base == log.last == BASE
+    assert log.take_batch() is None
     assert log.synced == (1, SEGMENT_HEADER_BYTES, BASE)
-    assert log.end_at(0) == BASE and log.end_at(1) is None
+    assert log.end_at(0) == BASE
+    assert log.end_at(1) is None
     assert log.drop_before(100) is None
     [segment] = log.segments()
     assert segment.bytes == SEGMENT_HEADER_BYTES
-    assert segment.name == names.segment_name(TIMELINE, 1) and not segment.sealed
+    assert segment.name == names.segment_name(TIMELINE, 1)
+    assert not segment.sealed
     assert (segment.first_index, segment.last_index) == (1, 0)
     header = decode_segment_header(read_file(bench.disk, segment.path), segment.path)
     assert header == (CLUSTER, TIMELINE, 1, BASE.term, BASE.chain)
@@ -61,7 +64,9 @@ def test_one_batch_takes_all_that_was_staged(bench: Bench) -> None:
     bench.stage("..")
     bench.stage("3")
     batch = bench.log.take_batch()
-    assert batch is not None and batch.lower_to is None and bench.log.take_batch() is None
+    assert batch is not None
+    assert batch.lower_to is None
+    assert bench.log.take_batch() is None
     bench.stage(".")
     assert bench.log.synced.point == BASE
     assert batch.run().point == bench.staged[2].header.end
@@ -93,7 +98,8 @@ def test_segments_grow_beyond_their_size_without_a_seal(bench: Bench) -> None:
     for _ in range(60):
         bench.append("9")
     [segment] = bench.log.segments()
-    assert segment.bytes > 4 * 4096 and bench.disk.stat(segment.path).size_bytes >= segment.bytes
+    assert segment.bytes > 4 * 4096
+    assert bench.disk.stat(segment.path).size_bytes >= segment.bytes
     bench.log.close()
     bench.recover()
     assert bench.log.last.index == 540
@@ -121,9 +127,12 @@ def test_truncation_of_what_was_never_taken(bench: Bench) -> None:
     bench.stage("..", term=2, after=5)
     bench.stage("S4", term=3, after=6)
     batch = bench.log.take_batch()
-    assert batch is not None and batch.lower_to is not None and batch.lower_to.point.index == 5
+    assert batch is not None
+    assert batch.lower_to is not None
+    assert batch.lower_to.point.index == 5
     bench.write(batch)
-    assert bench.held() == bench.staged and bench.log.last.term == 3
+    assert bench.held() == bench.staged
+    assert bench.log.last.term == 3
 
 
 def test_truncation_at_the_end_changes_nothing(bench: Bench) -> None:
@@ -199,10 +208,12 @@ def test_the_tail_cache_is_bounded_and_keeps_what_is_not_durable(bench: Bench) -
     assert len(bench.held()) == 20
     bench.write()
     bench.append(".")
-    assert not bench.log.is_cached(0) and bench.log.is_cached(180)
+    assert not bench.log.is_cached(0)
+    assert bench.log.is_cached(180)
     assert bench.log._cache.size_bytes <= 500 == bench.log._cache.bytes_max
     bench.stage("99", term=2, after=90)
-    assert bench.log.is_cached(90) and bench.held() == bench.staged
+    assert bench.log.is_cached(90)
+    assert bench.held() == bench.staged
     bench.write()
     assert bench.held() == bench.staged
 
@@ -222,7 +233,8 @@ def test_dropping_complete_sealed_segments(bench: Bench) -> None:
     assert bench.log.drop_before(100) is None, "the open segment stays"
     bench.log.close()
     bench.recover()
-    assert bench.log.base.index == 9 and bench.log.last.index == 10
+    assert bench.log.base.index == 9
+    assert bench.log.last.index == 10
     bench.append(".S.")
 
 
@@ -254,7 +266,8 @@ def test_files_before_the_base_are_dropped_with_the_log(bench: Bench) -> None:
     file.pwrite(b"X", 70)
     file.close()
     bench.recover()
-    assert bench.log.base == point and bench.disk.exists(first.path)
+    assert bench.log.base == point
+    assert bench.disk.exists(first.path)
     bench.drop(second.last_index)
     assert bench.disk.list(bench.wal) == [bench.log.segments()[0].name]
 
@@ -313,4 +326,5 @@ def test_segment_infos_are_values(bench: Bench) -> None:
     bench.append(".")
     before = bench.log.segments()
     bench.append(".")
-    assert isinstance(before[0], SegmentInfo) and before[0].last_index == 1
+    assert isinstance(before[0], SegmentInfo)
+    assert before[0].last_index == 1

@@ -38,8 +38,11 @@ def bench() -> Bench:
 def test_an_intact_log(bench: Bench) -> None:
     staged = bench.staged
     recovery = bench.recover()
-    assert recovery.cut is None and recovery.strays == () and recovery.base == BASE
-    assert bench.staged == staged and [f.header for f in staged] == recovery.headers
+    assert recovery.cut is None
+    assert recovery.strays == ()
+    assert recovery.base == BASE
+    assert bench.staged == staged
+    assert [f.header for f in staged] == recovery.headers
     bench.append(".S.", term=4)
     bench.mark()
     bench.recover()
@@ -65,7 +68,8 @@ def test_every_flipped_byte_at_or_below_the_mark_is_corruption_and_above_it_a_to
             bench.disk.flip(segment.path, offset, offset % 8)
             bench.mark_file = Bench(bench.disk).mark_file
             if offset < SEGMENT_HEADER_BYTES:
-                assert bench.recover().repaired == (segment.path,) and bench.staged == good
+                assert bench.recover().repaired == (segment.path,)
+                assert bench.staged == good
                 size = SEGMENT_HEADER_BYTES
                 assert read_file(bench.disk, segment.path)[:size] == read_file(disk, segment.path)[:size]
                 continue
@@ -73,12 +77,15 @@ def test_every_flipped_byte_at_or_below_the_mark_is_corruption_and_above_it_a_to
                 refused(bench, "once durable")
                 _, loss = bench.give_up()
                 assert loss.tail in (None, good[-1].header.end)
-                assert bench.staged == good[: len(bench.staged)] and bench.log.last.index < mark.index
+                assert bench.staged == good[: len(bench.staged)]
+                assert bench.log.last.index < mark.index
                 assert bench.recover().cut is None
                 continue
             recovery = bench.recover()
-            assert recovery.cut is not None and recovery.cut.kept
-            assert bench.staged == good[: len(bench.staged)] and bench.log.last.index >= mark.index
+            assert recovery.cut is not None
+            assert recovery.cut.kept
+            assert bench.staged == good[: len(bench.staged)]
+            assert bench.log.last.index >= mark.index
             assert read_file(bench.disk, recovery.cut.kept[0]).strip(b"\0")
             assert bench.recover().cut is None
             bench.append("..", term=9)
@@ -117,7 +124,8 @@ def test_the_message_names_file_offset_and_index_range(bench: Bench) -> None:
     assert isinstance(bench.disk, SimDisk)
     bench.disk.flip(path, offset + length - 1, 0)
     message = refused(bench, r"entries 4\.\.9 are concerned: entries 4\.\.6 at offset 64 fail")
-    assert f"{path}, offset {offset}" in message and "neumann-admin" in message
+    assert f"{path}, offset {offset}" in message
+    assert "neumann-admin" in message
 
 
 def test_a_body_below_the_manifest_is_left_to_the_scrub(bench: Bench) -> None:
@@ -137,13 +145,16 @@ def test_a_torn_batch_is_cut_also_when_valid_frames_follow(bench: Bench) -> None
     path, offset, length = bench.log.locate(9, 10)[0]
     overwrite(bench.disk, path, bytes(length), offset)
     recovery = bench.recover()
-    assert recovery.cut is not None and bench.log.last.index == 9
+    assert recovery.cut is not None
+    assert bench.log.last.index == 9
     assert (recovery.cut.path, recovery.cut.offset, recovery.cut.first_index) == (path, offset, 10)
     [kept] = recovery.cut.kept
-    assert posixpath.dirname(kept) == bench.aside and kept.endswith(f".wal.{offset}.torn")
+    assert posixpath.dirname(kept) == bench.aside
+    assert kept.endswith(f".wal.{offset}.torn")
     copied = read_file(bench.disk, kept)
     assert copied[:length] == bytes(length)
-    assert len(copied) == recovery.cut.bytes and copied.strip(b"\0")
+    assert len(copied) == recovery.cut.bytes
+    assert copied.strip(b"\0")
 
 
 def test_segments_after_a_torn_one_are_set_aside(bench: Bench) -> None:
@@ -155,7 +166,8 @@ def test_segments_after_a_torn_one_are_set_aside(bench: Bench) -> None:
     assert isinstance(bench.disk, SimDisk)
     bench.disk.flip(path, offset, 1)
     recovery = bench.recover()
-    assert recovery.cut is not None and bench.log.last.index == 10
+    assert recovery.cut is not None
+    assert bench.log.last.index == 10
     kept = [posixpath.basename(kept) for kept in recovery.cut.kept]
     assert kept == [f"{posixpath.basename(path)}.{offset}.torn", *reversed(later)]
     assert set(kept) == set(bench.disk.list(bench.aside))
@@ -178,7 +190,8 @@ def test_what_was_set_aside_before_is_never_replaced(bench: Bench) -> None:
     name = posixpath.basename(stray)
     assert kept.keys() == {name, f"{name}.2", torn, f"{torn}.2"}
     assert (kept[name], kept[f"{name}.2"]) == (b"first", b"second")
-    assert kept[torn].startswith(b"first") and kept[f"{torn}.2"] == b"second"
+    assert kept[torn].startswith(b"first")
+    assert kept[f"{torn}.2"] == b"second"
 
 
 def test_segments_after_a_gap_above_the_mark_are_set_aside(bench: Bench) -> None:
@@ -187,7 +200,8 @@ def test_segments_after_a_gap_above_the_mark_are_set_aside(bench: Bench) -> None
     bench.log.close()
     bench.disk.unlink(paths(bench)[3])
     recovery = bench.recover()
-    assert recovery.cut is not None and bench.log.last.index == 15
+    assert recovery.cut is not None
+    assert bench.log.last.index == 15
     assert bench.disk.list(bench.aside) == [posixpath.basename(path) for path in recovery.cut.kept]
 
 
@@ -197,8 +211,10 @@ def test_a_segment_whose_creation_was_cut_short_leaves_no_trace(bench: Bench) ->
     bench.log.close()
     overwrite(bench.disk, paths(bench)[-1], b"", size=0)
     recovery = bench.recover()
-    assert recovery.cut is None and not bench.disk.exists(bench.aside)
-    assert len(bench.log.segments()) == 4 and bench.log.segments()[2].sealed
+    assert recovery.cut is None
+    assert not bench.disk.exists(bench.aside)
+    assert len(bench.log.segments()) == 4
+    assert bench.log.segments()[2].sealed
     bench.append(".")
 
 
@@ -209,7 +225,8 @@ def test_an_empty_segment_that_the_mark_names_is_missing(bench: Bench) -> None:
     bench.log.close()
     overwrite(bench.disk, paths(bench)[-1], b"", size=0)
     refused(bench, "lost the segment that the sync mark names")
-    assert bench.give_up()[1].tail is None and bench.log.last.index == 14
+    assert bench.give_up()[1].tail is None
+    assert bench.log.last.index == 14
 
 
 def test_an_empty_segment_that_is_missing_after_an_orderly_stop_is_made_again(bench: Bench) -> None:
@@ -219,7 +236,8 @@ def test_an_empty_segment_that_is_missing_after_an_orderly_stop_is_made_again(be
     bench.log.close()
     bench.disk.unlink(paths(bench)[-1])
     bench.recover()
-    assert bench.log.last.index == 14 and len(bench.log.segments()) == 4
+    assert bench.log.last.index == 14
+    assert len(bench.log.segments()) == 4
 
 
 # The bench's log: 1, 2, S3 | 4..6, 7, S8 | 9 (the mark), 10, 11..13. Damage above the manifest:
@@ -231,9 +249,14 @@ def test_corruption_is_cut_with_a_copy_and_the_acknowledged_frames_after_it_are_
     assert isinstance(bench.disk, SimDisk)
     bench.disk.flip(path, offset + 20, 0)
     recovery, loss = bench.give_up()
-    assert loss.tail == end and loss.end.point.index == 6 and "entries 7..9 are concerned" in loss.text
-    assert bench.log.last.index == 6 and recovery.cut is not None and len(recovery.cut.kept) == 2
-    assert recovery.before == () and bench.recover().cut is None
+    assert loss.tail == end
+    assert loss.end.point.index == 6
+    assert "entries 7..9 are concerned" in loss.text
+    assert bench.log.last.index == 6
+    assert recovery.cut is not None
+    assert len(recovery.cut.kept) == 2
+    assert recovery.before == ()
+    assert bench.recover().cut is None
     bench.append("..", term=5)
     bench.mark()
     bench.recover()
@@ -253,7 +276,8 @@ def test_a_log_that_ends_below_the_mark_lost_an_unknown_tail(bench: Bench) -> No
             overwrite(bench.disk, path, b"", size=offset)
             overwrite(bench.disk, path, b"", size=offset if corruption == "short" else 4096)
         _, loss = bench.give_up()
-        assert loss.tail is None and bench.log.last.index == 8
+        assert loss.tail is None
+        assert bench.log.last.index == 8
         assert bench.recover().cut is None
 
 
@@ -274,8 +298,10 @@ def test_segments_of_another_timeline_are_set_aside(bench: Bench) -> None:
     write_new(bench.disk, posixpath.join(bench.wal, stray), b"whatever")
     write_new(bench.disk, posixpath.join(bench.wal, "notes.txt"), b"not ours")
     recovery = bench.recover()
-    assert recovery.strays == (stray,) and recovery.cut is None
-    assert bench.disk.list(bench.aside) == [stray] and "notes.txt" in bench.disk.list(bench.wal)
+    assert recovery.strays == (stray,)
+    assert recovery.cut is None
+    assert bench.disk.list(bench.aside) == [stray]
+    assert "notes.txt" in bench.disk.list(bench.wal)
 
 
 @pytest.mark.parametrize(
@@ -293,7 +319,8 @@ def test_a_segment_of_another_cluster_is_refused(
     overwrite(bench.disk, path, segment_format.encode_header(change(header)))
     with pytest.raises(WrongHistory) as failure:
         bench.recover()
-    assert path in str(failure.value) and CLUSTER.hex() in str(failure.value)
+    assert path in str(failure.value)
+    assert CLUSTER.hex() in str(failure.value)
 
 
 def test_a_mark_of_another_disk_is_refused(bench: Bench) -> None:
@@ -334,13 +361,15 @@ def test_a_mark_at_the_end_of_the_segment_that_was_dropped_last(behind: str) -> 
     bench.append(".2S" + behind)
     sealed = bench.log.segments()[0]
     end = bench.log.end_at(4)
-    assert end is not None and sealed.last_index == 4
+    assert end is not None
+    assert sealed.last_index == 4
     mark = Synced(sealed.first_index, sealed.bytes, end)
     bench.drop(4)
     bench.mark(mark)
     bench.log.close()
     recovery = bench.recover()
-    assert recovery.base == end and recovery.cut is None
+    assert recovery.base == end
+    assert recovery.cut is None
     bench.mark(mark._replace(point=end._replace(chain=1)))
     refused(bench, "where the sync mark names one")
     bench.mark(mark._replace(segment_first=5, offset=mark.offset))  # in the segment that is there
@@ -407,5 +436,6 @@ def test_corruption_below_a_durable_manifest_is_no_torn_batch_even_if_the_mark_i
     path, offset = bench.log.locate(marker.first_index - 1, marker.last_index)[0][:2]
     disk.flip(path, offset + 1, 0)
     _, loss = bench.give_up(durable_index=marker.last_index)
-    assert loss.tail is None and loss.end.point == bench.log.last
+    assert loss.tail is None
+    assert loss.end.point == bench.log.last
     assert bench.log.last.index == marker.first_index - 1

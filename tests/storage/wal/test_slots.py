@@ -31,7 +31,8 @@ def created() -> SimDisk:
 def test_round_trip() -> None:
     disk = created()
     slots = slots_on(disk)
-    assert slots.exists() and slots.read() == (1, Vote(1, "a"))
+    assert slots.exists()
+    assert slots.read() == (1, Vote(1, "a"))
     slots.write(Vote(2, "b"))
     slots.write(Vote(3, "c"))
     slots.close()
@@ -97,7 +98,8 @@ def test_nothing_readable_is_corruption() -> None:
     assert not slots_on(disk).exists()
     with pytest.raises(Corrupt) as refused:
         slots_on(disk).read()
-    assert refused.value.detail == {"path": PATH} and isinstance(refused.value.__cause__, FileNotFoundError)
+    assert refused.value.detail == {"path": PATH}
+    assert isinstance(refused.value.__cause__, FileNotFoundError)
 
 
 def test_a_failed_sync_is_final() -> None:

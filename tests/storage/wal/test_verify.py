@@ -14,9 +14,11 @@ def test_summaries() -> None:
     bench = Bench(SimDisk()).create()
     bench.append("..S3.")
     sealed, opened = (verify_segment(bench.disk, info.path) for info in bench.log.segments())
-    assert sealed.sealed and not opened.sealed
+    assert sealed.sealed
+    assert not opened.sealed
     assert [header.time_ns for header in sealed.headers] == [1, 2, 3]
-    assert sealed.end == opened.header.previous and opened.end == bench.log.last
+    assert sealed.end == opened.header.previous
+    assert opened.end == bench.log.last
     assert [info.bytes for info in bench.log.segments()] == [sealed.bytes, opened.bytes]
 
 

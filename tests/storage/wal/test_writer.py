@@ -86,7 +86,8 @@ def test_no_space_for_more_frames_than_the_segment_has() -> None:
     assert bench.log.synced.point == bench.acknowledged[-1].header.end
     disk.capacity_bytes += 2 * SEGMENT_BYTES
     bench.write(batch)
-    assert bench.log.synced.point == bench.log.last and bench.held() == bench.staged
+    assert bench.log.synced.point == bench.log.last
+    assert bench.held() == bench.staged
 
 
 def test_a_seal_is_durable_though_there_is_no_space_for_the_next_segment() -> None:
@@ -131,7 +132,8 @@ def test_a_stop_while_what_replaces_the_log_s_end_waits_for_space() -> None:
     fill(disk, 0)
     bench.stage("...S..", term=2, after=2)  # more than is cut
     batch = bench.log.take_batch()
-    assert batch is not None and batch.lower_to is not None
+    assert batch is not None
+    assert batch.lower_to is not None
     bench.mark(batch.lower_to)
     with pytest.raises(DiskFull):
         batch.run()
@@ -153,7 +155,8 @@ def test_a_restart_while_the_next_segment_waits_for_space() -> None:
     bench.mark()
     again = Bench(disk.crash(Random(1)))
     again.recover()
-    assert again.staged == bench.staged and len(again.disk.list(again.wal)) == 1
+    assert again.staged == bench.staged
+    assert len(again.disk.list(again.wal)) == 1
     assert isinstance(again.disk, SimDisk)
     again.disk.capacity_bytes += 2 * SEGMENT_BYTES
     again.append(".")
@@ -175,7 +178,8 @@ def test_a_batch_that_the_io_thread_is_writing_does_not_wait_for_space(
 
     monkeypatch.setattr(disk, "step", look)
     bench.append(".S.")
-    assert len(offered) > 5 and not any(offered)
+    assert len(offered) > 5
+    assert not any(offered)
     fill(disk, 0)
     disk.capacity_bytes -= SEGMENT_BYTES
     bench.append("S")
@@ -184,7 +188,8 @@ def test_a_batch_that_the_io_thread_is_writing_does_not_wait_for_space(
     again = bench.log.retry_batch()
     assert again is not None
     bench.write(again)
-    assert bench.log.retry_batch() is None and len(disk.list(bench.wal)) == 3
+    assert bench.log.retry_batch() is None
+    assert len(disk.list(bench.wal)) == 3
 
 
 def test_create_on_a_full_disk_reports_them_durable() -> None:

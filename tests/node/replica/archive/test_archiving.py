@@ -43,7 +43,8 @@ async def test_archive_check_ends_with_a_file_that_can_be_read_back(tmp_path: Pa
         await until(lambda: archiving(node)[0], "archiving is on")
         done = await node.archive_check(10.0)
         again = await node.archive_check(10.0)
-    assert done["archived_through"] >= done["index"] and again["name"] != done["name"]
+    assert done["archived_through"] >= done["index"]
+    assert again["name"] != done["name"]
     directory, cluster_id = str(archive_in(tmp_path)), bytes.fromhex(done["cluster_id"])
     found = read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], cluster_id)
     path = Path(found.path)
@@ -99,10 +100,12 @@ async def test_an_empty_command_pauses_keeps_the_log_and_degrades(tmp_path: Path
             await write_rows(node, range(10), round_number)
             await node.snapshot(120.0)  # On a busy machine, the low-priority helper is slow to start.
         status = await node.status()
-        assert status["verdict"] == "DEGRADED" and "no archive_command" in status["reason"]
+        assert status["verdict"] == "DEGRADED"
+        assert "no archive_command" in status["reason"]
         assert status["archive"]["state"] == "trouble"
         assert archiving(node) == (True, through)
-        assert node.replica is not None and node.replica.wal.base.index <= through
+        assert node.replica is not None
+        assert node.replica.wal.base.index <= through
         for asked in (node.archive_check(5.0), node.archive_flush(5.0)):
             with pytest.raises(RefusedByState, match="archiving is paused"):
                 await asked
@@ -155,7 +158,8 @@ async def test_a_slow_archive_gets_larger_segments_and_its_lag_is_bounded(tmp_pa
             lags.append((await node.status())["archive"]["backlog_segments"])
         await node.archive_flush(20.0)
         files = len(list(archive_in(tmp_path).iterdir())) - before
-    assert max(lags) <= 2 and 2 <= files <= 12
+    assert max(lags) <= 2
+    assert 2 <= files <= 12
     assert check_log(Catalog(RealDisk(), str(archive_in(tmp_path))), bodies=True).problems == []
 
 
@@ -191,13 +195,12 @@ async def test_archive_trouble_is_judged_by_what_the_archive_lacks(tmp_path: Pat
             while status.get("verdict") != "DEGRADED":
                 status = await node.status()
                 await asyncio.sleep(0.05)
-        assert "times in a row" in status["reason"] and ".history: exit" in status["reason"]
+        assert "times in a row" in status["reason"]
+        assert ".history: exit" in status["reason"]
         archive = status["archive"]
-        assert (
-            archive["failures_in_a_row"] >= 3
-            and archive["failures"]["exit"] >= 3
-            and archive["lag_seconds"] > 0
-        )
+        assert archive["failures_in_a_row"] >= 3
+        assert archive["failures"]["exit"] >= 3
+        assert archive["lag_seconds"] > 0
         switch.unlink()
         await until(lambda: archiving(node)[1] >= 0 and not _trouble(node), "it goes on by itself")
 

@@ -78,12 +78,15 @@ async def test_writes_are_refused_above_the_backlog_and_continue_below(tmp_path:
     bound = settings(tmp_path, archive_backlog_bytes_max=100_000)
     async with one_node(config_of(tmp_path, **bound)) as node:
         refused = await fill(node, True)
-        assert isinstance(refused, BackPressure) and "archive_backlog_bytes_max 100000" in str(refused)
+        assert isinstance(refused, BackPressure)
+        assert "archive_backlog_bytes_max 100000" in str(refused)
         assert await node.get("t", "0") is not None
         status = await node.status()
-        assert status["verdict"] == "DEGRADED" and status["archive"]["backlog_bytes"] > 100_000
+        assert status["verdict"] == "DEGRADED"
+        assert status["archive"]["backlog_bytes"] > 100_000
         gauges = node.gauges()
-        assert gauges["archive_backlog_bytes"] > 100_000 and gauges["archive_backlog_segments"] >= 5
+        assert gauges["archive_backlog_bytes"] > 100_000
+        assert gauges["archive_backlog_segments"] >= 5
         assert gauges["archive_lag_entries"] == status["archive"]["lag_entries"] >= 5
         (tmp_path / "fail").unlink()
 
@@ -168,7 +171,8 @@ def test_the_lag_grows_as_long_as_the_archive_fails(monkeypatch: pytest.MonkeyPa
         assert samples.entries_after(0) == second
     assert samples.entries_after(201) == 0, "the newest is exact"
     ages = [samples.age_after_ns(2 * s + 1, 101 * SECOND, 101 * SECOND) / SECOND for s in range(1, 101)]
-    assert ages == sorted(ages, reverse=True) and ages[-1] == 0
+    assert ages == sorted(ages, reverse=True)
+    assert ages[-1] == 0
     assert all(100 - s <= age <= 101 for s, age in enumerate(ages, 1)), "never less than it is"
 
 
@@ -212,7 +216,8 @@ async def test_a_backlog_above_the_limit_is_dropped_if_configured(tmp_path: Path
         assert await fill(node, False) is None
         await until(lambda: through(node) > before, "a break is declared")
         await until(lambda: replica_of(node).snapshots.newest[0] > before, "a snapshot is made")
-        assert node.gauges()["archive_broken"] == 1 and (await node.status())["archive"]["broken"]
+        assert node.gauges()["archive_broken"] == 1
+        assert (await node.status())["archive"]["broken"]
         (tmp_path / "fail").unlink()
         is_flushed = False
         while not is_flushed:
@@ -220,7 +225,8 @@ async def test_a_backlog_above_the_limit_is_dropped_if_configured(tmp_path: Path
             with contextlib.suppress(ArchiveGap):  # a last break may come before the next try
                 is_flushed = bool(await node.archive_flush(20.0))
     found = check_log(Catalog(RealDisk(), f"{tmp_path}/archive"), bodies=True)
-    assert found.problems and all(isinstance(error, ArchiveGap) for error in found.problems)
+    assert found.problems
+    assert all(isinstance(error, ArchiveGap) for error in found.problems)
     async with one_node(config_of(tmp_path, **bound)) as node:
         assert node.gauges()["archive_last_index"] > before
 
@@ -279,7 +285,8 @@ async def test_a_new_leader_archives_what_it_lacks_from_a_follower(tmp_path: Pat
     finally:
         await asyncio.gather(*(one.stop() for one in running))
     found = check_log(Catalog(RealDisk(), f"{tmp_path}/archive"), bodies=True)
-    assert found.problems == [] and found.ranges[0].first_index == 1
+    assert found.problems == []
+    assert found.ranges[0].first_index == 1
 
 
 async def test_segments_that_no_voter_has_become_a_break_and_a_snapshot(tmp_path: Path) -> None:
@@ -294,15 +301,19 @@ async def test_segments_that_no_voter_has_become_a_break_and_a_snapshot(tmp_path
         await node.archive_flush(20.0)
         await until(lambda: replica_of(node).snapshots.newest[0] > lost, "a snapshot behind it")
         status = await node.status()
-        assert (status["verdict"], status["archive"]["state"]) == ("DEGRADED", "trouble") and status["remedy"]
+        assert (status["verdict"], status["archive"]["state"]) == ("DEGRADED", "trouble")
+        assert status["remedy"]
         assert node.gauges()["archive_broken"] == 1
         assert not status["notes"]
         await node.snapshot()  # as each base backup does, even one that then fails
         [note] = (await node.status())["notes"]
-        assert note["step"] == "archive" and "neumann-admin drill" in note["remedy"]
-        assert (await node.status())["verdict"] == "SAFE" and node.gauges()["archive_broken"] == 0
+        assert note["step"] == "archive"
+        assert "neumann-admin drill" in note["remedy"]
+        assert (await node.status())["verdict"] == "SAFE"
+        assert node.gauges()["archive_broken"] == 0
     found = check_log(Catalog(RealDisk(), f"{tmp_path}/archive"), bodies=True)
-    assert found.problems == [] and found.ranges[0].first_index == lost + 1
+    assert found.problems == []
+    assert found.ranges[0].first_index == lost + 1
 
 
 async def test_a_stop_waits_for_the_command_of_an_earlier_leadership(tmp_path: Path) -> None:

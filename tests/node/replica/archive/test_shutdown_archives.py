@@ -38,7 +38,8 @@ async def test_a_single_node_seals_and_archives_its_open_segment(tmp_path):
     archive = tmp_path / "archive"
     async with one_node(config_of(tmp_path, archive_command=refusing_copy(archive))) as node:
         await write_rows(node, range(7))
-    assert archived_entries(archive) == 7 and not list(archive.glob("*.part"))
+    assert archived_entries(archive) == 7
+    assert not list(archive.glob("*.part"))
 
 
 async def test_each_close_of_an_embedded_store_archives(tmp_path):
@@ -70,7 +71,8 @@ async def test_without_a_quorum_the_tail_goes_out_as_a_part_with_a_new_name_each
             await one.stop()
         assert archived_entries(archive) == total
     parts = sorted(archive.glob("*.part"))
-    assert len(parts) >= 2 and all(names.is_tail_name(part.name) for part in parts)
+    assert len(parts) >= 2
+    assert all(names.is_tail_name(part.name) for part in parts)
 
     (other := tmp_path / "other").mkdir()
     target = DirectoryBackend(RealDisk(), str(other))
@@ -142,4 +144,5 @@ async def test_a_shutdown_that_cannot_archive_ends_with_a_warning(tmp_path, monk
         await write_rows(node, range(3))
         await until(lambda: node.replica.state.archiving.on, "archiving is on")
     [warning] = [r for r in caplog.records if r.name == "neumann.replica.archiving"]
-    assert warning.levelno == logging.WARNING and node.paths.wal in warning.getMessage()
+    assert warning.levelno == logging.WARNING
+    assert node.paths.wal in warning.getMessage()

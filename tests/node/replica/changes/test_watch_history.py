@@ -71,7 +71,8 @@ async def test_a_watch_resumes_when_only_markers_follow(tmp_path):
         await db.snapshot()
     async with neumann.open(str(tmp_path)) as db:
         page = await db.node.watching.read("t", "", since, 0)
-        assert not page.changes and page.through > since
+        assert not page.changes
+        assert page.through > since
 
 
 @pytest.mark.parametrize("fault", ["missing", "corrupt", "outdated", "of another cluster"])

@@ -42,7 +42,8 @@ async def test_equal_and_nested_prefixes_match_in_the_order_of_arrival(seed):
         assert watchers.matching(table, keys) == [one for one in expected if one.table == table]
     for watcher in present * 2:
         watchers.discard(watcher)
-    assert not watchers and not watchers._by_table
+    assert not watchers
+    assert not watchers._by_table
 
 
 async def test_each_watcher_resumes_before_its_first_change():

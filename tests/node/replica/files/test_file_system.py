@@ -46,7 +46,9 @@ def test_a_sole_voter_that_cannot_extend_its_log_names_the_full_disk():
         await world.start(machine)
         await asyncio.sleep(5)
         serves, reason, remedy = machine.node.serving()
-        assert not serves and machine.paths.wal in reason and "df -i" in remedy
+        assert not serves
+        assert machine.paths.wal in reason
+        assert "df -i" in remedy
         machine.disk.has_no_room = None
         await world.until(world.is_formed, LIMIT_S, "it leads again")
         await world.write(machine, 1)
@@ -69,7 +71,8 @@ def test_a_start_syncs_no_old_segment_and_no_old_snapshot():
         synced = {change.path for change in world.changes if change.what in ("sync", "sync_dir")}
         for directory in (machine.paths.wal, machine.paths.snapshots):
             present = {f"{directory}/{name}" for name in machine.disk.list(directory)}
-            assert len(present) >= 8 and len(present & synced) <= 3
+            assert len(present) >= 8
+            assert len(present & synced) <= 3
 
     with Witness("old files", 1, "n1") as world:
         world.loop.run(script(world), 100.0)

@@ -102,6 +102,7 @@ async def test_a_failure_is_only_a_warning(node, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(RealDisk, "touch", denied)
     age(tmp_path, 9)
     report = await scrubbed(node)
-    assert report["damaged"] == 0 and report["last_success"]
+    assert report["damaged"] == 0
+    assert report["last_success"]
     assert [one.levelname for one in caplog.records if one.name == scrub.log.name] == ["WARNING"]
     await node.snapshot()

@@ -93,7 +93,8 @@ async def test_hourly_snapshots_are_dropped_without_a_new_snapshot(
             await node.write(put("x"))
         problems = {one["step"]: one["cause"] for one in verdict(node.replica, None)["problems"]}
         assert node.host.metrics.usage.describe() in problems["disk-space"]
-        assert node.host.metrics.usage.store_bytes > 0 and node.host.metrics.usage.pinned_bytes > 0
+        assert node.host.metrics.usage.store_bytes > 0
+        assert node.host.metrics.usage.pinned_bytes > 0
 
         clock.ahead_ns += HOUR_NS
         await until(lambda: space.refusal is None, "the peer has gone, and its snapshot is dropped")
@@ -114,7 +115,8 @@ async def test_the_leader_reports_what_holds_the_space_of_a_follower(tmp_path: P
     async with cluster(tmp_path) as running:
         leader = next(one.node.replica for one in running if leads(one.node))
         follower = next(one.node.replica for one in running if not leads(one.node))
-        assert leader is not None and follower is not None
+        assert leader is not None
+        assert follower is not None
         object.__setattr__(leader.config.store, "disk_free_bytes_min", 1000)
         object.__setattr__(follower.config.store, "disk_free_bytes_min", 1000)
         follower.space._disk = disk = _SmallDisk()

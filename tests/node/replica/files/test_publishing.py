@@ -56,7 +56,8 @@ async def test_the_newest_published_snapshot_is_completed_after_its_tables_were_
         assert node.replica is not None
         await node.replica.snapshots.checkpointer.drain()
         published = node.replica.snapshots.published
-        assert published is not None and published.snapshot_id == made["id"]
+        assert published is not None
+        assert published.snapshot_id == made["id"]
         assert node.replica.manifest.point.index > made["index"] + 200
         merges = node.host.metrics.compaction_seconds.buckets
         await until(lambda: any(merges), "a merge has ended, and was counted")
@@ -65,7 +66,8 @@ async def test_the_newest_published_snapshot_is_completed_after_its_tables_were_
         missing = publish.audit(node.env.disk, node.paths, published)
         assert missing == 1 + len(published.tables)
         newest = publish.newest_complete(node.env.disk, node.paths.snapshots)
-        assert newest is not None and newest.id == made["id"]
+        assert newest is not None
+        assert newest.id == made["id"]
     finally:
         await node.stop()
 
@@ -78,7 +80,8 @@ async def test_a_restarted_node_still_knows_what_it_published(tmp_path: Path) ->
     await node.stop()
     node = await Node.start(_config(tmp_path), real_env(), bootstrap=True)
     try:
-        assert node.replica is not None and node.replica.snapshots.published is not None
+        assert node.replica is not None
+        assert node.replica.snapshots.published is not None
         assert node.replica.snapshots.published.snapshot_id == made["id"]
         assert (tmp_path / "raft/snapshots" / made["id"] / "manifest").exists()
     finally:
@@ -178,11 +181,13 @@ async def test_a_snapshot_that_waits_for_space_keeps_its_tables(tmp_path: Path) 
         await until(lambda: any(merges), "a merge has ended")
         await _fill(node, 300, 330)
         await node.replica.snapshots.checkpointer.drain()
-        assert disk.refused and not asked.done()
+        assert disk.refused
+        assert not asked.done()
         disk.is_full = False
         made = await asked
         newest = publish.newest_complete(disk, node.paths.snapshots)
-        assert newest is not None and newest.id == made["id"]
+        assert newest is not None
+        assert newest.id == made["id"]
         assert not node.failed.done()
     finally:
         await node.stop()
@@ -320,7 +325,8 @@ async def test_a_copied_snapshot_newer_than_the_node_is_ignored(tmp_path: Path) 
     shutil.copytree(data / "raft/snapshots" / newer["id"], before / "raft/snapshots" / newer["id"])
     node = await Node.start(_config(before), real_env(), bootstrap=True)
     try:
-        assert node.replica is not None and node.replica.snapshots.published is not None
+        assert node.replica is not None
+        assert node.replica.snapshots.published is not None
         assert node.replica.snapshots.published.snapshot_id == made["id"]
     finally:
         await node.stop()
@@ -343,4 +349,5 @@ async def test_a_snapshot_is_reported_although_this_node_installs_one_meanwhile(
 
         monkeypatch.setattr(node.admin, "on_leader", administer_and_close)
         made = await node.snapshot()
-        assert made["durable_on"] == ["n1"] and node.replica is replica
+        assert made["durable_on"] == ["n1"]
+        assert node.replica is replica

@@ -48,7 +48,8 @@ async def test_a_read_that_meets_a_corrupt_block_waits_for_a_peers_copy(
             assert copy.samefile(path), "published snapshots have the good one too"
         assert follower.node.gauges()["corruption_total"] == {("table", "repaired"): 1}
         [line] = [r.getMessage() for r in caplog.records if r.getMessage().startswith("repaired")]
-        assert str(path) in line and "offset" in line
+        assert str(path) in line
+        assert "offset" in line
 
 
 async def test_a_scan_over_several_corrupt_tables_waits_for_each(tmp_path: Path) -> None:
@@ -60,7 +61,8 @@ async def test_a_scan_over_several_corrupt_tables_waits_for_each(tmp_path: Path)
         good = [path.read_bytes() for path in corrupt]
         for path in corrupt:
             flip(path, 100)
-        assert len(corrupt) > 1 and len(await keys_of(follower.node)) == ROWS
+        assert len(corrupt) > 1
+        assert len(await keys_of(follower.node)) == ROWS
         assert [path.read_bytes() for path in corrupt] == good
 
 
@@ -73,7 +75,8 @@ async def test_a_read_of_a_block_that_no_peer_has_fails_with_a_remedy(tmp_path: 
         for read in (lambda: node.get("t", "00007"), lambda: node.scan("t")):
             with pytest.raises(Corrupt, match=path.name) as failure:
                 await read()
-            assert "rejoin" in failure.value.remedy and failure.value.http_status == 503
+            assert "rejoin" in failure.value.remedy
+            assert failure.value.http_status == 503
         assert node.gauges()["corruption_total"][("table", "unrepaired")] >= 1
         flip(path, 100)
         assert len(await keys_of(node)) == 50, "it is well again by itself"
@@ -96,7 +99,9 @@ async def test_a_leader_is_degraded_while_it_has_a_corrupt_file(
             with pytest.raises(Corrupt):
                 await node.scan("t")
         status = await node.status()
-        assert status["verdict"] == "DEGRADED" and path.name in status["reason"] and status["remedy"]
+        assert status["verdict"] == "DEGRADED"
+        assert path.name in status["reason"]
+        assert status["remedy"]
         good.rename(path)
         await until(lambda: node.gauges()["cluster_safe"] == 1, "the next scrub finds it intact")
         assert len(await keys_of(node)) == 50
@@ -115,13 +120,15 @@ async def test_a_scrub_repairs_tables_segments_and_manifests(tmp_path: Path) -> 
         assert node.scrub(begin=True)["running"]
         await until(lambda: not node.scrub()["running"], "the scrub has ended")
         report = node.scrub()
-        assert (report["damaged"], report["unrepaired"]) == (3, 0) and report["last_success"]
+        assert (report["damaged"], report["unrepaired"]) == (3, 0)
+        assert report["last_success"]
         assert {entry["path"] for entry in report["damage"]} == {str(path) for path in corrupt}
         assert [path.read_bytes() for path in corrupt] == good
         assert node.gauges()["scrub_last_success_timestamp_seconds"] > 0
         node.scrub(begin=True)
         await until(lambda: not node.scrub()["running"], "the scrub has ended")
-        assert node.scrub()["damaged"] == 0 and node.scrub()["bytes"] > sum(map(len, good)) - len(good[2])
+        assert node.scrub()["damaged"] == 0
+        assert node.scrub()["bytes"] > sum(map(len, good)) - len(good[2])
 
 
 async def test_an_uncommitted_segment_repairs_nothing(tmp_path: Path) -> None:
@@ -139,10 +146,12 @@ async def test_an_uncommitted_segment_repairs_nothing(tmp_path: Path) -> None:
         assert [(e["path"], e["outcome"]) for e in report["damage"]] == [(str(path), "unrepaired")]
         assert path.read_bytes()[91:] == good[91:], "it is as it was"
         peers[0].write_bytes(good)
-        assert (await scrubbed(follower.node))["unrepaired"] == 0 and path.read_bytes() == good
+        assert (await scrubbed(follower.node))["unrepaired"] == 0
+        assert path.read_bytes() == good
         write_stale(path)
         report = await scrubbed(follower.node)
-        assert (report["damaged"], report["unrepaired"]) == (1, 0) and path.read_bytes() == good
+        assert (report["damaged"], report["unrepaired"]) == (1, 0)
+        assert path.read_bytes() == good
 
 
 def unreadable(patch: pytest.MonkeyPatch, *paths: Path) -> None:
@@ -176,8 +185,10 @@ async def test_a_read_error_is_corruption_and_does_not_end_the_pass(
             unreadable(patch, first)
             report = await scrubbed(node)
         assert {one["path"] for one in report["damage"]} >= {str(first), str(table)}
-        assert "Input/output error" in report["damage"][0]["error"] and first.exists()
-        assert report["damaged"] == report["unrepaired"] >= 2 and not report["last_success"]
+        assert "Input/output error" in report["damage"][0]["error"]
+        assert first.exists()
+        assert report["damaged"] == report["unrepaired"] >= 2
+        assert not report["last_success"]
         flip(table, 100)
         assert (await scrubbed(node))["damaged"] == 0
 
@@ -207,7 +218,8 @@ async def test_a_missing_table_is_noticed_and_fetched(tmp_path: Path) -> None:
         path.unlink()
         report = await scrubbed(follower.node)
         assert [(one["path"], one["outcome"]) for one in report["damage"]] == [(str(path), "repaired")]
-        assert path.read_bytes() == good and report["unrepaired"] == 0
+        assert path.read_bytes() == good
+        assert report["unrepaired"] == 0
 
 
 async def test_a_repair_does_not_bring_back_a_dropped_segment(tmp_path: Path) -> None:
@@ -233,7 +245,8 @@ async def test_a_repair_does_not_bring_back_a_dropped_segment(tmp_path: Path) ->
 
         replica.repair.segments.read = while_it_comes  # type: ignore[method-assign]
         corruption = Corrupt("planted", detail={"path": str(path)})
-        assert not await replica.repair.repair_file(corruption) and not path.exists()
+        assert not await replica.repair.repair_file(corruption)
+        assert not path.exists()
         assert not list((tmp_path / follower.config.node.id / "scratch/repair").iterdir())
         assert not await replica.repair.repair_file(corruption), "nor is it asked for again"
 
@@ -259,7 +272,9 @@ async def test_a_segment_that_is_dropped_during_a_scrub_is_not_reported(tmp_path
 
         replica.repair.segments.read = while_it_is_read  # type: ignore[method-assign]
         report = await scrubbed(node)
-        assert not report["damaged"] and not oldest.exists() and newest.exists()
+        assert not report["damaged"]
+        assert not oldest.exists()
+        assert newest.exists()
         assert [entry.partition(": ")[0] for entry in report["not_read"]] == [replica.wal.segments()[-1].path]
 
 
@@ -270,7 +285,8 @@ async def test_a_silent_peer_is_asked_last_and_briefly(tmp_path: Path) -> None:
         follower = (await with_a_snapshot(running)).node
         leading = next(one.node for one in running if leads(one.node))
         away = next(one for one in running if one.node not in (follower, leading))
-        assert follower.replica is not None and leading.replica is not None
+        assert follower.replica is not None
+        assert leading.replica is not None
         assert follower.replica.repair._addresses()[0] == leading.config.node.listen
         running.remove(away)
         await away.stop()
@@ -300,7 +316,8 @@ async def test_a_scrub_keeps_to_its_rate(tmp_path: Path) -> None:
         node.scrub(begin=True)
         await until(lambda: not node.scrub()["running"], "the scrub has ended")
         took_s = asyncio.get_running_loop().time() - before
-        assert took_s >= node.scrub()["bytes"] / 50_000 and slept
+        assert took_s >= node.scrub()["bytes"] / 50_000
+        assert slept
 
 
 async def test_a_scrub_that_is_requested_during_the_start_is_made(tmp_path: Path) -> None:
@@ -343,7 +360,8 @@ async def test_a_member_fetches_a_missing_table_and_starts(tmp_path: Path, how: 
         back = await start(follower.node.config)
         running.append(back)
         await until(lambda: back.node.serving()[0], "it serves")
-        assert path.read_bytes() == good and len(await keys_of(back.node)) == ROWS
+        assert path.read_bytes() == good
+        assert len(await keys_of(back.node)) == ROWS
 
 
 @pytest.mark.parametrize("what", ["store/*.manifest", "raft/identity"])
@@ -391,7 +409,9 @@ async def test_a_segment_that_the_start_skipped_is_repaired_and_held_again(tmp_p
         back = await start(follower.node.config)
         running.append(back)
         replica = back.node.replica
-        assert replica is not None and replica.wal.base.index > 0 and replica.raft.floor == (0, 0)
+        assert replica is not None
+        assert replica.wal.base.index > 0
+        assert replica.raft.floor == (0, 0)
         await until(lambda: replica.wal.base.index == 0, "the log is whole again")
         assert first.read_bytes() == good
         frames = replica.wal.read_frames(0, replica.wal.last.index)
@@ -417,10 +437,12 @@ async def test_a_segment_that_is_repaired_after_a_snapshot_is_held_again(
         running.append(await start(follower.node.config))
         await with_a_snapshot(running)
         back = running[-1].node
-        assert back.replica is not None and back.replica.wal.base.index > 0
+        assert back.replica is not None
+        assert back.replica.wal.base.index > 0
         Path(running[0].node.paths.wal, first.name).write_bytes(good)
         await scrubbed(back)
-        assert back.replica.wal.base.index == 0 and first.read_bytes() == good
+        assert back.replica.wal.base.index == 0
+        assert first.read_bytes() == good
         await scrubbed(back)
     assert caplog.text.count("the log now starts after entry 0") == 1
 

@@ -76,7 +76,8 @@ async def test_the_byte_limit_caps_the_log_unless_the_archive_needs_it(tmp_path,
             assert replica.wal.base.index <= replica.state.archiving.through
             assert 16 * MIB <= log_bytes < 44 * MIB
         else:
-            assert replica.wal.base.index == 0 and log_bytes > 60_000_000
+            assert replica.wal.base.index == 0
+            assert log_bytes > 60_000_000
 
 
 class _NoHistory(RealDisk):

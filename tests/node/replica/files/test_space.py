@@ -41,7 +41,8 @@ async def test_writes_wait_for_space_on_a_majority(tmp_path: Path) -> None:
         await write_rows(leading, range(5))
         status = verdict(replica, None)
         word, why = status.verdict, status.reason
-        assert word == "DEGRADED" and f"too little disk space on {first.config.node.id}" in why
+        assert word == "DEGRADED"
+        assert f"too little disk space on {first.config.node.id}" in why
         assert "tolerates the loss of 0 of 3 nodes" in why, (
             "it said SAFE, and the next loss stopped all writes"
         )
@@ -49,7 +50,8 @@ async def test_writes_wait_for_space_on_a_majority(tmp_path: Path) -> None:
         await until(lambda: replica.write_gate() is not None, "two of three are full")
         with pytest.raises(DiskFull, match=r"no majority .* \(10 bytes free\)") as refused:
             await leading.write(put("x"))
-        assert "resume automatically" in refused.value.remedy and leading.gauges()["disk_full"] == 1
+        assert "resume automatically" in refused.value.remedy
+        assert leading.gauges()["disk_full"] == 1
         _say(second, None)
         await until(lambda: replica.write_gate() is None, "there is room again")
         await leading.write(put("x"))
@@ -62,7 +64,8 @@ async def test_a_voter_that_takes_nothing_is_none_to_count_on(tmp_path: Path) ->
         leading = next(one.node for one in running if leads(one.node))
         follower = next(one.node for one in running if one.node is not leading)
         replica = leading.replica
-        assert replica is not None and follower.replica is not None
+        assert replica is not None
+        assert follower.replica is not None
         await until(lambda: verdict(replica, None).verdict == "SAFE", "all is well")
         room = threading.Event()
         follower.replica.io_threads.wal.submit(room.wait, lambda *_: None)

@@ -79,7 +79,8 @@ async def test_a_corrupt_snapshot_that_no_peer_can_repair_is_set_aside(tmp_path:
         assert [(e["path"], e["outcome"]) for e in report["damage"]] == [(str(manifest), "set_aside")]
         assert not manifest.parent.exists()
         [kept] = (tmp_path / "n1/aside").glob(f"*/{manifest.parent.name}")
-        assert (kept / "manifest").exists() and (await scrubbed(node))["damaged"] == 0
+        assert (kept / "manifest").exists()
+        assert (await scrubbed(node))["damaged"] == 0
     async with one_node(config_of(tmp_path)) as node:
         assert node.replica is not None
 
@@ -88,7 +89,8 @@ async def test_a_snapshot_that_is_being_copied_in_stays(tmp_path: Path) -> None:
     """Bug: every published snapshot with an unreadable part, except the newest, was set aside. That included
     half copied ones, and those of another cluster or release, while the copy was still running."""
     async with _with_a_merge(tmp_path) as node:
-        assert node.replica is not None and node.replica.snapshots.published is not None
+        assert node.replica is not None
+        assert node.replica.snapshots.published is not None
         published, newest = tmp_path / "n1/raft/snapshots", node.replica.snapshots.published
         [table, *_] = [p for p in (published / newest.snapshot_id).iterdir() if names.parse_table(p.name)]
         other = newest.history._replace(cluster_id=b"o" * 16)
@@ -104,7 +106,8 @@ async def test_a_snapshot_that_is_being_copied_in_stays(tmp_path: Path) -> None:
         (published / "3-1").mkdir()
         (published / "3-1" / table.name).write_bytes(table.read_bytes()[:-20])
         report = await scrubbed(node)
-        assert report["unrepaired"] == 6 and {e["outcome"] for e in report["damage"]} == {"unrepaired"}
+        assert report["unrepaired"] == 6
+        assert {e["outcome"] for e in report["damage"]} == {"unrepaired"}
         assert all((published / snapshot_id / table.name).exists() for snapshot_id in (*brought, "3-1"))
 
 
@@ -162,7 +165,8 @@ async def test_a_failed_scrub_is_reported(tmp_path: Path) -> None:
         replica.scrub._pass = failing  # type: ignore[method-assign]
         node.scrub(begin=True)
         await until(lambda: replica.failure is not None, "it is told")
-        assert not replica.scrub.progress.running and "planted" in str(replica.failure)
+        assert not replica.scrub.progress.running
+        assert "planted" in str(replica.failure)
 
 
 async def test_an_older_manifest_without_its_tables_is_dropped(tmp_path: Path) -> None:
@@ -179,7 +183,8 @@ async def test_an_older_manifest_without_its_tables_is_dropped(tmp_path: Path) -
         outcomes = {
             one["path"]: one["outcome"] for one in report["damage"] if Path(one["path"]).parent == store
         }
-        assert list(outcomes.values()) == ["dropped"] and set(outcomes) <= set(map(str, gone))
+        assert list(outcomes.values()) == ["dropped"]
+        assert set(outcomes) <= set(map(str, gone))
         assert manifests.kept_manifests(RealDisk(), str(store)) == [newest]
         assert (await scrubbed(node))["damaged"] == 0
 
@@ -196,7 +201,8 @@ async def test_an_incomplete_snapshot_is_set_aside_after_the_copying_has_ended(t
         assert lost.parent.exists(), "somebody may be copying it, or deleting it"
         os.utime(lost.parent, (0, 0))
         assert (await scrubbed(node))["damage"][0]["outcome"] == "set_aside"
-        assert not lost.parent.exists() and (await scrubbed(node))["damaged"] == 0
+        assert not lost.parent.exists()
+        assert (await scrubbed(node))["damaged"] == 0
 
 
 async def test_files_that_the_newest_manifest_needs_stay(tmp_path: Path) -> None:
@@ -205,7 +211,8 @@ async def test_files_that_the_newest_manifest_needs_stay(tmp_path: Path) -> None
         name = names.table_name(node.replica.store.manifest.tables[0].digest)
         flip(tmp_path / "n1/store" / name, 100)
         report = await scrubbed(node)
-        assert report["unrepaired"] >= 1 and (tmp_path / "n1/store" / name).exists()
+        assert report["unrepaired"] >= 1
+        assert (tmp_path / "n1/store" / name).exists()
 
 
 async def test_nothing_is_dropped_during_a_copy(tmp_path: Path) -> None:
@@ -213,9 +220,11 @@ async def test_nothing_is_dropped_during_a_copy(tmp_path: Path) -> None:
         manifest = min((tmp_path / "n1/raft/snapshots").glob("[1-9]*-*/manifest"))
         flip(manifest, 90)
         await node.pause_writes(60.0)
-        assert (await scrubbed(node))["unrepaired"] == 1 and manifest.exists()
+        assert (await scrubbed(node))["unrepaired"] == 1
+        assert manifest.exists()
         await node.resume_writes()
-        assert (await scrubbed(node))["unrepaired"] == 0 and not manifest.exists()
+        assert (await scrubbed(node))["unrepaired"] == 0
+        assert not manifest.exists()
 
 
 async def test_a_corrupt_segment_that_nobody_needs_is_dropped(tmp_path: Path) -> None:
@@ -231,7 +240,8 @@ async def test_a_corrupt_segment_that_nobody_needs_is_dropped(tmp_path: Path) ->
         report = await scrubbed(node)
         assert [(e["path"], e["outcome"]) for e in report["damage"]] == [(str(second), "dropped")]
         await until(lambda: not first.exists() and not second.exists(), "they are gone")
-        assert node.replica is not None and node.replica.wal.base.index == made["index"]
+        assert node.replica is not None
+        assert node.replica.wal.base.index == made["index"]
         await write_rows(node, range(100, 150), "x" * 50)
     async with one_node(config_of(tmp_path)) as node:
         assert len(await keys_of(node)) == 150
@@ -262,12 +272,15 @@ async def test_a_segment_stays_while_a_silent_member_may_have_a_copy(tmp_path: P
         running.remove(away)
         await away.stop()
         flip(corrupt, 70)
-        assert (await scrubbed(follower.node))["unrepaired"] == 1 and corrupt.exists()
+        assert (await scrubbed(follower.node))["unrepaired"] == 1
+        assert corrupt.exists()
         back = await start(away.node.config)
         running.append(back)
         await until(lambda: back.node.serving()[0], "it is there again")
-        assert (await scrubbed(follower.node))["unrepaired"] == 0 and not corrupt.exists()
-        assert follower.node.replica is not None and follower.node.replica.wal.base.index <= made["index"]
+        assert (await scrubbed(follower.node))["unrepaired"] == 0
+        assert not corrupt.exists()
+        assert follower.node.replica is not None
+        assert follower.node.replica.wal.base.index <= made["index"]
 
 
 async def test_a_file_that_only_snapshots_share_is_read_once_unless_it_is_corrupt(tmp_path: Path) -> None:

@@ -77,7 +77,8 @@ async def test_a_member_without_room_holds_the_merge_back_and_is_named(world, ro
     await asyncio.sleep(SETTLE_S)
     report = await status(world)
     [note] = report.notes
-    assert (report.verdict, note.step) == ("SAFE", "compaction") and short.name in note.cause
+    assert (report.verdict, note.step) == ("SAFE", "compaction")
+    assert short.name in note.cause
     with pytest.raises(DiskFull) as refused:
         await merges.compact(follower(world), upgrade=False)
     assert list(refused.value.detail["members"]) == [short.name]
@@ -85,7 +86,8 @@ async def test_a_member_without_room_holds_the_merge_back_and_is_named(world, ro
 
     await leave_free(short, 2 * LIVE_BYTES)  # for the output, but not for a copy of the inputs
     await asyncio.sleep(SETTLE_S)
-    assert copies(world) == {1} and not (await status(world)).notes
+    assert copies(world) == {1}
+    assert not (await status(world)).notes
 
 
 @pytest.mark.usefixtures("level_3")
@@ -189,10 +191,12 @@ async def test_level_3_stays_until_an_upgrade_that_every_member_allows(world):
     with pytest.raises(RefusedByState) as refused:
         await merges.compact(world.leading(), upgrade=True)
     assert refused.value.detail["members"] == [other.name]
-    assert world.leader().state.feature_level == 3 and copies(world) == {3}
+    assert world.leader().state.feature_level == 3
+    assert copies(world) == {3}
 
     await world.start(other)
     await asyncio.sleep(2)
     await merges.compact(other, upgrade=True)
     assert {world.replica(machine).manifest.feature_level for machine in world.machines} == {4}
-    assert copies(world) == {1} and not (await status(world)).notes
+    assert copies(world) == {1}
+    assert not (await status(world)).notes

@@ -160,7 +160,8 @@ async def test_a_merge_that_does_not_fit_does_not_keep_the_inputs_of_the_last_on
     failing_merges.update({machine.disk: 0 for machine in world.machines})
     await write_files(world, "ijklmno")
     await asyncio.sleep(2)
-    assert all(failing_merges.values()) and copies(world) == {15 + 7}
+    assert all(failing_merges.values())
+    assert copies(world) == {15 + 7}
     await fill(world.machines, HARD_RESERVE // 10)
     await asyncio.sleep(SETTLE_S)
     assert copies(world) == {15}
@@ -174,7 +175,8 @@ async def test_expiry_frees_space_while_the_deletes_of_clients_are_refused(world
     with pytest.raises(DiskFull):
         await ask(world, lambda node: node.write(command.encode_delete("s", "k")))
     await asyncio.sleep(4 * SETTLE_S)
-    assert not has_session(world) and copies(world) == {0}
+    assert not has_session(world)
+    assert copies(world) == {0}
 
 
 @pytest.mark.parametrize(("short", "expires"), [([0], False), ([1], True), ([1, 2], False)])

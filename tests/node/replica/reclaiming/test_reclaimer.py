@@ -83,7 +83,8 @@ async def test_a_full_disk_drops_recent_snapshots_and_retained_log(tmp_path: Pat
         reserve = 2 * shutil.disk_usage(tmp_path).total
         node.take_config(replace(config, store=replace(config.store, disk_free_bytes_min=reserve)))
         await until(lambda: not oldest.exists(), "the log is dropped")
-        assert len(before) > 3 and not set(before[:-1]) & set(_published(replica))
+        assert len(before) > 3
+        assert not set(before[:-1]) & set(_published(replica))
         assert replica.snapshots.published.snapshot_id in _published(replica)
         assert replica.wal.base.index <= replica.snapshots.published_index
     async with one_node(config) as node:
@@ -167,11 +168,13 @@ async def test_log_that_a_member_lacks_outlasts_the_snapshots_until_the_member_i
         replica.peers.silence_ns = 10**15
         await _reclaim(replica, free_bytes)
         remaining = _published(replica)
-        assert 1 < len(remaining) < len(before) and replica.wal.base.index < lacked_index
+        assert 1 < len(remaining) < len(before)
+        assert replica.wal.base.index < lacked_index
 
         replica.peers.silence_ns = 0
         await _reclaim(replica, free_bytes)
-        assert _published(replica) == remaining and replica.wal.base.index >= lacked_index
+        assert _published(replica) == remaining
+        assert replica.wal.base.index >= lacked_index
 
 
 def _without_space(config: Config) -> Config:
