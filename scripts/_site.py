@@ -1,4 +1,4 @@
-"""Prepares build/manual, the input of the site generator.
+"""Prepares build/manual, from which `scripts/docs` lets the site generator build the manual.
 
 The pages are written to be read in the repository, so they link to examples, deployment files and source
 code. Each such file becomes a page of the site, and the link is redirected to it.
@@ -26,6 +26,7 @@ PAGES = BUILD / "docs"
 _LINK = re.compile(r"(?ms)^```.*?^```$|\]\((?!https?:)(?P<target>[^)#\s]+)")
 """The path of a relative link. A code block matches as a whole, so that nothing in it counts as a link."""
 _SOURCE_LINK = re.compile(r"\[`(neumann[\w.]+)`\]\(\S+\.py\)")
+"""A link of reference/python.md from a public name to its source file."""
 _NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
 
 
@@ -35,19 +36,23 @@ def main() -> None:
     PAGES.mkdir(parents=True)
     shutil.copy(DOCS / "mkdocs.yml", BUILD)
     shutil.copy(DOCS / "site.css", PAGES)
-    pages = [add(page) for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md"))]
+
+    pages = [add_page(page) for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md"))]
     pages += [add_python_topic(title, names) for title, names in python_topics().items()]
+
+    # Every page must appear in the navigation.
     navigation = (DOCS / "mkdocs.yml").read_text().split()
     for page in pages:
         if str(page.relative_to(PAGES)) not in navigation:
             sys.exit(f"scripts/docs: add {page.relative_to(PAGES)} to `nav` in docs/mkdocs.yml")
 
 
-def add(source: Path) -> Path:
+def add_page(source: Path) -> Path:
     """Add a file or directory to the site, with everything that it links to. Return its path there."""
     page = destination(source)
     if page.exists():
         return page
+
     page.parent.mkdir(parents=True, exist_ok=True)
     if page.suffix != ".md":
         shutil.copy(source, page)
@@ -59,14 +64,15 @@ def add(source: Path) -> Path:
         target = (source.parent / link["target"]).resolve()
         if not target.exists():
             sys.exit(f"{source.relative_to(ROOT)}: the link to {link['target']} leads to no file")
-        return "](" + os.path.relpath(add(target), page.parent)
+        return "](" + os.path.relpath(add_page(target), page.parent)
 
     page.touch()  # ends the recursion where two pages link to each other
-    page.write_text(_LINK.sub(redirect, markdown(source)))
+    page.write_text(_LINK.sub(redirect, as_markdown(source)))
     return page
 
 
 def destination(source: Path) -> Path:
+    """Return the path in the site for a file or directory of the repository."""
     if source == ROOT / "README.md":
         return PAGES / "index.md"
     if source.is_relative_to(DOCS):
@@ -76,12 +82,14 @@ def destination(source: Path) -> Path:
     return path if path.suffix in (".md", ".png") else path.with_name(f"{path.name}.md")
 
 
-def markdown(source: Path) -> str:
+def as_markdown(source: Path) -> str:
     """Return the text of a page, the listing of a directory, or any other file as a code block."""
     if source == DOCS / "reference/python.md":
+        # Link each name to its rendered docstring, and not to its source file.
         return _SOURCE_LINK.sub(r"[`\1`][\1]", source.read_text())
     if source.suffix == ".md":
         return from_github_dialect(source.read_text())
+
     if source.is_dir():
         names = sorted(path.name for path in source.iterdir() if path.name != "__pycache__")
         body = "\n".join(f"- [`{name}`]({source.name}/{name})" for name in names)
@@ -91,8 +99,10 @@ def markdown(source: Path) -> str:
 
 
 def from_github_dialect(text: str) -> str:
-    """Remove what GitHub hides but the generator does not: a code block's label, and the backslash before a
-    pipe in inline code."""
+    """Remove what GitHub hides, but the site generator would show.
+
+    That is the label of a code block, and the backslash before a pipe in inline code.
+    """
     text = re.sub(r"(?m)^(```\w+) .+", r"\1", text)
     return re.sub(r"`[^`\n]+`", lambda code: code[0].replace(r"\|", "|"), text)
 
@@ -102,6 +112,7 @@ def add_python_topic(title: str, names: list[str]) -> Path:
     lines = [f"# {title}"]
     for name in names:
         lines += ["", f"::: {name}", f"    options: {json.dumps(rendering_options(pydoc.locate(name)))}"]
+
     page = PAGES / "reference/python" / f"{title.lower().replace(' ', '-')}.md"
     page.parent.mkdir(exist_ok=True)
     page.write_text("\n".join(lines) + "\n")
@@ -109,8 +120,10 @@ def add_python_topic(title: str, names: list[str]) -> Path:
 
 
 def rendering_options(value: object) -> dict[str, object]:
+    """Return the options of mkdocstrings for a public object, which choose the members of a class."""
     if not inspect.isclass(value):
         return {}
+
     # The subclasses of Store would repeat all its methods.
     is_store = issubclass(value, neumann.Store)
     members = [name for name in public_members(value) if not is_store or name in vars(value)]
