@@ -1,10 +1,12 @@
-"""Builds all that needs a network, before the campaign enters one without a route out.
+"""Downloads and builds the files that the hosts need, before the campaign enters its isolated network.
+
+They are kept in .cache/hosts:
 
 base/image      Debian 12, with what a cloud image has, and with cron, jq and aws. Its /srv/debs is an
                 apt repository with the packages that the playbook installs.
-base/ansible    a virtual environment
+base/ansible    a virtual environment with Ansible
 releases/NAME   the source and the wheel of this tree ("new") and of the last release ("old")
-releases/wheels their dependencies
+releases/wheels the dependencies of those wheels
 """
 
 from __future__ import annotations
@@ -21,11 +23,14 @@ from tests.support import cluster
 from tests.support.releases import RELEASED, ROOT, change
 
 CACHE = ROOT / ".cache/hosts"
-BASE, RELEASES, SAVED, LOGS = (CACHE / name for name in ("base", "releases", "saved", "logs"))
+BASE = CACHE / "base"
+RELEASES = CACHE / "releases"
+SAVED = CACHE / "saved"  # the disks that `Machines.save` stores
+LOGS = CACHE / "logs"
 OLD_VERSION = list(RELEASED)[-1]
 
-_IN_THE_IMAGE = "systemd-sysv,systemd-container,dbus,openssh-server,cron,sudo,python3-apt,iproute2,jq"
-_FOR_APT = ("python3-venv", "curl", "rsync", "awscli")  # debootstrap cannot resolve what awscli needs.
+_PACKAGES = "systemd-sysv,systemd-container,dbus,openssh-server,cron,sudo,python3-apt,iproute2,jq"
+_REPO_PACKAGES = ("python3-venv", "curl", "rsync", "awscli")  # debootstrap cannot resolve what awscli needs.
 _SOURCES = ("neumann", "deploy", "pyproject.toml", "README.md", "LICENSE")
 _MASKED_UNITS = (  # They would use the kernel that all hosts share, or waste CPU.
     "apt-daily-upgrade.timer",
@@ -51,6 +56,7 @@ _MASKED_UNITS = (  # They would use the kernel that all hosts share, or waste CP
     "systemd-random-seed.service",
     "systemd-sysctl.service",
 )
+# This script runs inside the image. All hosts share its ssh keys, so each can log in on any other.
 _FINISH_THE_IMAGE = """
 apt-get update
 DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends awscli
@@ -69,18 +75,20 @@ chown -R debian /home/debian
 _UNSHARE = ("unshare", "--mount", "--pid", "--uts", "--fork", "--mount-proc")
 _PIP = (sys.executable, "-m", "pip", "--quiet")
 
+# Runs a command that must succeed, and returns its output.
 must = partial(cluster.must, timeout_s=1800)
 
 
 def build(*, reuse: bool) -> None:
-    """Build what is missing. Without `reuse`, all that depends on this tree counts as missing."""
+    """Build the missing parts. Without `reuse`, first delete the parts that depend on this tree."""
     if not reuse:
         must(["rm", "-rf", "--one-file-system", RELEASES, SAVED])
     for directory in (BASE, SAVED, LOGS):
         directory.mkdir(parents=True, exist_ok=True)
-    parts = {BASE / "image": _build_image, BASE / "ansible": _install_ansible, RELEASES: _build_releases}
+
+    builders = {BASE / "image": _build_image, BASE / "ansible": _install_ansible, RELEASES: _build_releases}
     with ThreadPoolExecutor() as pool:
-        list(pool.map(_build_once, parts, parts.values()))
+        list(pool.map(_build_once, builders, builders.values()))
 
 
 def wheel(release: str) -> Path:
@@ -89,6 +97,7 @@ def wheel(release: str) -> Path:
 
 
 def _build_once(directory: Path, builder: Callable[[Path], None]) -> None:
+    """Build the directory from scratch, unless an earlier run has completed it."""
     if not (directory / "complete").exists():
         must(["rm", "-rf", "--one-file-system", directory])
         builder(directory)
@@ -96,12 +105,13 @@ def _build_once(directory: Path, builder: Callable[[Path], None]) -> None:
 
 
 def _build_image(image: Path) -> None:
-    must([*_UNSHARE, "debootstrap", "--variant=minbase", f"--include={_IN_THE_IMAGE}", "bookworm", image])
+    must([*_UNSHARE, "debootstrap", "--variant=minbase", f"--include={_PACKAGES}", "bookworm", image])
     _download_debs(image, image / "srv/debs")
     _configure(image)
 
 
 def _download_debs(image: Path, debs: Path) -> None:
+    """Create an apt repository in `debs`, with `_REPO_PACKAGES` and the dependencies that the image lacks."""
     (debs / "partial").mkdir(parents=True)
     options = {
         "Debug::NoLocking": 1,
@@ -113,7 +123,9 @@ def _download_debs(image: Path, debs: Path) -> None:
         "Dir::Cache::archives": debs,
     }
     apt = ["apt-get", "--yes", *(f"--option={name}={value}" for name, value in options.items())]
-    must([*apt, "install", "--download-only", "--no-install-recommends", *_FOR_APT])
+    must([*apt, "install", "--download-only", "--no-install-recommends", *_REPO_PACKAGES])
+
+    # Write the repository's index.
     with (debs / "Packages").open("w") as index:
         for download in sorted(debs.glob("*.deb")):
             deb = download.rename(debs / download.name.replace("%", ""))  # apt reads the name as a URL.
@@ -123,10 +135,11 @@ def _download_debs(image: Path, debs: Path) -> None:
 
 
 def _configure(image: Path) -> None:
-    names = [f"{address} {host} {host}.example.org" for host, address in ADDRESSES.items()]
+    """Set the image up for the campaign's network, with local sources for apt and pip."""
+    host_lines = [f"{address} {host} {host}.example.org" for host, address in ADDRESSES.items()]
     files = {
         "etc/apt/sources.list": ["deb [trusted=yes] file:/srv/debs ./"],
-        "etc/hosts": ["127.0.0.1 localhost", *names, f"{ADDRESSES['n1']} leader"],
+        "etc/hosts": ["127.0.0.1 localhost", *host_lines, f"{ADDRESSES['n1']} leader"],
         "etc/machine-id": [],
         "etc/pip.conf": ["[global]", "no-index = true", "find-links = /srv/wheels"],
         "etc/resolv.conf": [],
@@ -141,6 +154,7 @@ def _configure(image: Path) -> None:
     for name, lines in files.items():
         (image / name).unlink(missing_ok=True)  # A link could lead out of the image.
         (image / name).write_text("".join(f"{line}\n" for line in lines))
+
     change(image / "etc/nsswitch.conf", r"(?m)^hosts:.*", "hosts: files")
     for unit in _MASKED_UNITS:
         (image / "etc/systemd/system" / unit).symlink_to("/dev/null")
@@ -148,17 +162,20 @@ def _configure(image: Path) -> None:
 
 
 def _install_ansible(directory: Path) -> None:
-    """Ansible uses much of the campaign's CPU, and Debian's Python is an optimized build."""
+    """Install Ansible for Debian's Python, an optimized build, because Ansible uses much of the CPU time."""
     must(["/usr/bin/python3", "-m", "venv", "--without-pip", directory.resolve()])
     must([*_PIP, "--python", directory.resolve(), "install", "ansible-core"])
 
 
 def _build_releases(directory: Path) -> None:
+    """Build the wheels of the last release and of this tree, and download their dependencies."""
     old, new, wheels = directory / "old", directory / "new", directory / "wheels"
     old.mkdir(parents=True)
     new.mkdir()
-    must(["git", "-C", ROOT, "archive", "--output", old / "source.tar", RELEASED[OLD_VERSION][0], *_SOURCES])
+    old_commit = RELEASED[OLD_VERSION][0]
+    must(["git", "-C", ROOT, "archive", "--output", old / "source.tar", old_commit, *_SOURCES])
     must(["tar", "-C", ROOT, "--exclude=__pycache__", "-cf", new / "source.tar", *_SOURCES])
+
     for source in (old, new):
         must(["tar", "-C", source, "-xf", source / "source.tar"])
         must([*_PIP, "wheel", "--no-deps", "--wheel-dir", source, source])

@@ -23,10 +23,15 @@ _NAMESPACES = ("--cgroup", "--ipc", "--mount", "--net", "--pid", "--uts")
 
 
 def run_contained(command: Sequence[str], environ: dict[str, str]) -> int:
-    """Run a command that calls `set_up`, and return its exit code."""
+    """Run a command in a new cgroup and new namespaces, and return its exit code.
+
+    The command must call `set_up` first.
+    """
     mount_point = must(["findmnt", "--noheadings", "--first-only", "--types=cgroup2", "--output=TARGET"])
-    (own,) = re.findall(r"(?m)^0::/(.*)", Path("/proc/self/cgroup").read_text())
-    group = Path(mount_point.strip(), own, f"neumann-hosts-{os.getpid()}")
+    (current_cgroup,) = re.findall(r"(?m)^0::/(.*)", Path("/proc/self/cgroup").read_text())
+    group = Path(mount_point.strip(), current_cgroup, f"neumann-hosts-{os.getpid()}")
+
+    # Turn SIGTERM into an exception, so that the cgroup is still removed.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     group.mkdir()
     try:
@@ -43,11 +48,14 @@ def set_up() -> None:
     """Create the mounts and the network, inside the namespaces of `run_contained`."""
     if os.getpid() != 1 or must(["ip", "route"]):
         raise SystemExit("The campaign is not in its own namespaces. Run `scripts/campaign hosts`.")
+
     must(["mount", "-t", "tmpfs", "-o", "mode=755", "run", "/run"])
     must(["mount", "-t", "sysfs", "-o", "ro", "sys", "/sys"])
     must(["mount", "-t", "cgroup2", "own", CGROUPS])
     (CGROUPS / WORKSTATION).mkdir()
     (CGROUPS / WORKSTATION / "cgroup.procs").write_text("0")
+
+    # Give each host a network namespace, and connect it to the workstation's bridge.
     _ip("link set lo up")
     _ip("link add lan up type bridge")
     _ip(f"address add {WORKSTATION_ADDRESS}/24 dev lan")
@@ -64,6 +72,7 @@ def _ip(arguments: str) -> None:
 
 
 def in_cgroup(group: Path, command: Sequence[str]) -> list[str]:
+    """Return a command line that moves itself into the cgroup, and then runs `command`."""
     return ["sh", "-c", 'echo 0 >"$0/cgroup.procs" && exec "$@"', str(group), *command]
 
 
@@ -76,6 +85,6 @@ def remove_cgroup(group: Path) -> None:
 
 
 def cpu_s() -> float:
-    """The CPU time that the campaign and its hosts have used."""
-    (used,) = re.findall(r"usage_usec (\d+)", (CGROUPS / "cpu.stat").read_text())
-    return int(used) / 1e6
+    """Return the CPU time that the campaign and its hosts have used, in seconds."""
+    (used_us,) = re.findall(r"usage_usec (\d+)", (CGROUPS / "cpu.stat").read_text())
+    return int(used_us) / 1e6

@@ -45,51 +45,62 @@ _NSPAWN = (
     "--drop-capability=CAP_SYS_TIME,CAP_SYS_MODULE,CAP_MKNOD,CAP_AUDIT_CONTROL,CAP_SYS_TTY_CONFIG",
     f"--bind-ro={cache.RELEASES}/wheels:/srv/wheels",
 )
+_SSH_ERROR = 255  # the exit code of ssh when the connection fails
 
 
 class Machines:
-    """All hosts. Every command and its output are printed, for the scene's log."""
+    """Boots, controls and saves all hosts. Every command and its output are printed, for the scene's log."""
 
     def __init__(self) -> None:
         self.running: dict[str, subprocess.Popen[bytes]] = {}
+        # The read-only layers of each host's disk, in the format of overlayfs's `lowerdir`.
         self._layers: dict[str, str] = {}
         (WORK / "bin").mkdir(parents=True)
         _IMAGE.symlink_to(cache.BASE / "image")  # These paths need no quotes, wherever the checkout is.
         _SAVED.symlink_to(cache.SAVED)
+
+        # Commands on the workstation find this wrapper for ssh first in their PATH.
         names = [f"Host {host} {host}.example.org\nHostName {address}" for host, address in ADDRESSES.items()]
         (WORK / "ssh_config").write_text("\n".join(names) + _SSH_CONFIG)
         (WORK / "bin/ssh").write_text(f'#!/bin/sh\nexec {" ".join(SSH)} "$@"\n')
         (WORK / "bin/ssh").chmod(0o755)
 
     def attempt(self, host: str, script: str) -> Ended:
-        """Run a bash script as root in the home directory, up to its first failing command."""
+        """Run a bash script up to its first failing command, and return its exit code and output.
+
+        It runs as root, in the home directory.
+        """
         shell = ["env", "-C", str(HOME), "bash", "-c"] if host == WORKSTATION else [*SSH, host]
         print(f"{time.strftime('%T')} {host}$ {script.strip()}")
-        ended = run([*shell, f"set -e -o pipefail\n{script}"], timeout_s=1800)
-        print(ended.out + ended.err + (f"{host}: exit code {ended.code}\n" if ended.code else ""), end="")
-        return ended
+        result = run([*shell, f"set -e -o pipefail\n{script}"], timeout_s=1800)
+        print(result.out + result.err + (f"{host}: exit code {result.code}\n" if result.code else ""), end="")
+        return result
 
     def run(self, host: str, script: str) -> str:
-        """The output of a script that must succeed, without the whitespace around it."""
-        ended = self.attempt(host, script)
-        assert ended.code == 0, f"{host}$ {script.strip()}\n{(ended.out + ended.err)[-1000:]}"
-        return ended.out.strip()
+        """Run a script that must succeed, and return its output without the surrounding whitespace."""
+        result = self.attempt(host, script)
+        assert result.code == 0, f"{host}$ {script.strip()}\n{(result.out + result.err)[-1000:]}"
+        return result.out.strip()
 
     def each(self, hosts: Sequence[str], script: str) -> list[str]:
-        """The same on several hosts, concurrently."""
+        """Call `run` on several hosts concurrently, and return their outputs."""
         with ThreadPoolExecutor() as pool:
             return list(pool.map(lambda host: self.run(host, script), hosts))
 
     def succeeds(self, host: str, script: str) -> bool:
-        ended = self.attempt(host, script)
-        assert ended.code != 255, f"ssh cannot reach {host}: {ended.err}"
-        return ended.code == 0
+        result = self.attempt(host, script)
+        assert result.code != _SSH_ERROR, f"ssh cannot reach {host}: {result.err}"
+        return result.code == 0
 
     def wait_for(self, host: str, script: str, timeout_s: float = 180) -> None:
+        """Repeat a script until it succeeds."""
         wait_until(lambda: self.succeeds(host, script), f"{host}$ {script}", timeout_s, every_s=1)
 
     def file(self, host: str, path: str) -> Path:
-        """A file on the disk of a running host. `/run`, `/tmp` and the share are other file systems."""
+        """Return the local path of a file on the disk of a running host.
+
+        This does not reach `/run`, `/tmp` and the share, which are other file systems.
+        """
         root = _DISKS / host / "root"
         file = root / path.lstrip("/")
         assert file.resolve().is_relative_to(root), f"a link in {path} leads out of {host}"
@@ -108,6 +119,7 @@ class Machines:
             wait_until(lambda host=host: self._has_booted(host), f"{host} boots", 180, every_s=0.2)
 
     def _power_on(self, host: str) -> None:
+        """Mount the host's disk and start its container, without waiting for the boot."""
         disk = _DISKS / host
         for name in ("root", "changes", "work"):
             (disk / name).mkdir(parents=True, exist_ok=True)
@@ -115,6 +127,7 @@ class Machines:
         # Without redirect_dir, a restore could not rename a directory of a saved layer.
         options = f"lowerdir={layers},upperdir={disk}/changes,workdir={disk}/work,redirect_dir=on"
         must(["mount", "-t", "overlay", "-o", options, "disk", disk / "root"])
+
         (CGROUPS / host).mkdir()
         (libraries,) = _IMAGE.glob("usr/lib/*-linux-gnu/systemd")
         command = [
@@ -130,7 +143,7 @@ class Machines:
             )
 
     def _has_booted(self, host: str) -> bool:
-        """Users other than root can log in only at the end of a boot."""
+        """Return whether the boot has ended, so that users other than root can log in too."""
         assert self.running[host].poll() is None, (_DISKS / host / "console").read_text()
         return run([*SSH, host, "test ! -e /run/nologin"]).code == 0
 
@@ -163,8 +176,10 @@ class Machines:
 
     def save(self, name: str) -> None:
         """Cut the power, and save the disks of the hosts that ran, the share and the workstation's files."""
-        hosts, saved = list(self.running), _SAVED / name
+        hosts = list(self.running)
+        saved = _SAVED / name
         self.cut_power(*hosts)
+
         must(["rm", "-rf", saved])
         saved.mkdir()
         for host in hosts:

@@ -1,4 +1,7 @@
-"""Runs the manual's commands on the hosts, as its pages have them."""
+"""Extracts commands from the manual's pages (docs/), and runs them on the hosts.
+
+The scenes use this instead of copies of the commands, so a mistake in the manual fails a scene.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,14 @@ from tests.support.polling import wait_until
 from tests.support.site import Typed, dialogue
 
 RUNBOOK = DOCS / "runbook.md"
-BACKUP, DEPLOY, MONITORING, TOOLS = (
-    DOCS / f"guides/{name}.md" for name in ("backup-and-restore", "deploy", "monitoring", "standard-tools")
-)
-EXAMPLE_TIME, EXAMPLE_DATE = "2024-01-15T10:30:00Z", "20240115"
+BACKUP = DOCS / "guides/backup-and-restore.md"
+DEPLOY = DOCS / "guides/deploy.md"
+MONITORING = DOCS / "guides/monitoring.md"
+TOOLS = DOCS / "guides/standard-tools.md"
+
+# The pages use these values in their commands, and the scenes replace them.
+EXAMPLE_TIME = "2024-01-15T10:30:00Z"
+EXAMPLE_DATE = "20240115"
 
 _CRONTAB = """\
 PATH=/usr/local/bin:/usr/bin:/bin
@@ -27,33 +34,37 @@ PATH=/usr/local/bin:/usr/bin:/bin
 
 
 def block(page: Path, section: str, language: str) -> str:
-    (text,) = (one.text for one in blocks(page) if (one.section, one.language) == (section, language))
+    """Return the text of the section's only code block in this language."""
+    (text,) = (code.text for code in blocks(page) if (code.section, code.language) == (section, language))
     return text
 
 
 def inline(page: Path, start: str) -> str:
-    """The first code span in a page's prose that starts with this text."""
+    """Return the first code span in a page's prose that starts with this text."""
     match = re.search(f"`({re.escape(start)}[^`]*)`", page.read_text())
     assert match, f"{page.name} has no `{start}...`"
     return " ".join(match[1].split())
 
 
 def commands(page: Path, section: str) -> list[Typed]:
-    found = [one for one in blocks(page) if (one.section, one.language) == (section, "console")]
-    assert found, f"{page.name} has no commands in {section!r}"
-    return [typed for one in found for typed in dialogue(one)]
+    """Return the section's console commands, each with the machines of its prompt and the output shown."""
+    consoles = [code for code in blocks(page) if (code.section, code.language) == (section, "console")]
+    assert consoles, f"{page.name} has no commands in {section!r}"
+    return [typed for code in consoles for typed in dialogue(code)]
 
 
 def follow(site: Site, page: Path, section: str, examples: Mapping[str, str] | None = None) -> str:
     """Run a section's commands on the machines of their prompts, and return their output.
 
-    `examples` has what replaces the page's example values. Only a status that the page shows as DOWN fails.
+    `examples` maps the page's example values to their replacements. A command must fail if the page shows the
+    status DOWN as its output, and must succeed otherwise.
     """
     outputs = []
     for typed in commands(page, section):
         command = typed.command
         for example, value in (examples or {}).items():
             command = command.replace(example, value)
+
         for machine in typed.machines:
             if typed.printed.startswith("DOWN"):
                 assert not site.succeeds(machine, command), f"{machine}$ {command} succeeds"
@@ -71,14 +82,17 @@ def run_by_cron(site: Site, host: str, script: str) -> None:
     site.file(host, "/root/crontab").write_text(_CRONTAB)
     exit_code = site.file(host, "/root/job.code")
     exit_code.write_text("")
+
     site.run(host, "chmod +x job; crontab crontab; rm /run/crond.reboot")
     site.run(host, "systemctl reset-failed cron; systemctl restart cron")  # systemd limits quick restarts.
     wait_until(exit_code.read_text, "the cron job ends", 300, every_s=0.2)
+
     site.run(host, "crontab -r; cat job job.out; exit $(cat job.code)")
 
 
 def recovery_target() -> str:
-    """A time in the manual's format, after all earlier writes and before all later ones."""
+    """Return a time in the manual's format that is after all earlier writes and before all later ones."""
+    # The format has no fractions, so wait until the next second has begun.
     time.sleep(1.05 - time.time() % 1)
     return f"{datetime.now(UTC):%FT%TZ}"
 
@@ -95,5 +109,6 @@ def install_ssh_keys(site: Site) -> None:
         cat {key}.pub
     """
     public_keys = site.each(NODES, script)
+
     site.run("backup", "chsh --shell /bin/sh neumann; install -d -o neumann ~neumann ~neumann/.ssh")
     site.file("backup", "/var/lib/neumann/.ssh/authorized_keys").write_text("\n".join(public_keys) + "\n")

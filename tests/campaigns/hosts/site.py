@@ -1,4 +1,8 @@
-"""What a scene works with: the hosts, a workstation with `deploy/` and an inventory, and the cluster."""
+"""`Site`, the object that each scene gets: the hosts, the Ansible workstation, and the cluster on them.
+
+The workstation has a copy of `deploy/` and an inventory. `Machines`, the base class, boots the hosts and runs
+commands on them.
+"""
 
 from __future__ import annotations
 
@@ -47,13 +51,14 @@ _ANSIBLE_CONFIG = "[defaults]\ninternal_poll_interval = 0.02\n"
 
 
 def inventory_hosts(nodes: Sequence[str]) -> dict[str, dict[str, str]]:
+    """Return the inventory's `hosts` section for these nodes."""
     return {
         node: {"ansible_host": f"{node}.example.org", "neumann_address": ADDRESSES[node]} for node in nodes
     }
 
 
 class Site(Machines):
-    """A scene starts with no host, this tree's `deploy/` and wheel, and the inventory of 0.12.0."""
+    """A scene starts with no host, with this tree's `deploy/` and wheel, and an inventory as in 0.12.0."""
 
     def reset(self) -> None:
         super().reset()
@@ -85,12 +90,13 @@ class Site(Machines):
         self.set(neumann_wheel=str(cache.wheel(name)))
 
     def attempt_play(self, *arguments: str) -> Ended:
+        """Run the playbook, and return its exit code and output."""
         return self.attempt(
             WORKSTATION, shlex.join(["ansible-playbook", "deploy/ansible/site.yml", *arguments])
         )
 
     def play(self, *arguments: str) -> str:
-        """The output of a run of the playbook that must succeed."""
+        """Run the playbook, which must succeed, and return its output."""
         ended = self.attempt_play(*arguments)
         failures = [line for line in ended.out.splitlines() if line.startswith(("fatal", "failed"))]
         assert ended.code == 0, f"the playbook fails: {failures[0] if failures else ended.err}"
@@ -117,17 +123,18 @@ class Site(Machines):
         self.fill("a")
 
     def start_cluster(self) -> None:
+        """Boot three installed nodes, and form a cluster with some rows."""
         self.start_from(installed)
         self.start_nodes()
 
     def boot_backup_host(self) -> None:
-        """It has the package and the user, but is not a node."""
+        """Boot the host `backup`, which has the package and the user `neumann`, but is not a node."""
         self.boot("backup", disk="installed/n1")
         self.run("backup", "rm -r /etc/neumann")
 
     @contextmanager
     def object_store(self) -> Iterator[None]:
-        """An S3 server on the workstation, with the bucket `backups`. `S3_ENVIRON` leads to it."""
+        """Run an S3 server with the bucket `backups` on the workstation. `S3_ENVIRON` points to it."""
         address = ["-H", WORKSTATION_ADDRESS, "-p", str(S3_PORT)]
         command = [sys.executable, "-P", str(ROOT / "tests/support/moto_server.py"), *address]
         with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
@@ -151,7 +158,7 @@ class Site(Machines):
             self.run(node, f"neumann-admin leader-transfer --to {node}")
 
     def invocations(self, nodes: Sequence[str] = NODES) -> list[str]:
-        """Ids that change with each start of the service."""
+        """Return systemd's invocation id for each node. It changes with each start of the service."""
         return self.each(nodes, "systemctl show --value --property=InvocationID neumann")
 
     def fill(self, prefix: str, count: int = 100, node: str = "n1") -> None:
@@ -161,14 +168,14 @@ class Site(Machines):
         self.run(node, "neumann-admin import rows.csv --table cities")
 
     def rows(self, host: str = "n1", options: str = "") -> list[str]:
-        """Every row of that table, as `export` prints it with these options."""
+        """Return every row of the table `cities`, as `export` prints it with these options."""
         self.run(host, f"neumann-admin export cities --quiet {options} >exported")
         rows = self.file(host, "/root/exported").read_text().splitlines()
         assert rows, f"{host} exports no rows"
         return rows
 
     def assert_rows(self, expected: list[str], nodes: Sequence[str] = NODES) -> None:
-        """Each node reports SAFE, and returns exactly these rows."""
+        """Assert that each node reports SAFE, and returns exactly these rows."""
         for node in nodes:
             self.wait_until_safe(node)
             rows = self.rows(node)
@@ -176,7 +183,10 @@ class Site(Machines):
 
 
 def installed(site: Site) -> None:
-    """Three nodes as the playbook installs them, but stopped, disabled and without data."""
+    """Prepare three nodes as the playbook installs them, but stopped, disabled and without data.
+
+    This is an argument for `Site.start_from`.
+    """
     site.boot(*NODES)
     site.play()
     site.each(NODES, "systemctl --quiet disable --now neumann; rm -r /var/lib/neumann")

@@ -1,4 +1,8 @@
-"""Every scene passes on real hosts."""
+"""Runs `scripts/campaign hosts`, which tests deploy/ and the manual on Debian containers with systemd.
+
+A scene is one scenario of that campaign; see scenes/. After a failure, .cache/hosts/logs has each scene's
+log.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,9 @@ pytestmark = [pytest.mark.release("hosts"), pytest.mark.timeout(2 * 3600)]
 
 
 def test_every_scene_passes():
-    """They run in one campaign, because they share the disks that the playbook has installed."""
+    """All scenes run in one campaign, because they share the disks that the playbook has installed."""
     if os.geteuid() != 0:
         pytest.skip("only root can boot the hosts")
     programs.require(*TOOLS)
+
     assert subprocess.run([sys.executable, "-m", "tests.campaigns.hosts"], cwd=ROOT).returncode == 0

@@ -1,1 +1,1 @@
-"""deploy/kubernetes and its guide, on a real Kubernetes or an emulated StatefulSet."""
+"""Tests deploy/kubernetes and its guide, on a real Kubernetes or an emulated StatefulSet."""

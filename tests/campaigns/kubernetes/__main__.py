@@ -18,6 +18,7 @@ from tests.support.releases import ROOT
 
 
 def parse_arguments():
+    """Parse and check the arguments. The result's `chosen` is the list of scenes to run."""
     parser = argparse.ArgumentParser(prog="scripts/campaign kubernetes", description=__doc__)
     parser.add_argument("directory", type=Path, help="a new directory for the volumes and the logs")
     parser.add_argument("--real", action="store_true", help="start a real cluster instead of the emulator")
@@ -36,7 +37,8 @@ def parse_arguments():
     root.mkdir(parents=True, exist_ok=True)
     if (root / "work").exists():
         parser.error(f"{root} has the files of an earlier run; name a new directory")
-    if reason := real.why_impossible(root) if arguments.real else world.why_impossible():
+    reason = real.why_impossible(root) if arguments.real else world.why_impossible()
+    if reason:
         parser.exit(2, f"{parser.prog}: {reason}\n")
     return arguments
 
@@ -46,16 +48,21 @@ def main():
     root, work = arguments.directory, arguments.directory / "work"
     images = (arguments.images or root / "images.tar").resolve()
     os.environ["PATH"] = f"{BIN}:{os.environ['PATH']}"
+
+    # `enter` runs this module again in new namespaces, and returns only in that second process.
     if arguments.real:
         real.enter(__package__, root, images)
     else:
         world.enter(__package__)
 
     shutil.copytree(ROOT / "deploy/kubernetes", work)
-    operator = Operator(real.RealCluster(root, work, images) if arguments.real else Emulator(root, work))
+    cluster = real.RealCluster(root, work, images) if arguments.real else Emulator(root, work)
+    operator = Operator(cluster)
     for scene in (scenes.install, *arguments.chosen):
         scene(operator)
         say(f"passed: {scene.__name__}")
+
+    # A full run on the emulator must cover each section of the guide that has commands.
     if not arguments.real and not arguments.scenes:
         assert not operator.unread, f"no scene follows {operator.unread}"
     operator.cluster.kill_all_pods()

@@ -1,4 +1,8 @@
-"""The node's unit under systemd."""
+"""Scenes for the node's systemd unit: restarts, reloads and the journal.
+
+Each `scene_*` gets a `Site` (site.py), which runs commands on the hosts n1 to n3. `site.invocations()`
+returns ids that change when a node restarts.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +23,23 @@ def scene_service(site: Site) -> None:
     site.fill("b", 30_000)
     rows = site.rows()
 
+    # systemd restarts a killed leader.
     site.run(site.leader(), "systemctl kill --signal=KILL --kill-whom=main neumann")
     site.assert_rows(rows)
 
+    # The nodes stop cleanly at a shutdown.
     for node in NODES:
         site.attempt(node, "systemctl poweroff")  # The connection may end before the command does.
     for node in NODES:
         site.running[node].wait(50)  # After 60 s, systemd would kill a node that hangs.
+
+    # They start at boot: first after that shutdown, and then after a real power cut.
     for _ in ("after the shutdown", "while the nodes run"):
         site.cut_power(*NODES)
         site.boot(*NODES)
         site.assert_rows(rows)
 
+    # A node refuses a data directory with an unknown file, and the unit stays failed.
     site.run("n3", "systemctl stop neumann; rm -r /var/lib/neumann/*; touch /var/lib/neumann/foreign")
     assert not site.succeeds("n3", "systemctl start neumann")
     site.run("n3", "systemctl is-failed neumann")
@@ -41,20 +50,26 @@ def scene_reload(site: Site) -> None:
     site.start_cluster()
     _assert_bad_file_is_refused(site, "n1", CONFIG)
 
+    # n3 gets another configuration file, and is reloaded while it starts.
     site.run("n3", f"mv {CONFIG} /etc/neumann/own.toml; mkdir /etc/systemd/system/neumann.service.d")
     site.file("n3", "/etc/systemd/system/neumann.service.d/own.conf").write_text(_DROP_IN)
     site.run("n3", "systemctl daemon-reload; systemctl stop neumann")
     site.run("n3", "systemctl start --no-block neumann; sleep 0.1; systemctl reload neumann")
+
     site.run("n3", "systemctl is-active neumann")
     assert site.run("n3", "systemctl show --value --property=NRestarts neumann") == "0"
     _assert_bad_file_is_refused(site, "n3", "/etc/neumann/own.toml")
 
 
 def _assert_bad_file_is_refused(site: Site, node: str, path: str) -> None:
-    config, invocations = site.file(node, path), site.invocations()
+    """Assert that a reload fails for an unknown key and succeeds without it, and that no node restarts."""
+    config = site.file(node, path)
+    invocations = site.invocations()
     correct = config.read_text()
+
     config.write_text(f"{correct}\nunknown_key = 1\n")
     assert not site.succeeds(node, "systemctl reload neumann")
+
     config.write_text(correct)
     site.run(node, "systemctl reload neumann")
     assert site.invocations() == invocations
@@ -69,7 +84,9 @@ def scene_reload_new_token(site: Site) -> None:
         change(site.file(node, CONFIG), r"(?m)^\[security\]", '[security]\ntoken_file = "/etc/neumann/token"')
     site.start_nodes()
     invocations = site.invocations()
+
     site.each(NODES, f"echo {fresh} >/etc/neumann/token; systemctl reload neumann")
+
     request = "curl -s -o /dev/null -w '%{http_code}' 127.0.0.1:9090/admin/status"
     for token, code in ((leaked, "401"), (fresh, "200")):
         assert set(site.each(NODES, f"{request} -H 'Authorization: Bearer {token}'")) == {code}
@@ -79,6 +96,8 @@ def scene_reload_new_token(site: Site) -> None:
 def scene_journal(site: Site) -> None:
     """`systemctl status` shows whether a node serves, and `journalctl -p` selects its lines by level."""
     site.start_cluster()
+
+    # The unit's status follows the loss and the return of the quorum.
     status = "systemctl status --full --lines=0 neumann"
     site.wait_for("n1", f"""{status} | grep 'Status: "serving"'""")
     site.each(("n2", "n3"), "systemctl stop neumann")
@@ -86,6 +105,7 @@ def scene_journal(site: Site) -> None:
     site.run("n2", "systemctl start neumann")
     site.wait_for("n1", f"""{status} | grep 'Status: "serving"'""")
 
+    # The priority `warning` selects exactly the warnings and errors.
     site.run("n1", "systemctl stop neumann; journalctl --sync")
     journal = "journalctl --output=cat --identifier=neumann"
     lines = site.run("n1", journal).splitlines()
@@ -94,7 +114,7 @@ def scene_journal(site: Site) -> None:
     assert site.run("n1", f"{journal} -p warning").splitlines() == warnings
     assert not [line for line in lines if line.startswith("<")], "a priority has become part of the text"
 
-    # This crash comes before the node has a log.
+    # A crash before the node has set up logging is also shown at that priority.
     site.run("n1", "sed -i '1i raise ImportError(1234)' /opt/neumann/lib/*/site-packages/uvloop/__init__.py")
     assert not site.succeeds("n1", "systemctl start neumann")
     site.wait_for("n1", f"{journal} -p warning | grep 'ImportError: 1234'", 30)

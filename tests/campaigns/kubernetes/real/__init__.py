@@ -1,1 +1,1 @@
-"""A real Kubernetes on one machine. `cluster.py` runs the scripts of this directory."""
+"""Runs a real Kubernetes on one machine. `cluster.py` calls the scripts of this directory."""
