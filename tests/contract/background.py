@@ -1,13 +1,16 @@
-"""Runs a call beside the test."""
+"""Runs a blocking call in another thread, for tests that end the call from outside."""
 
 import threading
 from concurrent.futures import Future
 
-WAIT_S = 30
+WAIT_S = 30  # How long a test waits for something that must happen.
 
 
 def in_background(function):
-    """A daemon thread runs it, so that a call which never ends fails the test instead of blocking it."""
+    """Start `function` in a thread, and return a Future of its result or exception.
+
+    The thread is a daemon, so that a call which never ends fails the test instead of blocking it.
+    """
     outcome = Future()
 
     def run():

@@ -1,4 +1,9 @@
-"""The six variants of the store. Each is opened once for all tests."""
+"""Fixtures that run each contract test on six variants of the store.
+
+The node is in this process (in-process), in a process that `open` starts (shared), or in a server (remote).
+Each of these is used through the sync and the async API. `Driver` makes an async store look like a sync one,
+so one test serves both. Each variant is opened once for all tests.
+"""
 
 from contextlib import ExitStack, closing
 from typing import NamedTuple
@@ -26,6 +31,7 @@ def variant(request):
 
 @pytest.fixture(scope="package")
 def driver():
+    """The event loop in which the async variants run."""
     with closing(Driver()) as driver:
         yield driver
 
@@ -37,18 +43,23 @@ def location(variant, tmp_path_factory):
     if variant.kind != "remote":
         yield root
         return
+
     with Cluster(root, ids=["n1"], sections=ONE_LEADER) as cluster:
         cluster.start("--bootstrap")
         yield cluster
 
 
 def opened(variant, location, driver):
+    """Open a handle of this variant, and return a context manager that closes it."""
     module = neumann.sync if variant.api == "sync" else neumann
     if variant.kind == "remote":
         store = module.connect(location.contact, timeout_s=60, **location.access)
     else:
         store = module.open(location, shared=variant.kind == "shared", timeout_s=60)
-    return closing(store.__enter__() if variant.api == "sync" else driver.call(store.__aenter__))
+
+    if variant.api == "sync":
+        return closing(store.__enter__())
+    return closing(driver.call(store.__aenter__))
 
 
 @pytest.fixture(scope="package")
@@ -75,9 +86,12 @@ def name(request):
 
 @pytest.fixture(autouse=True)
 def covered_methods_are_called(request, driver):
+    """Fail a test that never calls a method named by its `@covers`. Only async calls are recorded."""
     marker = request.node.get_closest_marker("covers")
     is_recorded = marker and request.getfixturevalue("variant").api == "async"
     driver.called.clear()
+
     yield
+
     if is_recorded:
         assert driver.called >= set(marker.args)

@@ -1,6 +1,8 @@
 """Runs a test that is written for the sync API against the async API.
 
-It shares no code with `neumann.sync`. Each call runs in an event loop, as an async application would make it.
+conftest.py opens each async store through `Driver.call`, which returns a blocking proxy of it. The tables,
+queues, iterators and context managers that the proxy returns are wrapped likewise. This shares no code with
+`neumann.sync`. Each call runs in an event loop, as an async application would make it.
 """
 
 import asyncio
@@ -48,7 +50,7 @@ class Driver:
         return self._blocking(asyncio.run_coroutine_threadsafe(run(), self._loop).result())
 
     def asynchronous(self, function):
-        """The async form of a test's callback."""
+        """Wrap a test's blocking callback in an async function, which runs it in a thread."""
 
         async def run(argument):
             return await asyncio.to_thread(function, self._blocking(argument))
@@ -56,20 +58,24 @@ class Driver:
         return run
 
     def _blocking(self, value):
+        """Return the blocking form of an async object. Any other value is returned as it is."""
         for interface in INTERFACES:
             if isinstance(value, interface):
                 return _Proxy(self, value, interface.__name__)
         if isinstance(value, AsyncIterator):
-            return _Items(self, value)
+            return _BlockingIterator(self, value)
         if isinstance(value, AbstractAsyncContextManager):
-            return self._block(value)
+            return self._blocking_context(value)
         return value
 
     @contextmanager
-    def _block(self, manager):
-        """One task runs the whole `async with`, because a lost lock cancels the task that entered it."""
-        entered = Future()
-        ended = Future()
+    def _blocking_context(self, manager):
+        """Turn an async context manager into a blocking one.
+
+        One task runs the whole `async with`, because a lost lock cancels the task that entered it.
+        """
+        entered = Future()  # The value of `async with ... as`.
+        ended = Future()  # The exception of the test's block, or None.
 
         async def run():
             async with manager as value:
@@ -81,6 +87,8 @@ class Driver:
         wait([entered, task], return_when=FIRST_COMPLETED)
         if not entered.done():
             raise task.exception()
+
+        # Run the test's block, and pass its outcome to the task.
         try:
             yield entered.result()
         except BaseException as error:
@@ -93,6 +101,8 @@ class Driver:
 
 
 class _Proxy:
+    """An object of one of the INTERFACES, whose public methods block and are recorded in `Driver.called`."""
+
     def __init__(self, driver, target, interface):
         self._driver = driver
         self._target = target
@@ -103,18 +113,24 @@ class _Proxy:
         attribute = getattr(self._target, name)
         if not callable(attribute):
             return attribute
+
         method = f"{self._interface}.{name}"
 
         def call(*args, **kwargs):
             self._driver.called.add(method)
             if method in _TAKES_AN_ASYNC_FUNCTION:
-                args = [self._driver.asynchronous(one) if callable(one) else one for one in args]
+                args = [
+                    self._driver.asynchronous(argument) if callable(argument) else argument
+                    for argument in args
+                ]
             return self._driver.call(attribute, *args, **kwargs)
 
         return call
 
 
-class _Items(Iterator):
+class _BlockingIterator(Iterator):
+    """A blocking iterator over an async one, such as a scan or a watch."""
+
     def __init__(self, driver, items):
         self._driver = driver
         self._items = items

@@ -1,4 +1,8 @@
-"""Status, snapshots and backups."""
+"""The administrative methods of a store: status, snapshots, backups and compaction.
+
+Each test runs on every kind of store `db` (see conftest.py). `name` is a name that no other test uses.
+`@covers` lists the public methods that a test specifies.
+"""
 
 import os
 
@@ -12,14 +16,18 @@ from tests.contract import covers
 @covers("Store.ready", "Store.status", "Store.index")
 def test_an_open_store_is_ready(db, name):
     db.ready()
+
     assert db.status().verdict != "DOWN"
-    assert db.index() < db.put(name, "k", 1) <= db.index()
+    index_before = db.index()
+    revision = db.put(name, "k", 1)
+    assert index_before < revision <= db.index()
 
 
 @covers("Store.backup")
 def test_a_backup_has_the_acknowledged_writes(db, name, tmp_path):
     revision = db.put(name, "k", 1)
     db.backup(tmp_path)
+
     with neumann.Repository(tmp_path).open_at("latest") as past:
         assert past.get(name, "k").revision == revision
 
@@ -44,10 +52,14 @@ def test_compact_frees_the_space_of_a_replaced_value(db, name):
     db.put(name, "k", os.urandom(100_000))
     db.snapshot()
     revision = db.put(name, "k", 1)
+
     result = db.compact()
+
     assert result.bytes_before - result.bytes_after > 90_000
+    # The snapshot still holds the old value.
     assert result.pinned_bytes > 100_000
     assert db.get(name, "k").revision == revision
-    for wrong in ({"upgrade": "no"}, {"timeout_s": -1}):
+
+    for invalid_arguments in ({"upgrade": "no"}, {"timeout_s": -1}):
         with pytest.raises(BadInput):
-            db.compact(**wrong)
+            db.compact(**invalid_arguments)

@@ -1,4 +1,11 @@
-"""Typed tables whose rows were written with another model, or that have no row yet."""
+"""Typed tables whose rows were written with another model, or that have no row yet.
+
+A stored field that the model lacks is "unknown". When a row is read and written back, `keep_unknown=True`
+keeps such fields, False drops them, and the default None drops them with a warning.
+
+Each test runs on every kind of store `db` (see conftest.py). `name` is a name that no other test uses.
+`@covers` lists the public methods that a test specifies.
+"""
 
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime
@@ -12,11 +19,14 @@ from neumann import Put, one_of
 from neumann.errors import BadInput, ModelMismatch
 from tests.contract import covers
 
-PAID = {"name": "ann", "plan": "secret"}
+# The field "plan" is unknown to `OldUser`. No warning may reveal its value.
+USER_WITH_PLAN = {"name": "ann", "plan": "secret"}
 
 
 @dataclass
-class Old:
+class OldUser:
+    """The model of a release that did not have the field "plan" yet."""
+
     name: str
 
 
@@ -24,85 +34,108 @@ def rename(user):
     return replace(user, name="Ann")
 
 
-def warned_fields(caplog, *names):
-    """One item for each warning that names one of these fields."""
+def warned_fields(caplog, *fields):
+    """Return each of these fields once for each warning that names it. Fails if a value was logged."""
     records = [record for record in caplog.records if record.name == "neumann.client"]
     assert "secret" not in caplog.text
-    return [name for record in records for name in names if name in record.args]
+    return [field for record in records for field in fields if field in record.args]
 
 
 @covers("TransactionTable.update", "TransactionTable.get_many", "TransactionTable.count")
 @pytest.mark.parametrize("keep_unknown", [True, False, None])
 def test_a_write_after_a_read_follows_keep_unknown(db, name, caplog, keep_unknown):
-    read = ["update", "tx.update", "get", "get_many", "scan", "find", "untyped"]
-    db.batch([Put(name, key, PAID) for key in (*read, "unread", "deleted")])
-    db.table(name, Old, keep_unknown=keep_unknown).update("update", rename)
-    db.table(name, Old)
+    # Each of these rows is named after the way in which it is read before it is written.
+    read_keys = ["update", "tx.update", "get", "get_many", "scan", "find", "untyped"]
+    db.batch([Put(name, key, USER_WITH_PLAN) for key in (*read_keys, "unread", "deleted")])
+    db.table(name, OldUser, keep_unknown=keep_unknown).update("update", rename)
+    db.table(name, OldUser)  # Opening the table without the option leaves the setting as it is.
 
     def edit(tx):
         list(tx.scan(name, prefix="untyped"))
-        users = tx.table(name, Old)
-        assert users.count({"name": one_of(["ann"])}) == 8
-        assert users.update("tx.update", rename) == Old("Ann")
+        users = tx.table(name, OldUser)
+        assert (
+            users.count({"name": one_of(["ann"])}) == 8
+        )  # All nine rows, except the one that is already renamed.
+        assert users.update("tx.update", rename) == OldUser("Ann")
+
         users.get("deleted")
         users.delete("deleted")
+
         rows = [users.get("get"), *users.get_many(["get_many"]), *users.scan(prefix="scan")]
         rows += users.find({"name": "ann"}, limit=1)
+
+        # Write twice each row that has not been renamed yet.
         for key in 2 * [*(row.key for row in rows), "untyped", "unread", "deleted"]:
-            tx.table(name, Old).put(key, Old("Ann"))
+            tx.table(name, OldUser).put(key, OldUser("Ann"))
 
     db.transact(edit)
+
     assert {row.value["name"] for row in db.scan(name)} == {"Ann"}
-    assert {row.key for row in db.find(name, {"plan": "secret"})} == set(read if keep_unknown else ())
+    assert {row.key for row in db.find(name, {"plan": "secret"})} == set(read_keys if keep_unknown else ())
     assert warned_fields(caplog, "plan") == (["plan"] if keep_unknown is None else [])
 
 
-@pytest.mark.parametrize("read", ["scan", "find"])
+@pytest.mark.parametrize("read_method", ["scan", "find"])
 @pytest.mark.parametrize("keep_unknown", [True, None])
-def test_a_table_can_be_opened_after_its_rows_were_read(db, name, caplog, read, keep_unknown):
+def test_a_table_can_be_opened_after_its_rows_were_read(db, name, caplog, read_method, keep_unknown):
     def edit(tx):
-        for row in getattr(tx, read)(name):
-            tx.table(name, Old, keep_unknown=keep_unknown).put(row.key, Old("Ann"))
+        for row in getattr(tx, read_method)(name):
+            tx.table(name, OldUser, keep_unknown=keep_unknown).put(row.key, OldUser("Ann"))
 
-    db.put(name, "a", PAID)
+    db.put(name, "a", USER_WITH_PLAN)
     db.transact(edit)
+
     assert ("plan" in db.get(name, "a").value) == bool(keep_unknown)
     assert warned_fields(caplog, "plan") == ([] if keep_unknown else ["plan"])
 
 
 def test_a_long_scan_keeps_the_fields_or_refuses_the_put(db, name):
+    """Past 8 MiB of scanned rows, a transaction remembers only rows with fields that an open model lacks."""
+
     def edit(tx):
-        for _ in range(90):
+        for _ in range(90):  # 90 times 100 kB exceeds that limit.
             list(tx.scan(name, prefix="large"))
         [row] = tx.scan(name, prefix="a")
-        tx.table(name, Old, keep_unknown=True).put(row.key, Old("Ann"))
+        tx.table(name, OldUser, keep_unknown=True).put(row.key, OldUser("Ann"))
 
-    db.batch([Put(name, "a", PAID), Put(name, "large", {"name": 100_000 * "x"})])
+    db.batch([Put(name, "a", USER_WITH_PLAN), Put(name, "large", {"name": 100_000 * "x"})])
+
+    # The transaction learns of the model too late, so it refuses the put.
     with pytest.raises(BadInput):
         db.transact(edit)
-    db.table(name, Old)
+
+    # If the table was opened with the model before, the field is kept.
+    db.table(name, OldUser)
     db.transact(edit)
-    assert db.get(name, "a").value == PAID | {"name": "Ann"}
+    assert db.get(name, "a").value == USER_WITH_PLAN | {"name": "Ann"}
 
 
 def test_a_transaction_can_override_keep_unknown(db, name):
-    db.put(name, "a", PAID)
-    db.table(name, Old, keep_unknown=True)
-    db.transact(lambda tx: tx.table(name, Old, keep_unknown=False).update("a", rename))
+    db.put(name, "a", USER_WITH_PLAN)
+    db.table(name, OldUser, keep_unknown=True)
+
+    db.transact(lambda tx: tx.table(name, OldUser, keep_unknown=False).update("a", rename))
     assert db.get(name, "a").value == {"name": "Ann"}
+
     with pytest.raises(BadInput):
-        db.table(name, Old, keep_unknown="no")
+        db.table(name, OldUser, keep_unknown="no")
 
 
 class Aliased(pydantic.BaseModel):
+    """Reads "plan" under another name."""
+
     tier: str = pydantic.Field(validation_alias="plan")
 
 
-class Open(pydantic.BaseModel, extra="allow"):
+class AllowsExtra(pydantic.BaseModel, extra="allow"):
+    """Accepts any further field."""
+
     name: str
 
 
 class Migrating(pydantic.BaseModel):
+    """Reads "plan" in a validator, where neumann cannot see it."""
+
     tier: str
 
     @pydantic.model_validator(mode="before")
@@ -112,12 +145,18 @@ class Migrating(pydantic.BaseModel):
 
 
 def test_what_the_model_reads_is_not_unknown(db, name):
-    db.batch([Put(name, key, PAID) for key in "abc"])
+    db.batch([Put(name, key, USER_WITH_PLAN) for key in "abc"])
+
     db.table(name, Aliased, keep_unknown=True).update("a", lambda user: user)
-    db.table(name, Open, keep_unknown=True).update("b", lambda user: Open(name=user.name))
+    db.table(name, AllowsExtra, keep_unknown=True).update("b", lambda user: AllowsExtra(name=user.name))
     with pytest.raises(ModelMismatch):
         db.table(name, Migrating, keep_unknown=True).update("c", lambda user: Migrating(tier="free"))
-    assert [row.value for row in db.scan(name)] == [{"name": "ann", "tier": "secret"}, {"name": "ann"}, PAID]
+
+    assert [row.value for row in db.scan(name)] == [
+        {"name": "ann", "tier": "secret"},
+        {"name": "ann"},
+        USER_WITH_PLAN,
+    ]
 
 
 @dataclass
@@ -131,7 +170,7 @@ class Generated:
     since: date = field(default_factory=date.today)
     devices: list[Device] = field(default_factory=list)
     tags: list[str] = field(default_factory=list)
-    owner: Old = field(default_factory=lambda: Old("ann"))
+    owner: OldUser = field(default_factory=lambda: OldUser("ann"))
 
 
 class GeneratedByPydantic(pydantic.BaseModel):
@@ -144,22 +183,29 @@ class GeneratedByPydantic(pydantic.BaseModel):
 
 @pytest.mark.parametrize("model", [Generated, GeneratedByPydantic])
 def test_a_default_that_differs_at_every_read_is_reported_once(db, name, caplog, model):
-    fields = ["devices.token", "since", "token"]
+    varying_fields = ["devices.token", "since", "token"]
     db.batch([Put(name, key, {"devices": [{}], "by": str(uuid4())}) for key in ("old", "backfilled")])
+
     users = db.table(name, model, keep_unknown=True)
+
+    # A write stores the generated values, so this row reads the same each time.
     assert users.update("backfilled", lambda user: user) == users.get("backfilled").value
-    assert warned_fields(caplog, *fields) == []
+    assert warned_fields(caplog, *varying_fields) == []
+
+    # The other row gets new values at each read. Only the fields that can vary are reported.
     assert users.get("old").value != users.get("old").value
-    assert sorted(warned_fields(caplog, *fields, "tags", "owner")) == fields
+    assert sorted(warned_fields(caplog, *varying_fields, "tags", "owner")) == varying_fields
 
 
 def test_the_check_of_a_default_factory_does_not_fail_a_read(db, name, caplog):
     @dataclass
     class Guest:
-        seat: int = field(default_factory=[7].pop)
+        seat: int = field(default_factory=[7].pop)  # A second call of this factory raises.
 
     db.put(name, "a", {})
+
     assert db.table(name, Guest).get("a").value == Guest(7)
+
     assert warned_fields(caplog, "seat") == ["seat"]
 
 
@@ -170,21 +216,29 @@ class Invoice:
 
 
 @pytest.mark.parametrize(
-    "odd", ["2020-01-01 10:00:00", "secret", 1_600_000_000], ids=["naive", "text", "number"]
+    "incomparable", ["2020-01-01 10:00:00", "secret", 1_600_000_000], ids=["naive", "text", "number"]
 )
-def test_a_range_reports_the_values_that_it_cannot_compare(db, name, caplog, odd):
-    plain = [{"due": "2021-01-01T00:00:00Z"}, {"due": None}, {}, {"team": 2, "due": odd}]
-    db.batch([Put(name, str(number), {"team": 1, **one}) for number, one in enumerate(plain)])
+def test_a_range_reports_the_values_that_it_cannot_compare(db, name, caplog, incomparable):
+    values = [{"due": "2021-01-01T00:00:00Z"}, {"due": None}, {}, {"team": 2, "due": incomparable}]
+    db.batch([Put(name, str(number), {"team": 1, **value}) for number, value in enumerate(values)])
     overdue = {"order_by": "due", "stop": datetime(2022, 1, 1, tzinfo=UTC)}
-    for where, warned in (({"team": 1}, []), ({"team": one_of([1, 2])}, ["due"]), (None, ["due"])):
+
+    for where, warned in (
+        ({"team": 1}, []),  # The incomparable value is in team 2.
+        ({"team": one_of([1, 2])}, ["due"]),
+        (None, ["due"]),  # There is no second warning.
+    ):
         assert [row.key for row in db.table(name, Invoice).find(where, **overdue)] == ["0"]
         assert warned_fields(caplog, "due") == warned
 
 
-def test_an_order_in_a_transaction_reports_them_too(db, name, caplog):
+def test_an_order_in_a_transaction_reports_values_that_it_cannot_compare(db, name, caplog):
     db.batch([Put(name, "a", {"team": 2}), Put(name, "b", {"team": "1"})])
+
     [row] = db.transact(lambda tx: list(tx.table(name, Invoice).find(order_by="team", limit=1)))
-    assert (row.key, warned_fields(caplog, "team")) == ("a", ["team"])
+
+    assert row.key == "a"
+    assert warned_fields(caplog, "team") == ["team"]
 
 
 @dataclass
@@ -195,13 +249,19 @@ class Post:
 
 
 def test_sql_warns_once_of_an_added_default_and_of_mixed_types(db, name, caplog):
+    # Row "a" lacks `hidden`, and row "b" has its author as text.
     db.batch([Put(name, "a", {"author": 1}), Put(name, "b", {"author": "1", "hidden": False})])
     posts = db.table(name, Post, keep_unknown=True)
+
     assert posts.count({"hidden": False}) == 2
+
+    # SQL sees the stored values, without the model's defaults and conversions.
     for _ in range(2):
         assert db.query(f'SELECT key, editor FROM "{name}" WHERE hidden = 0').rows == [("b", None)]
         assert db.query(f'SELECT key FROM "{name}" WHERE author = 1').rows == [("a",)]
-    assert [caplog.text.count(f"field {field}") for field in ("author", "hidden", "editor")] == [1, 1, 0]
+
+    warnings = {field: caplog.text.count(f"field {field}") for field in ("author", "hidden", "editor")}
+    assert warnings == {"author": 1, "hidden": 1, "editor": 0}
 
 
 @dataclass
@@ -213,11 +273,14 @@ class Payment:
 def test_sql_warns_of_a_compared_decimal_but_not_of_a_correct_statement(db, name, caplog):
     db.batch([Put(name, "a", {"amount": "9.50"}), Put(name, "b", {"amount": "250", "refunded": False})])
     db.table(name, Payment, keep_unknown=True)
-    rest = f'FROM "{name}" WHERE refunded IS NULL OR NOT refunded'
-    assert db.query(f"SELECT max(CAST(amount AS REAL)) {rest}").rows == [(250,)]
+
+    from_unrefunded = f'FROM "{name}" WHERE refunded IS NULL OR NOT refunded'
+    assert db.query(f"SELECT max(CAST(amount AS REAL)) {from_unrefunded}").rows == [(250,)]
     assert not warned_fields(caplog, "amount", "refunded")
+
+    # A Decimal is stored as text, so without the cast these results are wrong.
     for _ in range(2):
-        assert db.query(f"SELECT max(amount) {rest}").rows == [("9.50",)]
+        assert db.query(f"SELECT max(amount) {from_unrefunded}").rows == [("9.50",)]
         assert db.query(f'SELECT count(*) FROM "{name}" WHERE amount > 100').rows == [(2,)]
     assert caplog.text.count('CAST("amount"') == 1
     assert "refunded" not in caplog.text
@@ -226,12 +289,18 @@ def test_sql_warns_of_a_compared_decimal_but_not_of_a_correct_statement(db, name
 def test_an_opened_table_exists_for_sql(db, name):
     with pytest.raises(BadInput):
         db.query(f'SELECT * FROM "{name}"')
+
+    # While it is empty, its columns come from the model. SQL ignores the case of its name.
     db.table(name, Invoice)
     empty = db.query(f'SELECT * FROM "{name.upper()}"')
     assert (empty.columns, empty.rows) == (["key", "revision", "time", "team", "due"], [])
+
+    # With a row, a field that only the model has can be selected, but is not part of `*`.
     db.put(name, "a", {"team": 1})
     assert db.query(f'SELECT team, due FROM "{name}"').rows == [(1, None)]
     assert "due" not in db.query(f'SELECT * FROM "{name}"').columns
+
+    # It still exists when it is empty again, and misspelled names are still errors.
     db.delete(name, "a")
     assert db.query(f'SELECT count(team) FROM "{name}"').rows == [(0,)]
     for mistyped in (f'SELECT teem FROM "{name}"', f'SELECT team FROM "{name}s"'):

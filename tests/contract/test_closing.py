@@ -1,4 +1,9 @@
-"""`close` ends the calls of its handle, stops its renewals and sets `is_lost`."""
+"""`close` ends the calls of its handle, stops the renewal of its leases, and sets their `is_lost`.
+
+Each test runs on every kind of store (see conftest.py). `open_handle()` opens a handle that the test may
+close, and `name` is a name that no other test uses. `in_background` starts a call in a thread and returns its
+Future.
+"""
 
 from contextlib import ExitStack
 
@@ -10,7 +15,7 @@ from tests.contract.background import WAIT_S, in_background
 from tests.support.polling import wait_until
 
 
-def enter(block):
+def enter_and_leave(block):
     with block:
         pass
 
@@ -21,8 +26,10 @@ def test_only_an_async_client_reopens_at_its_next_call(open_handle, variant, db,
     handle.put(name, "k", 1)
     for _ in range(3):  # A cached row must not be served after `close` either.
         handle.get(name, "k")
+
     handle.close()
     handle.close()
+
     if variant == ("remote", "async"):
         assert handle.get(name, "k").value == 1
     else:
@@ -34,12 +41,15 @@ def test_only_an_async_client_reopens_at_its_next_call(open_handle, variant, db,
         ):
             with pytest.raises(Unavailable):
                 call()
+
     assert open_handle().get(name, "k").value == 1
     db.ready()
 
 
 def test_close_ends_a_watch(open_handle, name):
     handle = open_handle()
+
+    # At the close, one watch waits inside `next`, and the other is between two changes.
     waiting = handle.watch(name)
     suspended = handle.watch(name)
     seen = []
@@ -47,31 +57,40 @@ def test_close_ends_a_watch(open_handle, name):
     handle.put(name, "k", 1)
     next(suspended)
     wait_until(lambda: seen, "the watch runs")
+
     handle.close()
+
     assert isinstance(outcome.exception(WAIT_S), Unavailable)
     assert isinstance(in_background(lambda: next(suspended)).exception(WAIT_S), Unavailable)
 
 
 def test_close_ends_the_wait_for_a_job(open_handle, name):
     handle = open_handle()
-    outcome = in_background(lambda: enter(handle.queue(name).take()))
+    outcome = in_background(lambda: enter_and_leave(handle.queue(name).take()))
     with pytest.raises(TimeoutError):
         outcome.result(0.3)  # A waiting worker writes nothing that would show that it has started.
+
     handle.close()
     queue = open_handle().queue(name)
     queue.put("work")
+
     assert isinstance(outcome.exception(WAIT_S), Unavailable)
     with queue.take(wait_s=WAIT_S) as job:
-        assert job.attempts == 1
+        assert job.attempts == 1  # The closed worker has not taken it.
 
 
 @pytest.mark.parametrize("method", ["lock", "lead"])
 def test_close_ends_the_wait_for_a_lock(open_handle, name, method):
     handle = open_handle()
-    since = handle.put("locks", name, "another holder")
-    calls = {"lock": lambda: enter(handle.lock(name)), "lead": lambda: handle.lead(name, id)}
+    holder_revision = handle.put("locks", name, "another holder")
+    calls = {"lock": lambda: enter_and_leave(handle.lock(name)), "lead": lambda: handle.lead(name, id)}
+
     outcome = in_background(calls[method])
-    wait_until(lambda: any(row.revision > since for row in handle.scan("neumann_lock_queue")), "it waits")
+    wait_until(
+        lambda: any(row.revision > holder_revision for row in handle.scan("neumann_lock_queue")),
+        "the call waits for the lock",
+    )
+
     handle.close()
     assert isinstance(outcome.exception(WAIT_S), Unavailable)
 
@@ -82,9 +101,13 @@ def test_the_leases_of_a_closed_handle_expire_while_their_blocks_run(open_handle
     blocks = ExitStack()
     job = blocks.enter_context(handle.queue(name).take(lease_s=1, backoff_s=0))
     held = blocks.enter_context(handle.lock(name, ttl=1))
+
     handle.close()
+
     assert held.is_lost
     assert job.is_lost
+
+    # Another handle gets both, although the blocks of the first one are still open.
     other = open_handle()
     with other.lock(name, wait_s=WAIT_S), other.queue(name).take(wait_s=WAIT_S) as again:
         assert again.id == job.id
@@ -95,18 +118,20 @@ def test_the_leases_of_a_closed_handle_expire_while_their_blocks_run(open_handle
 
 def test_close_ends_a_leader(open_handle, name):
     handle = open_handle()
-    turns = []
+    held_locks = []
 
     def work(held):
-        turns.append(held)
+        held_locks.append(held)
         wait_until(lambda: held.is_lost, "the lock is lost")
 
     outcome = in_background(lambda: handle.lead(name, work, ttl=600))
-    wait_until(lambda: turns, "it leads")
+    wait_until(lambda: held_locks, "it leads")
+
     handle.close()
-    assert turns[0].is_lost
+
+    assert held_locks[0].is_lost
     assert isinstance(outcome.exception(WAIT_S), Unavailable)
-    assert len(turns) == 1
+    assert len(held_locks) == 1
 
 
 def test_close_leaves_the_leases_of_other_handles(open_handle, db, name):

@@ -1,4 +1,7 @@
-"""A new public method needs a test in this package."""
+"""The contract is complete: a `@covers` mark in this package names each public method of the store's API.
+
+If you have added a method, write a test for it here, and mark that test with `@covers("Class.method")`.
+"""
 
 import importlib
 import inspect
@@ -9,20 +12,29 @@ import neumann.sync
 from tests.contract.driver import INTERFACES
 
 
-def public_methods(kind):
-    return {name for name, _ in inspect.getmembers(kind, callable) if not name.startswith("_")}
+def public_methods(cls):
+    return {name for name, _ in inspect.getmembers(cls, callable) if not name.startswith("_")}
 
 
-def test_every_public_method_has_a_test():
+def covered_methods():
+    """Return the names in the `@covers` marks of all tests of this package."""
     covered = set()
     for path in Path(__file__).parent.glob("test_*.py"):
         module = importlib.import_module(f"{__package__}.{path.stem}")
         for _, test in inspect.getmembers(module, inspect.isfunction):
-            covered.update(*(mark.args for mark in getattr(test, "pytestmark", ()) if mark.name == "covers"))
-    assert covered == {f"{kind.__name__}.{name}" for kind in INTERFACES for name in public_methods(kind)}
+            for mark in getattr(test, "pytestmark", ()):
+                if mark.name == "covers":
+                    covered.update(mark.args)
+    return covered
+
+
+def test_every_public_method_has_a_test():
+    public = {f"{cls.__name__}.{name}" for cls in INTERFACES for name in public_methods(cls)}
+
+    assert covered_methods() == public
 
 
 def test_no_variant_has_methods_of_its_own():
     """The exception is `write`, which takes a command in the log's internal encoding."""
-    for kind in (neumann.Client, neumann.EmbeddedStore, neumann.SharedStore, neumann.sync.Store):
-        assert public_methods(kind) - public_methods(neumann.Store) <= {"write"}
+    for cls in (neumann.Client, neumann.EmbeddedStore, neumann.SharedStore, neumann.sync.Store):
+        assert public_methods(cls) - public_methods(neumann.Store) <= {"write"}

@@ -1,4 +1,8 @@
-"""Counting, listing and cancelling jobs."""
+"""Counting, listing and cancelling the jobs of a queue. A job is waiting, delayed, running or failed.
+
+Each test runs on every kind of store `db` (see conftest.py). `name` is a name that no other test uses.
+`@covers` lists the public methods that a test specifies.
+"""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -16,7 +20,7 @@ EMPTY = JobCounts(waiting=0, delayed=0, running=0, failed=0, oldest_waiting_s=0)
 
 
 def ids_by_state(queue):
-    """List the states that have jobs, and check that the counts agree."""
+    """Return the job ids of each state that has jobs, and check that `counts` agrees."""
     listed = {state: [job.id for job in queue.jobs(state)] for state in STATES}
     counts = queue.counts()
     for state, ids in listed.items():
@@ -28,8 +32,10 @@ def ids_by_state(queue):
 @covers("Queue.counts", "Queue.jobs", "Queue.cancel")
 def test_each_job_has_one_state_and_only_a_running_one_cannot_be_cancelled(db, name):
     queue = db.queue(name)
-    foreign = db.queue(name + "2").put(0)
+    in_other_queue = db.queue(name + "2").put(0)
     assert queue.counts() == EMPTY
+
+    # Bring one job into each state.
     failed = queue.put(1)
     with pytest.raises(KeyError), queue.take(attempts_max=1):
         raise KeyError
@@ -40,8 +46,11 @@ def test_each_job_has_one_state_and_only_a_running_one_cannot_be_cancelled(db, n
         expected = {"waiting": [waiting], "delayed": [delayed], "running": [running], "failed": [failed]}
         assert ids_by_state(queue) == expected
         assert [(job.value, job.attempts) for job in queue.jobs("running")] == [(2, 1)]
-        for job_id in (running, foreign, waiting[1:], "timer", ""):
+
+        # Neither a running job nor an id that is not a job of this queue can be cancelled.
+        for job_id in (running, in_other_queue, waiting[1:], "timer", ""):
             assert queue.cancel(job_id) is False
+
         for job_id in (waiting, delayed, failed):
             assert queue.cancel(job_id) is True
             assert queue.cancel(job_id) is False
@@ -52,6 +61,7 @@ def test_each_job_has_one_state_and_only_a_running_one_cannot_be_cancelled(db, n
 def test_a_job_without_a_lease_is_waiting(db, name):
     queue = db.queue(name)
     job_id = queue.put(1)
+
     with pytest.raises(LockLost), queue.take():
         db.delete(LEASES, key(name, job_id))
         assert ids_by_state(queue) == {"waiting": [job_id]}
@@ -61,15 +71,17 @@ def test_a_job_without_a_lease_is_waiting(db, name):
 
 @pytest.mark.integration
 def test_a_queue_of_several_pages(db, name):
-    def put_some(tx):
+    def put_over_half_a_page(tx):
         return [tx.queue(name).put(number) for number in range(PAGE_ROWS // 2 + 1)]
 
-    ids = db.transact(put_some) + db.transact(put_some)
+    ids = db.transact(put_over_half_a_page) + db.transact(put_over_half_a_page)
+
     assert db.queue(name).cancel(ids.pop())
     assert ids_by_state(db.queue(name)) == {"waiting": ids}
 
 
 def test_a_job_is_either_cancelled_once_or_delivered(db, name):
+    """Two cancellations race with one worker, and exactly one of the three succeeds."""
     queue = db.queue(name)
 
     def take():

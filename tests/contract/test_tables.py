@@ -1,4 +1,8 @@
-"""Typed tables."""
+"""Typed tables store instances of a dataclass or a pydantic model as plain maps, and validate them.
+
+Each test runs on every kind of store `db` (see conftest.py). `name` is a name that no other test uses.
+`@covers` lists the public methods that a test specifies.
+"""
 
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -25,6 +29,8 @@ class User:
 
 
 class Member(pydantic.BaseModel, strict=True):
+    """The same fields as `User`, in a pydantic model."""
+
     id: UUID
     joined: datetime
     balance: Decimal
@@ -53,9 +59,13 @@ ANN = User(**FIELDS)
 )
 @pytest.mark.parametrize("model", [User, Member])
 def test_a_model_is_stored_as_a_plain_map(db, model):
-    users, ann = db.table(model.__name__, model), model(**FIELDS, visits={1: [NOON]})
+    users = db.table(model.__name__, model)
+    ann = model(**FIELDS, visits={1: [NOON]})
+
     revision = users.put("ann", ann, if_absent=True)
-    assert users.get("ann")[:4] == (users.name, "ann", ann, revision)
+
+    row = users.get("ann")
+    assert (row.table, row.key, row.value, row.revision) == (users.name, "ann", ann, revision)
     assert users.get("bob") is None
     assert db.get(users.name, "ann").value == {
         "id": str(UUID(int=7)),
@@ -65,6 +75,8 @@ def test_a_model_is_stored_as_a_plain_map(db, model):
         "photo": b"\xff",
         "visits": {1: ["2026-01-02T12:00:00Z"]},
     }
+
+    # The other methods take and return instances too.
     assert users.update("bob", lambda old: old or ann) == ann
     assert [row.key for row in users.scan(after="ann")] == ["bob"]
     with pytest.raises(ConditionFailed):
@@ -83,20 +95,32 @@ def test_secrets_and_aliases_of_a_nested_pydantic_model_survive(db):
 def test_a_row_that_does_not_fit_raises_with_its_key(db, model):
     db.put("misfits", "bob", {"id": 5})
     users = db.table("misfits", model)
+
     for read in (lambda: users.get("bob"), lambda: list(users.scan()), lambda: users.update("bob", id)):
         with pytest.raises(ModelMismatch) as raised:
             read()
         assert raised.value.detail == {"table": "misfits", "key": "bob"}
 
 
-@pytest.mark.parametrize("value", [replace(ANN, joined="soon"), replace(ANN, plan=Path()), FIELDS, None])
+@pytest.mark.parametrize(
+    "value",
+    [
+        pytest.param(replace(ANN, joined="soon"), id="invalid datetime"),
+        pytest.param(replace(ANN, plan=Path()), id="invalid enum member"),
+        pytest.param(FIELDS, id="plain dict"),
+        pytest.param(None, id="None"),
+    ],
+)
 def test_a_value_that_could_not_be_read_is_not_written(db, value):
     with pytest.raises(ModelMismatch):
         db.table("refused", User).put("ann", value)
     assert db.get("refused", "ann") is None
 
 
-@pytest.mark.parametrize("model", [dict, ANN, "User"])
+@pytest.mark.parametrize(
+    "model",
+    [pytest.param(dict, id="dict"), pytest.param(ANN, id="an instance"), pytest.param("User", id="a name")],
+)
 def test_other_models_are_refused(db, model):
     with pytest.raises(BadInput):
         db.table("users", model)
@@ -107,6 +131,8 @@ def test_a_plain_put_names_the_field_that_it_refuses(db):
         db.put("plain", "ann", {"name": "ann", "visits": [{"at": 1}, {"at": NOON}]})
     assert raised.value.detail == {"field": "visits[1].at"}
     assert "db.table(" in raised.value.remedy
+
+    # The search for that field ends even in a value that contains itself.
     cycle = []
     cycle.append(cycle)
     with pytest.raises(BadInput):

@@ -1,4 +1,11 @@
-"""Transactions."""
+"""`db.transact(function)` is atomic and serializable: it runs the function again if what it read has changed.
+
+One call of the function is a "run". A test provokes a conflict by writing through `db`, not `tx`, during the
+first run.
+
+Each test runs on every kind of store `db` (see conftest.py). `name` is a name that no other test uses.
+`@covers` lists the public methods that a test specifies.
+"""
 
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,12 +20,15 @@ from tests.contract import covers
 
 
 @pytest.fixture(autouse=True)
-def runs_outlast_stalls(monkeypatch):
-    """After a second, a run with a conflict is stopped early. These tests record what each run has seen."""
+def no_early_conflict_check(monkeypatch):
+    """Let each run finish even on a slow machine, because these tests record what it has seen.
+
+    By default, a run with a conflict is stopped early after a second.
+    """
     monkeypatch.setattr("neumann.client.transactions.attempt._CHECK_AFTER_S", 60.0)
 
 
-def values(rows):
+def values_by_key(rows):
     return {row.key: row.value for row in rows}
 
 
@@ -30,33 +40,34 @@ def test_only_a_transaction_sees_its_writes_before_the_commit(db, name):
         tx.put(name, "c", tx.get(name, "a").value)
         tx.delete(name, "a")
         assert tx.get(name, "a") is None
-        assert values(db.scan(name)) == {"a": 1, "b": 2}
-        return values(tx.scan(name))
+        assert values_by_key(db.scan(name)) == {"a": 1, "b": 2}
+        return values_by_key(tx.scan(name))
 
-    assert db.transact(move) == values(db.scan(name)) == {"b": 2, "c": 1}
+    assert db.transact(move) == values_by_key(db.scan(name)) == {"b": 2, "c": 1}
 
 
-@pytest.mark.parametrize("writes", [False, True])
-@pytest.mark.parametrize("changed", ["present", "absent", "range/new"])
-def test_a_transaction_runs_again_if_what_it_read_has_changed(db, name, changed, writes):
+@pytest.mark.parametrize("also_writes", [False, True])
+@pytest.mark.parametrize("changed_key", ["present", "absent", "range/new"])
+def test_a_transaction_runs_again_if_what_it_read_has_changed(db, name, changed_key, also_writes):
     db.put(name, "present", 0)
     db.get_many(name, ["present", "absent"])  # A shared store now has them in its row cache.
     totals = []
 
     def add_up(tx):
         rows = [tx.get(name, "present"), tx.get(name, "absent")]
-        if changed == "range/new":
+        if changed_key == "range/new":
             rows += tx.scan(name, prefix="range/")
-        if not totals:
-            db.batch([Put(name, changed, 1), Put(name, "last", 1)])
+        if not totals:  # the first run
+            db.batch([Put(name, changed_key, 1), Put(name, "last", 1)])
         rows.append(tx.get(name, "last"))
         totals.append(sum(row.value for row in rows if row))
-        if writes:
+        if also_writes:
             tx.put(name, "total", totals[-1])
         return totals[-1]
 
     assert db.transact(add_up) == 2
-    assert totals == [1, 2]
+
+    assert totals == [1, 2]  # The first run saw only one of the two writes.
 
 
 def test_a_scan_inside_the_range_of_another_hides_no_conflict(db, name):
@@ -70,6 +81,7 @@ def test_a_scan_inside_the_range_of_another_hides_no_conflict(db, name):
         tx.put(name, "z", counts[-1])
 
     db.transact(count)
+
     assert db.get(name, "z").value == 1
 
 
@@ -92,6 +104,7 @@ def test_a_transaction_ends_with_its_function(db, name):
 def test_a_transaction_is_fenced_by_its_lock(db, name):
     with db.lock(name) as held:
         db.transact(lambda tx: tx.put(name, "k", 1), held=held)
+
     with pytest.raises(LockLost):
         db.transact(lambda tx: tx.put(name, "k", 2), held=held)
     assert db.get(name, "k").value == 1
@@ -111,7 +124,7 @@ def test_find_applies_own_writes_before_the_limit(db, name):
         tx.delete(name, "a")
         tx.put(name, "b", {"rank": 9})
         tx.put(name, "e", {"rank": 2})
-        return list(values(tx.find(name, order_by="rank", limit=3)))
+        return list(values_by_key(tx.find(name, order_by="rank", limit=3)))
 
     assert db.transact(reorder) == ["c", "e", "d"]
 
@@ -126,13 +139,16 @@ def test_a_typed_find_runs_again_after_a_matching_insert(db, name):
         pages.append(list(orders.find({"status": "new"}, order_by="total")))
         if len(pages) == 1:
             db.put(name, "other", {"total": "9.0"})
-        return list(values(orders.find({"status": "new"}, order_by="total", after=pages[-1][0])))
+        # Continue after the first row: in the second run, that is "other".
+        return list(values_by_key(orders.find({"status": "new"}, order_by="total", after=pages[-1][0])))
 
     assert db.transact(add) == ["own"]
+
     assert [len(page) for page in pages] == [1, 2]
 
 
 def test_a_reader_finishes_on_a_view_even_after_its_timeout(db, name):
+    """The second run reads one fixed version of the store, so the writes during it cause no third run."""
     db.batch([Put(name, key, {"run": 0}) for key in "ab"])
     runs = []
 
@@ -141,15 +157,20 @@ def test_a_reader_finishes_on_a_view_even_after_its_timeout(db, name):
         db.batch([Put(name, key, {"run": len(runs)}) for key in "ab"])
         db.get(name, "b")  # A shared store now has the newer row in its cache.
         assert tx.get(name, "absent") is None
-        return tx.get(name, "b").value, values(tx.scan(name)), values(tx.find(name, runs[-1]))
+        return tx.get(name, "b").value, values_by_key(tx.scan(name)), values_by_key(tx.find(name, runs[-1]))
 
     rows = {"a": {"run": 1}, "b": {"run": 1}}
+
     assert db.transact(report, timeout_s=1e-9) == ({"run": 1}, rows, rows)
     assert len(runs) == 2
 
 
 @pytest.mark.parametrize("caught", [Exception, BaseException])
 def test_a_run_that_loops_on_inconsistent_reads_is_stopped_and_never_commits(db, name, caught):
+    """Each row names its parent folder. During the first run, a -> b -> root becomes b -> a -> root.
+
+    That run has read "a -> b" and then reads "b -> a", so it loops. It catches the error that stops it.
+    """
     db.batch([Put(name, "a", "b"), Put(name, "b", "root")])
     moves = [[Put(name, "a", "root"), Put(name, "b", "a")]]
 
@@ -164,7 +185,7 @@ def test_a_run_that_loops_on_inconsistent_reads_is_stopped_and_never_commits(db,
         return folder
 
     assert db.transact(walk) == "root"
-    assert list(values(db.scan(name))) == ["a", "b", "second run"]
+    assert list(values_by_key(db.scan(name))) == ["a", "b", "second run"]
 
 
 @covers("Transaction.update", "Transaction.increment", "Transaction.get_many", "Transaction.count")
@@ -176,6 +197,7 @@ def test_updates_and_counts_see_the_own_writes(db, name):
         assert [tx.increment(name, "hits"), tx.increment(name, "hits", -3)] == [1, -2]
         tx.delete(name, "b")
         tx.delete(name, "absent")
+
         for mistake in (
             lambda: tx.increment(name, "none"),
             lambda: tx.increment(name, "hits", True),
@@ -184,31 +206,44 @@ def test_updates_and_counts_see_the_own_writes(db, name):
         ):
             with pytest.raises(BadInput):
                 mistake()
+
         rows = tx.get_many(name, ["hits", "b", "c", "hits"])
         assert [row and row.value for row in rows] == [-2, None, {"team": 2}, -2]
-        return tx.count(name), tx.count(name, {"team": one_of([1, 2])})
+        assert tx.count(name) == 4
+        return tx.count(name, {"team": one_of([1, 2])})
 
-    assert db.transact(change) == (4, 2)
-    assert values(db.scan(name)) == {"a": {"team": 2}, "c": {"team": 2}, "hits": -2, "none": None}
+    assert db.transact(change) == 2
+    assert values_by_key(db.scan(name)) == {"a": {"team": 2}, "c": {"team": 2}, "hits": -2, "none": None}
 
 
-@pytest.mark.parametrize(("team", "counts"), [(1, [1, 2]), (2, [1]), (3, [1, 2])])
-def test_one_of_conflicts_only_with_its_values(db, name, team, counts):
+@pytest.mark.parametrize(
+    ("inserted_team", "counts_by_run"),
+    [
+        pytest.param(1, [1, 2], id="first value runs it again"),
+        pytest.param(2, [1], id="value in between is no conflict"),
+        pytest.param(3, [1, 2], id="last value runs it again"),
+    ],
+)
+def test_one_of_conflicts_only_with_its_values(db, name, inserted_team, counts_by_run):
     db.put(name, "a", {"team": 3})
     seen = []
 
     def count(tx):
         seen.append(tx.count(name, {"team": one_of([1, 3])}))
         if len(seen) == 1:
-            db.put(name, "b", {"team": team})
+            db.put(name, "b", {"team": inserted_team})
         tx.put(name, "total", seen[-1])
 
     db.transact(count)
-    assert seen == counts
+
+    assert seen == counts_by_run
 
 
 def test_updates_treat_an_expiry_as_those_of_the_store_do(db, name):
-    first = db.batch([Put(name, key, 1, expires_in=500) for key in ("counted", "kept", "dropped", "again")])
+    """`increment` sets an expiry only on a new row, and `update` drops it unless `keep_expiry` is set."""
+    first_revision = db.batch(
+        [Put(name, key, 1, expires_in=500) for key in ("counted", "kept", "dropped", "again")]
+    )
 
     def change(tx):
         tx.delete(name, "again")
@@ -219,14 +254,16 @@ def test_updates_treat_an_expiry_as_those_of_the_store_do(db, name):
         tx.update(name, "dropped", str)
 
     db.transact(change)
+
+    # Collect (lifetime in seconds, revision from which it counts) of each row that still expires.
     expiries = {}
     for row in db.scan(name):
         record = db.get(EXPIRY_TABLE, expiry_key(name, row.key))
         if record and record.revision == row.revision:
             expiries[row.key] = record.value["seconds"], record.value.get("origin", [None])[0]
     assert expiries == {
-        "counted": (500, first),
-        "kept": (500, first),
+        "counted": (500, first_revision),
+        "kept": (500, first_revision),
         "new": (900, None),
         "again": (900, None),
     }

@@ -1,4 +1,8 @@
-"""Queues with a model, unique jobs, and `work` with handlers that run in threads."""
+"""Queues with a model, unique jobs, and the worker loop `Queue.work` with handlers that run in threads.
+
+Each test runs on every kind of store `db` (see conftest.py). `name` is a name that no other test uses.
+`@covers` lists the public methods that a test specifies. `KeyError` stands for any error of a handler.
+"""
 
 import logging
 import math
@@ -27,20 +31,25 @@ def assert_nothing_is_due(queue):
         pass
 
 
-def logged(caplog, level, job_id):
-    return [record for record in caplog.records if record.levelno == level and job_id in record.getMessage()]
+def logged(caplog, level, text):
+    """Return the log records of this level whose message contains the text."""
+    return [record for record in caplog.records if record.levelno == level and text in record.getMessage()]
 
 
 def test_a_queue_with_a_model_takes_and_delivers_its_instances(db, name):
     queue = db.queue(name, Mail)
     queue.put(Mail("ann"))
     db.transact(lambda tx: tx.queue(name, Mail).put(Mail("bob")))
+
+    # Values that do not fit are refused, and so is a class that is not a model.
     with pytest.raises(ModelMismatch):
         queue.put(Mail(1))
     with pytest.raises(ModelMismatch):
         db.transact(lambda tx: tx.queue(name, Mail).put({"to": "eve"}))
     with pytest.raises(BadInput):
         db.queue(name, dict)
+
+    # Ann's job fails. After its retry, it comes after Bob's.
     with pytest.raises(KeyError), queue.take(attempts_max=1):
         raise KeyError
     (failed,) = queue.failed()
@@ -56,8 +65,10 @@ def test_a_job_that_does_not_fit_uses_its_attempts_and_blocks_no_other(db, name,
     misfit = db.queue(name).put({"to": 1})
     queue = db.queue(name, Mail)
     queue.put(Mail("ann"))
+
     with queue.take(attempts_max=1) as job:
         assert job.value == Mail("ann")
+
     assert [(job.id, job.value, job.attempts) for job in queue.failed()] == [(misfit, {"to": 1}, 1)]
     assert logged(caplog, logging.WARNING, misfit)
 
@@ -75,10 +86,15 @@ def test_a_copy_of_a_job_has_its_fields_but_no_lease(db, name):
 
 def test_a_unique_key_adds_one_job_and_outlasts_it(db, name):
     queue = db.queue(name)
+
+    # All 16 concurrent puts return the same id.
     with ThreadPoolExecutor(16) as pool:
         (job_id,) = set(pool.map(lambda number: queue.put(number, unique="key"), range(16)))
+
     with queue.take() as job:
         assert job.id == job_id
+
+    # The key stays in use after its job is done, but only in its own queue.
     assert queue.put("again", unique="key") == job_id
     assert db.queue(f"{name}/other").put(1, unique="key") != job_id
     assert_nothing_is_due(queue)
@@ -86,7 +102,12 @@ def test_a_unique_key_adds_one_job_and_outlasts_it(db, name):
 
 def test_a_negative_delay_is_no_delay_and_overtakes_no_job(db, name):
     queue = db.queue(name)
-    ids = [queue.put(1), queue.put(2, delay_s=-3600), db.transact(lambda tx: tx.queue(name).put(3, -1))]
+    ids = [
+        queue.put(1),
+        queue.put(2, delay_s=-3600),
+        db.transact(lambda tx: tx.queue(name).put(3, -1)),
+    ]
+
     with pytest.raises(BadInput):
         queue.put(4, delay_s=math.nan)
     assert [job.id for job in queue.jobs("waiting")] == ids
@@ -97,22 +118,32 @@ def test_a_key_is_released_once_and_only_for_its_job(db, name):
     queue = db.queue(name)
     first = queue.put(1, unique="key")
     assert queue.cancel(first)
-    assert queue.release("key", "another job") is queue.release("another key", first) is False
+
+    # Neither the cancellation nor a release with a wrong argument frees the key.
+    assert queue.release("key", "another job") is False
+    assert queue.release("another key", first) is False
     assert queue.put(2, unique="key") == first
+
+    # Exactly one of the concurrent releases succeeds.
     with ThreadPoolExecutor(16) as pool:
         assert sum(pool.map(lambda _: queue.release("key", first), range(16))) == 1
+
+    # The key now belongs to a new job, and only that job's id releases it.
     second = queue.put(3, unique="key")
     assert not queue.release("key", first)
     assert queue.put(4, unique="key") == second
     assert queue.release("key", second)
     assert [job.value for job in queue.jobs("waiting")] == [3]
+
     with pytest.raises(BadInput):
         queue.release("key", None)
 
 
 def test_a_key_that_expires_before_its_job_is_due_is_logged_once(db, name, caplog):
+    """By default, a unique key is in use for an hour."""
     db.queue(name).put(1, delay_s=60, unique="lasts")
     assert not logged(caplog, logging.WARNING, name)
+
     for key in "ab":
         db.queue(name).put(1, delay_s=7200, unique=key)
     assert len(logged(caplog, logging.WARNING, name)) == 1
@@ -120,11 +151,13 @@ def test_a_key_that_expires_before_its_job_is_due_is_logged_once(db, name, caplo
 
 def test_a_refused_job_does_not_use_its_key(db, name):
     queue = db.queue(name)
+
     for bad in ({"unique": ""}, {"unique": 1}, {"unique_s": 0}, {"unique_s": math.inf}):
         with pytest.raises(BadInput):
             queue.put("refused", **{"unique": "key"} | bad)
     with pytest.raises(TooLarge):
         queue.put(bytes(2**20), unique="key")
+
     queue.put("accepted", unique="key")
     with queue.take(wait_s=WAIT_S) as job:
         assert job.value == "accepted"
@@ -134,6 +167,7 @@ def test_a_refused_job_does_not_use_its_key(db, name):
 def test_work_runs_jobs_concurrently_and_finishes_them_after_stop(db, name):
     queue = db.queue(name, Mail)
     stop = threading.Event()
+    # The barrier opens only if three handlers run at the same time. It then stops the worker.
     together = threading.Barrier(3, action=stop.set)
     for recipient in "abcd":
         queue.put(Mail(recipient))
@@ -143,6 +177,7 @@ def test_work_runs_jobs_concurrently_and_finishes_them_after_stop(db, name):
         db.put(name, job.value.to, job.attempts)
 
     queue.work(send, concurrency=3, grace_s=math.inf, stop=stop)
+
     assert [row.key for row in db.scan(name)] == ["a", "b", "c"]
     with queue.take() as job:
         assert (job.value.to, job.attempts) == ("d", 1)
@@ -161,6 +196,7 @@ def test_work_logs_each_exception_and_the_permanent_failure(db, name, caplog, er
         raise error
 
     queue.work(fail, stop=stop, attempts_max=2, backoff_s=0)
+
     assert [job.attempts for job in queue.failed()] == [2]
     assert [bool(record.exc_info) for record in logged(caplog, logging.ERROR, job_id)] == [True, True]
     assert len(logged(caplog, logging.WARNING, job_id)) == 1
@@ -177,12 +213,16 @@ def test_until_empty_runs_the_jobs_that_handlers_add_but_waits_for_no_delay(db, 
             raise KeyError
         queue.put(job.value - 1)
 
-    queue.work(count_down, concurrency, until_empty=True)
+    queue.work(count_down, concurrency, until_empty=True)  # It returns at once.
+
     queue.put(9, delay_s=3600)
     queue.put(3)
     queue.work(count_down, concurrency, backoff_s=3600, until_empty=True)
+
     assert handled == [3, 2, 1, 0]
-    assert queue.counts()[:4] == (0, 2, 0, 0)
+    counts = queue.counts()
+    assert (counts.waiting, counts.running, counts.failed) == (0, 0, 0)
+    assert counts.delayed == 2  # Job 9, and job 0 in its backoff.
 
 
 def test_a_thread_keeps_its_job_after_the_grace_period(db, name):
@@ -198,8 +238,10 @@ def test_a_thread_keeps_its_job_after_the_grace_period(db, name):
         may_return.wait(WAIT_S)
 
     queue.work(linger, grace_s=0, stop=stop)
+
     assert not jobs[0].is_lost
     assert_nothing_is_due(queue)
+
     may_return.set()
     wait_until(lambda: queue.counts().running == 0, "the job is done")
     assert queue.counts().waiting == queue.counts().delayed == 0
@@ -215,6 +257,7 @@ def test_a_thread_that_exceeds_its_time_limit_is_logged_and_completes_its_job(db
         wait_until(lambda: logged(caplog, logging.WARNING, job_id), "the worker warns")
 
     queue.work(linger, grace_s=math.inf, stop=stop, time_limit_s=0.01)
+
     assert len(logged(caplog, logging.WARNING, job_id)) == 1
     assert not any(queue.counts())
 
@@ -231,7 +274,9 @@ def test_close_ends_work_without_a_grace_period(open_handle, name):
 
     outcome = in_background(lambda: handle.queue(name).work(linger, concurrency=2, grace_s=600))
     wait_until(lambda: jobs, "the handler runs")
+
     handle.close()
+
     assert isinstance(outcome.exception(WAIT_S), Unavailable)
     assert jobs[0].is_lost
     may_return.set()
@@ -250,8 +295,10 @@ def test_work_with_bad_arguments_takes_no_job(db, variant, name):
     mistakes += [{"handler": None}, {"handler": generator}, {"time_limit_s": 0}, {"time_limit_s": "1"}]
     if variant.api == "sync":
         mistakes.append({"handler": coroutine})
+
     for mistake in mistakes:
         with pytest.raises(BadInput):
             queue.work(**{"handler": id} | mistake)
+
     with queue.take() as job:
         assert job.attempts == 1

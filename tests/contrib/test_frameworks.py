@@ -1,4 +1,8 @@
-"""The backends for Django and APScheduler, and the programs of their guide."""
+"""The cache backend for Django, the job store for APScheduler, and the programs in docs/guides/frameworks.md.
+
+Several schedulers can share one job store. Only the leader runs jobs, but any of them can change one. `int`
+and `print` serve as jobs whose effect does not matter.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +26,24 @@ from neumann.contrib import django
 from neumann.contrib.apscheduler import NeumannJobStore, NeumannScheduler
 from tests.support.pages import DOCS, blocks
 
-SETTINGS, SCHEDULER = (block.text for block in blocks(DOCS / "guides/frameworks.md"))
+GUIDE_DJANGO_SETTINGS, GUIDE_SCHEDULER_PROGRAM = (
+    block.text for block in blocks(DOCS / "guides/frameworks.md")
+)
 LATER = datetime(2999, 1, 1, tzinfo=UTC)
 
 
 @pytest.fixture(scope="module", params=["directory", "cluster"])
 def cache(request, tmp_path_factory, free_ports):
+    """A Django cache on a directory, or on the address of a node that the fixture starts."""
     path = tmp_path_factory.mktemp("cache")
+    location = path
     if request.param == "cluster":
         address = f"127.0.0.1:{free_ports(1)[0]}"
         django._stores["node"] = neumann.sync.open(path, listen=address)
-    yield django.NeumannCache(path if request.param == "directory" else f"neumann://{address}", {})
+        location = f"neumann://{address}"
+
+    yield django.NeumannCache(location, {})
+
     while django._stores:
         django._stores.popitem()[1].close()
 
@@ -41,14 +52,21 @@ def cache(request, tmp_path_factory, free_ports):
 def test_the_cache_holds_any_value(cache):
     values = {"none": None, "flag": True, "huge": 2**70, "bytes": b"x", "time": LATER, "zero": 0}
     cache.set_many(values, timeout=10**12)
+
     assert cache.get_many([*values, "missing"]) == values
     assert cache.get("flag") is True
+
+    # A stored None counts as present. A timeout of 0 stores nothing.
     assert not cache.add("none", 1)
     assert not cache.add("none", 1, timeout=0)
     assert cache.get("none", 5) is None
     assert cache.add("new", 1, timeout=0)
     assert "new" not in cache
-    assert [cache.delete("zero"), cache.delete("zero"), cache.touch("zero")] == [True, False, False]
+
+    assert cache.delete("zero") is True
+    assert cache.delete("zero") is False
+    assert cache.touch("zero") is False
+
     cache.clear()
     assert cache.get_many(values) == {}
 
@@ -58,9 +76,12 @@ def test_increments_are_atomic_and_keep_the_timeout(cache):
     cache.set("hits", 0, timeout=None)
     with ThreadPoolExecutor(4) as threads:
         assert sorted(threads.map(lambda _: asyncio.run(cache.aincr("hits")), range(20))) == [*range(1, 21)]
+
     cache.set("forever", 1, timeout=600)
     assert cache.touch("forever", None)
     assert cache.touch("hits", 0.3)
+
+    # The increments do not extend the timeout, so the key expires and `incr` raises.
     with pytest.raises(ValueError):
         while True:
             cache.incr("hits")
@@ -87,6 +108,8 @@ def test_the_cache_follows_the_restore_of_its_cluster(tmp_path, free_ports):
         cache.set("hits", 0, None)
         db.backup(repository, name="good")
         cache.set("hits", 100, None)
+
+    # Restore the backup with 0 hits. The same cache object then counts from there.
     neumann.Repository(repository).restore(tmp_path / "data", until_name="good")
     with (
         closing(cache._db),
@@ -97,34 +120,42 @@ def test_the_cache_follows_the_restore_of_its_cluster(tmp_path, free_ports):
         django._stores.pop(cache._identity).close()
 
 
-def run(program, directory):
+def run_program(program, directory):
+    """Run the source code in a new process, check that it reports no error, and return its output."""
     (directory / "program.py").write_text(program)
     done = subprocess.run([sys.executable, "program.py"], cwd=directory, capture_output=True, text=True)
-    assert done.returncode == 0 and not done.stderr, done.stderr
+    assert done.returncode == 0, done.stderr
+    assert not done.stderr, done.stderr
     return done.stdout.strip()
 
 
 @pytest.mark.release
 def test_a_session_outlives_its_process(tmp_path):
-    setup = f"""{SETTINGS}
+    setup = f"""{GUIDE_DJANGO_SETTINGS}
 from django.conf import settings
 settings.configure(CACHES=CACHES, SESSION_ENGINE=SESSION_ENGINE, SECRET_KEY="test")
 from django.contrib.sessions.backends.cache import SessionStore
 """
-    session = run(setup + "s = SessionStore(); s['user'] = 'ann'; s.save(); print(s.session_key)", tmp_path)
-    assert run(setup + f"print(SessionStore({session!r})['user'])", tmp_path) == "ann"
+
+    session_key = run_program(
+        setup + "s = SessionStore(); s['user'] = 'ann'; s.save(); print(s.session_key)", tmp_path
+    )
+    assert run_program(setup + f"print(SessionStore({session_key!r})['user'])", tmp_path) == "ann"
 
 
 @pytest.mark.release
 def test_the_leader_runs_the_job(tmp_path):
-    assert run(SCHEDULER, tmp_path) == "the report has run"
+    assert run_program(GUIDE_SCHEDULER_PROGRAM, tmp_path) == "the report has run"
 
 
 @pytest.mark.parametrize("fault", ["removed", "outage"])
 def test_the_scheduler_survives_a_run_that_it_cannot_record(tmp_path, fault):
-    has_failed, has_run = threading.Event(), threading.Event()
+    has_failed = threading.Event()
+    has_run = threading.Event()
 
-    class Store(NeumannJobStore):
+    class FailingJobStore(NeumannJobStore):
+        """Fails to record a run, because the job was removed or the store is closed."""
+
         def update_job(self, job):
             self._db = db if fault == "removed" else closed
             try:
@@ -137,11 +168,14 @@ def test_the_scheduler_survives_a_run_that_it_cannot_record(tmp_path, fault):
     closed = neumann.sync.open(tmp_path / "closed")
     closed.close()
     with neumann.sync.open(tmp_path / "store") as db:
-        scheduler = NeumannScheduler(jobstores={"default": Store(db)}, jobstore_retry_interval=0.05)
+        scheduler = NeumannScheduler(jobstores={"default": FailingJobStore(db)}, jobstore_retry_interval=0.05)
         scheduler.add_jobstore("memory", "other")
         scheduler.add_job(int, "interval", days=1, next_run_time=datetime.now(UTC), misfire_grace_time=None)
+
         scheduler.start()
         assert has_failed.wait(60)
+
+        # The scheduler still runs a later job.
         scheduler.remove_all_jobs()
         scheduler.add_job(has_run.set, jobstore="other", misfire_grace_time=None)
         assert has_run.wait(60)
@@ -153,6 +187,7 @@ def test_the_job_store_keeps_jobs_in_the_order_of_their_times(tmp_path):
         store = NeumannJobStore(db)
         scheduler = BackgroundScheduler(jobstores={"default": store}, timezone=UTC)
         scheduler.start(paused=True)
+
         for name, days in (("a", 2), ("b", 1), ("paused", 0), ("broken", 0), ("c", 3)):
             scheduler.add_job(print, "date", run_date=LATER + timedelta(days), id=name)
         with pytest.raises(ConflictingIdError):
@@ -160,14 +195,18 @@ def test_the_job_store_keeps_jobs_in_the_order_of_their_times(tmp_path):
         scheduler.pause_job("paused")
         scheduler.modify_job("b", name="same time")
         db.update("apscheduler_jobs", neumann.key("job", "broken"), lambda job: job | {"state": b"?"})
+
         assert [job.id for job in store.get_due_jobs(LATER + timedelta(2))] == ["b", "a"]
         assert [job.id for job in store.get_all_jobs()] == ["b", "a", "c", "paused"]
         assert store.get_next_run_time() == LATER + timedelta(1)
+
+        # Remove the earliest job, and then all.
         scheduler.remove_job("b")
         with pytest.raises(JobLookupError):
             store.remove_job("b")
         assert store.lookup_job("b") is None
         assert store.get_next_run_time() == LATER + timedelta(2)
+
         scheduler.remove_all_jobs()
         scheduler.shutdown()
         assert db.tables() == []
@@ -194,6 +233,7 @@ def workers(tmp_path):
             scheduler.shutdown()
 
 
+# The job `work` calls the function in this list. A job is stored by its name, so it cannot be a closure.
 during_the_run = []
 
 
@@ -202,6 +242,7 @@ def work():
 
 
 def run_once(leader, concurrently):
+    """Resume the leader, and wait until it has submitted a job. The job `work` calls `concurrently`."""
     is_recorded = threading.Event()
     during_the_run.append(concurrently)
     leader.add_listener(lambda _: is_recorded.set(), EVENT_JOB_SUBMITTED)
@@ -209,20 +250,34 @@ def run_once(leader, concurrently):
     assert is_recorded.wait(60)
 
 
-@pytest.mark.parametrize("schedule", [{"trigger": "interval", "days": 1}, {"trigger": "date"}])
 @pytest.mark.parametrize(
-    ("change", "run_time"),
+    "schedule",
     [
-        (lambda other: other.pause_job("a"), None),
-        (lambda other: other.reschedule_job("a", trigger="date", run_date=LATER), LATER),
-        (lambda other: other.add_job(int, "date", run_date=LATER, id="a", replace_existing=True), LATER),
+        pytest.param({"trigger": "interval", "days": 1}, id="periodic job"),
+        pytest.param({"trigger": "date"}, id="single job"),
     ],
 )
-def test_a_run_does_not_undo_a_new_schedule(workers, schedule, change, run_time):
+@pytest.mark.parametrize(
+    ("change", "expected_run_time"),
+    [
+        pytest.param(lambda other: other.pause_job("a"), None, id="paused"),
+        pytest.param(
+            lambda other: other.reschedule_job("a", trigger="date", run_date=LATER), LATER, id="rescheduled"
+        ),
+        pytest.param(
+            lambda other: other.add_job(int, "date", run_date=LATER, id="a", replace_existing=True),
+            LATER,
+            id="replaced",
+        ),
+    ],
+)
+def test_a_run_does_not_undo_a_new_schedule(workers, schedule, change, expected_run_time):
     leader, other = workers
     other.add_job(work, id="a", next_run_time=datetime.now(UTC), **schedule)
+
     run_once(leader, lambda: change(other))
-    assert other.get_job("a").next_run_time == run_time
+
+    assert other.get_job("a").next_run_time == expected_run_time
 
 
 def test_a_run_is_recorded_beside_another_change(workers):
@@ -230,7 +285,9 @@ def test_a_run_is_recorded_beside_another_change(workers):
     now = datetime.now(UTC)
     other.add_job(int, id="once")
     other.add_job(work, "interval", days=1, id="daily", next_run_time=now)
+
     run_once(leader, lambda: [job.modify(name="renamed") for job in other.get_jobs()])
+
     [job] = other.get_jobs()
     assert job.name == "renamed"
     assert job.next_run_time > now
@@ -243,6 +300,7 @@ def test_two_workers_change_different_fields(workers):
     second.pause_job("a")
     outdated.name = "renamed"
     first._lookup_jobstore("default").update_job(outdated)
+
     assert second.get_job("a").name == "renamed"
     assert second.get_job("a").next_run_time is None
 
@@ -251,12 +309,16 @@ def test_an_old_worker_keeps_the_job_of_a_new_release(workers, monkeypatch, capl
     old, new = workers
     new.add_job(work, id="a")
     store = old._lookup_jobstore("default")
+
+    # The old release lacks the job's function, so it cannot load the job.
     with monkeypatch.context() as old_release:
         old_release.delitem(globals(), "work")
         assert old.get_jobs() == []
         assert store.get_due_jobs(LATER) == []
         assert store.get_next_run_time() is None
     assert len([record for record in caplog.records if record.exc_info]) == 1
+
+    # The job is still there for the new release.
     run_once(new, int)
     assert new.get_jobs() == []
 
@@ -267,8 +329,10 @@ async def test_a_task_that_a_wakeup_started_can_remove_its_changed_job(workers):
     other.add_job(int, "interval", days=1, id="a")
     store = leader._lookup_jobstore("default")
     assert store.get_due_jobs(LATER)
+
     task = asyncio.create_task(asyncio.to_thread(leader.remove_job, "a"))
     store.get_next_run_time()
     other.pause_job("a")
     await task
+
     assert other.get_jobs() == []

@@ -1,4 +1,4 @@
-"""Frameworks take the result of `scan` and `find` for the generator that it was until 0.5.0."""
+"""Frameworks still recognize the result of `scan` and `find` as a generator, which it was until 0.5.0."""
 
 import inspect
 from dataclasses import dataclass
@@ -22,6 +22,7 @@ def test_fastapi_encodes_every_row_even_after_a_truth_test(tmp_path):
         for name in ("ann", "bob", "eve"):
             users.put(name, User("red"))
         red = {"team": "red"}
+
         for read in (
             lambda: db.scan("users"),
             lambda: db.find("users", red),
@@ -33,6 +34,7 @@ def test_fastapi_encodes_every_row_even_after_a_truth_test(tmp_path):
             assert isinstance(rows, neumann.SyncRows)
             assert not inspect.isawaitable(rows)
             assert jsonable_encoder({"users": rows}) == {"users": [jsonable_encoder(row) for row in read()]}
+
         assert jsonable_encoder(db.scan("empty")) == []
 
 

@@ -1,4 +1,7 @@
-"""neumann.sync: the store without asyncio, on a real directory and against a real server."""
+"""`neumann.sync`, the store without asyncio, on a real directory and against a real server.
+
+This covers opening, settings and forks. `Cluster` runs the server as a process, and `contact` is its address.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,9 @@ from tests.support.cluster import Cluster
 async def test_updates_of_several_programs_lose_nothing(tmp_path: Path) -> None:
     with Cluster(tmp_path, ids=("n1",)) as cluster:
         cluster.start("--bootstrap")
-        async with neumann.connect(cluster.contact) as one, neumann.connect(cluster.contact) as other:
-            counting = [db.update("t", "n", lambda old: (old or 0) + 1) for db in (one, other) * 20]
-            assert sorted(await asyncio.gather(*counting)) == list(range(1, 41))
+        async with neumann.connect(cluster.contact) as first, neumann.connect(cluster.contact) as second:
+            increments = [db.update("t", "n", lambda old: (old or 0) + 1) for db in (first, second) * 20]
+            assert sorted(await asyncio.gather(*increments)) == list(range(1, 41))
 
 
 def test_all_rows_are_deleted_where_a_batch_is_small(tmp_path: Path) -> None:
@@ -34,22 +37,26 @@ def test_all_rows_are_deleted_where_a_batch_is_small(tmp_path: Path) -> None:
         assert list(db.scan("t")) == []
 
 
-def test_what_was_written_is_there_after_the_end(tmp_path: Path) -> None:
+def test_a_store_holds_its_directory_until_it_closes_and_keeps_its_rows(tmp_path: Path) -> None:
     with neumann.sync.open(str(tmp_path / "data")) as db:
         db.put("t", "k", "v")
         with pytest.raises(InUse), neumann.sync.open(str(tmp_path / "data"), batch_rows_max=3):
             pass
+
     with pytest.raises(Unavailable, match="not open"):
         db.get("t", "k")
     db.close()
+
     with neumann.sync.open(str(tmp_path / "data")) as db:
-        assert (row := db.get("t", "k")) is not None
+        row = db.get("t", "k")
+        assert row is not None
         assert row.value == "v"
 
 
 def test_a_new_store_is_small(tmp_path: Path) -> None:
-    """Each store reserved 64 MiB for its log: thirty tests with a store each filled /tmp, and took a second
-    each."""
+    """Bug: each store reserved 64 MiB for its log. Thirty tests with a store each filled /tmp, and took a
+    second each.
+    """
     with neumann.sync.open(str(tmp_path / "data")) as db:
         db.put("t", "k", "v")
         files = [file.stat() for file in (tmp_path / "data").rglob("*") if file.is_file()]
@@ -57,16 +64,20 @@ def test_a_new_store_is_small(tmp_path: Path) -> None:
 
 
 def test_settings_of_an_embedded_store(tmp_path: Path) -> None:
-    """Bug: there were none, so nobody could open the directory of a server."""
+    """Bug: `open` took no settings, so it could not open the directory of a server."""
     data = str(tmp_path / "data")
     with neumann.sync.open(data, node_id="n1", value_bytes_max="1 KiB") as db:
         db.put("t", "k", b"x" * 1000)
         with pytest.raises(TooLarge):
             db.put("t", "k", b"x" * 1100)
+
+    # Another node id is refused.
     with pytest.raises(Unavailable, match="'n1'"), neumann.sync.open(data, node_id="other"):
         pass
     with neumann.sync.open(data) as db:  # it adopts the name of the sole member
         assert db.get("t", "k") is not None
+
+    # A misspelled setting and an invalid value are refused.
     with pytest.raises(ConfigError) as unknown:
         neumann.sync.open(data, value_byte_max=1)
     assert "value_bytes_max" in unknown.value.remedy
@@ -75,6 +86,7 @@ def test_settings_of_an_embedded_store(tmp_path: Path) -> None:
 
 
 def test_no_setting_is_in_two_sections() -> None:
+    """`open` takes settings without their section, so their names must be unique."""
     keys = [key for section in reader._EMBEDDED_SECTIONS for key in reader._KEYS[section]]
     assert len(keys) == len(set(keys))
 
@@ -82,14 +94,18 @@ def test_no_setting_is_in_two_sections() -> None:
 def test_a_failed_open_leaves_no_thread_behind(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     before = threading.active_count()
+
     with pytest.raises((neumann.NeumannError, OSError)), neumann.sync.open(str(tmp_path / "file")):
         pass
     with pytest.raises(Unavailable), neumann.sync.connect("127.0.0.1:1", timeout_s=0.2):
         pass
+
     assert threading.active_count() == before
 
 
-IN_A_CHILD = """
+# Arguments: "open" and a directory, or "connect" and an address. The program forks, and the child tries to
+# write. With "open", the parent then kills itself while the child lives on.
+FORKING_PROGRAM = """
 import os, signal, sys, threading, warnings
 import neumann.sync
 from neumann.errors import NeumannError
@@ -123,22 +139,25 @@ def test_a_client_works_in_a_forked_child(tmp_path: Path) -> None:
     """Bug: each call in the child hung, past its timeout_s."""
     with Cluster(tmp_path, ids=("n1",)) as cluster:
         cluster.start("--bootstrap")
-        ran = subprocess.run(
-            [sys.executable, "-c", IN_A_CHILD, "connect", cluster.contact],
+        result = subprocess.run(
+            [sys.executable, "-c", FORKING_PROGRAM, "connect", cluster.contact],
             capture_output=True,
             text=True,
             timeout=30,
         )
-    assert (ran.stdout, ran.stderr) == ("written\n['child', 'parent']\n", "")
+
+    assert (result.stdout, result.stderr) == ("written\n['child', 'parent']\n", "")
 
 
 @pytest.mark.integration
 def test_an_embedded_store_reports_that_it_belongs_to_the_parent(tmp_path: Path) -> None:
     """Bug: each call in the child hung, and the child kept the directory's lock after the parent's end."""
-    command = [sys.executable, "-c", IN_A_CHILD, "open", str(tmp_path / "data")]
+    command = [sys.executable, "-c", FORKING_PROGRAM, "open", str(tmp_path / "data")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None
         assert "opened in another event loop, or before a fork" in parent.stdout.readline()
+
+        # The parent has gone, and the directory can be opened although the child is still alive.
         parent.wait(20)  # the child lives on until its alarm
         with neumann.sync.open(str(tmp_path / "data")) as db:
             assert [row.key for row in db.scan("t")] == ["parent"]
