@@ -88,7 +88,8 @@ class Callers:
 
     async def write(self, raw: bytes) -> Any:
         """Submit an encoded command, and return its (index, outcome)."""
-        if self._cache is None or (page := self._node.host.page) is None:
+        page = self._node.host.page
+        if self._cache is None or page is None:
             return await self._write_to_node(raw)
 
         # The cache can keep the written rows if the page has their stamp, which reveals later changes.
@@ -100,24 +101,27 @@ class Callers:
         return index, outcome
 
     async def _write_to_node(self, raw: bytes) -> Any:
+        """Submit the command in the current way, which is sometimes drawn again first."""
         node, replica = self._node, self._node.replica
         if self._random.random() < _SWITCH_SHARE:
             self._way = self._random.choice(("own", "shared", "task", "thread"))
         future: asyncio.Future[tuple[int, int]] = asyncio.get_running_loop().create_future()
 
         if self._way in ("task", "thread") and replica is not None and replica.raft.role == "leader":
-            direct = self._direct = self._direct or DirectWrites(REQUEST_TIMEOUT_S)
+            self._direct = self._direct or DirectWrites(REQUEST_TIMEOUT_S)
             applied_before = replica.applier.applied_index
             if self._way == "task":
-                result = direct.write(replica, raw)
+                result = self._direct.write(replica, raw)
             else:
-                direct.submit(replica, raw, result := future, is_alone=self._random.random() < 0.8)
+                self._direct.submit(replica, raw, future, is_alone=self._random.random() < 0.8)
+                result = future
             self._counts["direct writes"] += 1
             self._counts["direct writes at once"] += replica.applier.applied_index > applied_before
             return await result
 
         if self._way == "own":
-            node.submit_writes(sink := FutureSink(), (0,), (raw,))
+            sink = FutureSink()
+            node.submit_writes(sink, (0,), (raw,))
             return await sink.future
 
         # The shared connection also takes the direct writes if the node is not the leader.
@@ -142,23 +146,22 @@ class Callers:
 
     async def _get_from_node(self, row: str, stale: bool) -> Any:
         way = self._random.choice(("RPC", "task", "thread"))
-        if (
-            way != "RPC"
-            and (version := read_now(self._node.replica, row, may_block=way == "thread")) is not COLD
-        ):
-            self._counts["direct reads"] += 1
-            return version
+        if way != "RPC":
+            version = read_now(self._node.replica, row, may_block=way == "thread")
+            if version is not COLD:
+                self._counts["direct reads"] += 1
+                return version
 
         # A direct read that found no immediate result (COLD) falls back to RPC.
-        self._node.submit_gets(sink := FutureSink(), (0,), (row,), stale=stale)
+        sink = FutureSink()
+        self._node.submit_gets(sink, (0,), (row,), stale=stale)
         self._counts["RPC reads at once"] += not stale and sink.future.done() and not sink.future.exception()
         return await sink.future
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
         for position, call_id in enumerate(ids):
-            self._pending.pop(call_id).set_result(
-                (first_index + position, outcomes[position] if outcomes else 0)
-            )
+            outcome = outcomes[position] if outcomes else 0
+            self._pending.pop(call_id).set_result((first_index + position, outcome))
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         for call_id in ids:

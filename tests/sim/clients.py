@@ -39,12 +39,12 @@ WRITES_AT_ONCE_MAX = 30
 READS_AT_ONCE_MAX = 12
 
 # One operation of a batch: (op, table, key, condition, value).
-_Row = tuple[int, str, str, tuple[object, ...] | None, bytes | None]
+_BatchOperation = tuple[int, str, str, tuple[object, ...] | None, bytes | None]
 
 # The errors after which a write is certainly not applied, and those after which it may be.
-_NOT_DONE = (Unavailable, Paused)
+_REFUSED = (Unavailable, Paused)
 _UNKNOWN = (OutcomeUnknown, StorageFailed)
-NOT_READ = (*_UNKNOWN, *_NOT_DONE, Corrupt)
+NOT_READ = (*_UNKNOWN, *_REFUSED, Corrupt)
 """The errors with which a read may fail.
 
 Corruption that no peer could repair yet is reported, and never served (R8 in docs/internals/architecture.md).
@@ -90,7 +90,8 @@ class Client:
         """Send requests until `is_over()`, with random pauses that average `think_s()` seconds."""
         random = self._random
         while not is_over():
-            if not await self._choose()():
+            send_request = self._choose()
+            if not await send_request():
                 self._address = random.choice(self._addresses)
                 await asyncio.sleep(AFTER_FAILURE_S)
             elif self._is_reader:
@@ -130,7 +131,8 @@ class Client:
             if failure is None:
                 self._wrote(operation, key, *result)
             else:
-                succeeded = self._failed(operation, rpc.error_from_wire(failure))
+                self._failed(operation, rpc.error_from_wire(failure))
+                succeeded = False
         return succeeded
 
     def _begin_write(self) -> tuple[Operation, str]:
@@ -149,9 +151,12 @@ class Client:
         """Encode a random put or batch, whose value contains the current serial number."""
         random, name = self._random, f"{self._name}-{self._serial}"
         value = command.pack_value([self._name, self._serial, "x" * random.randrange(200)])
-        # The row must be absent (1), have this revision (2), or have this value (3).
-        condition: tuple[object, ...] | None
-        condition = random.choice(((1,), (2, self._revisions.get(key, 0)), (3, value)))
+        conditions: tuple[tuple[object, ...], ...] = (
+            (command.ABSENT,),
+            (command.REVISION, self._revisions.get(key, 0)),
+            (command.VALUE, value),
+        )
+        condition = random.choice(conditions)
 
         match random.randrange(10):
             case 0 | 1:
@@ -159,11 +164,11 @@ class Client:
             case 2 | 3:
                 return command.encode_put(TABLE, key, value, condition)
             case 4:
-                delete: _Row = (command.DELETE, TABLE, key, None, None)
+                delete: _BatchOperation = (command.DELETE, TABLE, key, None, None)
                 return command.encode_batch([delete, (command.PUT, JOURNAL, name, None, value)])
             case 5:
                 other_key = f"k{random.randrange(KEY_COUNT)}"
-                operations: list[_Row] = [(command.CHECK, TABLE, key, condition, None)]
+                operations: list[_BatchOperation] = [(command.CHECK, TABLE, key, condition, None)]
                 operations += [(command.PUT, TABLE, put_key, None, value) for put_key in (other_key, key)]
                 return command.encode_batch(operations)
         return command.encode_put(TABLE, key, value)
@@ -174,8 +179,10 @@ class Client:
         return all(await asyncio.gather(*reads))
 
     async def _read(self) -> bool:
-        key, is_stale = f"k{self._random.randrange(KEY_COUNT)}", self._random.random() < STALE_SHARE
-        text = f"{'stale ' * is_stale}read of {key} by {self._name} through {self._address}"
+        """Read a random key, and report the result to the checker."""
+        key = f"k{self._random.randrange(KEY_COUNT)}"
+        is_stale = self._random.random() < STALE_SHARE
+        text = f"{'stale ' if is_stale else ''}read of {key} by {self._name} through {self._address}"
         operation = self._checker.begin_read(text, is_stale)
         try:
             version = await self._call("get", [TABLE, key, is_stale])
@@ -224,6 +231,7 @@ class Client:
             self._failed(operation, error)
             self._address = self._random.choice(self._addresses)
             raise
+
         self._note(operation.text, index, outcome)
         self._checker.end_write(operation, index, outcome)
         return index, outcome
@@ -245,7 +253,7 @@ class Client:
         self._note(operation.text, type(error).__name__, error)
         if isinstance(error, _UNKNOWN):
             self._checker.end_unknown(operation)
-        elif isinstance(error, _NOT_DONE):
+        elif isinstance(error, _REFUSED):
             self._checker.end_refused(operation, str(error))
         else:
             raise error

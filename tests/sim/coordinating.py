@@ -35,7 +35,7 @@ _EXPIRES_S_MAX = 3.0
 _INCREMENTS = 5
 _TURN_S = 4.0
 """How long a worker waits for the lock and works under it."""
-_WAIT_S = 1.0
+_WAIT_S = 1.0  # The Store's `poll_s`.
 _REWIND_MAX = 500
 """How far back a watcher may start, to reach history from before a node's restart."""
 _AWAITS_MAX = 12
@@ -72,9 +72,10 @@ class SimTransport(Transport):
         # The checker needs unique commands, so each write becomes a batch that also puts a new journal row.
         op, table, key, condition, _, _, value = plain
         operations = value if op == command.BATCH else [(op, table, key, condition, value)]
-        name, no_value = self._client.next_name(), command.pack_value(None)
-        journal_put: command.Operation = (command.PUT, JOURNAL, name, None, no_value)
-        return index_of(*await self._client.commit(name, command.encode_batch([journal_put, *operations])))
+        name = self._client.next_name()
+        journal_put: command.Operation = (command.PUT, JOURNAL, name, None, command.pack_value(None))
+        index, outcome = await self._client.commit(name, command.encode_batch([journal_put, *operations]))
+        return index_of(index, outcome)
 
     async def commit_urgently(self, plain: command.Command) -> int:
         return await self.commit(plain)
@@ -105,25 +106,25 @@ class Worker:
         self._counts = counts
         self._random = setting.random
         self._name = setting.name
-        self._old: Held | None = None  # the lock that it acquired last
+        self._last_lock: Held | None = None  # the lock that it acquired last
 
     async def run(self, is_over: Callable[[], bool], think_s: Callable[[], float]) -> None:
         """Perform random actions until `is_over()`, with pauses that average `think_s()` seconds."""
         while not is_over():
-            (work,) = self._random.choices(
-                (self._take_a_turn, self._be_cancelled, self._let_expire), (2, 1, 7)
-            )
+            actions = (self._take_a_turn, self._take_cancelled_turn, self._write_expiring_row)
+            (action,) = self._random.choices(actions, weights=(2, 1, 7))
             try:
                 async with asyncio.timeout(_TURN_S):
-                    await work()
+                    await action()
             except (*NOT_READ, ConditionFailed, LockLost, TimeoutError):
                 await asyncio.sleep(AFTER_FAILURE_S)
             await asyncio.sleep(self._random.expovariate(1 / think_s()))
         await self._store.close()
 
-    async def _let_expire(self) -> None:
+    async def _write_expiring_row(self) -> None:
         """Put an expiring row, then maybe make it permanent, change its expiry, or increment a counter."""
-        random, key = self._random, f"k{self._random.randrange(_KEY_COUNT)}"
+        random = self._random
+        key = f"k{random.randrange(_KEY_COUNT)}"
         seconds = random.uniform(0.01, _EXPIRES_S_MAX)
         revision = await self._store.put(EXPIRING, key, self._name, expires_in=seconds)
 
@@ -136,21 +137,22 @@ class Worker:
                 for _ in range(_INCREMENTS):
                     await self._store.increment(EXPIRING, "counter", expires_in=seconds)
 
-    async def _be_cancelled(self) -> None:
+    async def _take_cancelled_turn(self) -> None:
         """Take a turn, and cancel it at a random await."""
-        await_number, is_late = self._random.randrange(_AWAITS_MAX), self._random.random() < 0.5
+        await_number = self._random.randrange(_AWAITS_MAX)
+        is_late = self._random.random() < 0.5
         self._counts["cancelled turns"] += await cancel_at(self._take_a_turn(), await_number, is_late=is_late)
 
     async def _take_a_turn(self) -> None:
         # Act like a holder that has not noticed the loss of its lock. The rejections are counted.
-        if self._old is not None and self._random.random() < _LATE_SHARE:
+        if self._last_lock is not None and self._random.random() < _LATE_SHARE:
             try:
-                await self._write(self._old)
+                await self._write(self._last_lock)
             except ConditionFailed:
                 self._counts["late writes"] += 1
 
         async with self._store.lock("turn", ttl=1.0) as held:
-            self._old = held
+            self._last_lock = held
             self._counts["turns"] += 1
             await self._write(held)
             await asyncio.sleep(self._random.uniform(0.0, 1.0))

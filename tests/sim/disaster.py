@@ -34,26 +34,26 @@ WATCHED_S = 2.0  # How long the checkers may watch a situation before the next s
 APART_S = 1.5
 """The longest delay between the returns of two nodes."""
 _WRONG_TIME_LIMIT_S = 600.0
-_ENDED_SHARE = 0.7  # How often `strike` waits for a stale majority to be fenced.
+_AWAIT_FENCING_SHARE = 0.7  # How often `strike` waits for a stale majority to be fenced.
 AGAIN = "run it again"
 """The remedy of a restore that only needs to be repeated."""
-_LATEST_SHARE = 0.6
-_CRASH_SHARE = 0.5
-_OPERATIONS_AHEAD_MAX = 120
-_TYPED_AGAIN_S = 0.05  # The pause before a failed `rejoin` is repeated.
+_LATEST_SHARE = 0.6  # How often the target is `latest`.
+_CRASH_SHARE = 0.5  # How often an attempt to restore gets a power failure scheduled.
+_OPERATIONS_AHEAD_MAX = 120  # That failure comes within this many changes of the disk.
+_REJOIN_RETRY_S = 0.05  # The pause before a failed `rejoin` is repeated.
 
 
 async def strike(world: World, random: Random) -> Machine:
     """Stop all nodes, restore one, and bring the others back. Return the one that has yet to rejoin."""
     crash_all(world, random)
     order = random.sample(world.machines, len(world.machines))
-    first, *others = order
-    stale = await restore_in_outage(world, random, first, others)
+    restored, *others = order
+    stale = await restore_in_outage(world, random, restored, others)
 
     for machine in others:
         await asyncio.sleep(random.uniform(0.0, APART_S))
         machine.is_held = False
-    if len(stale) == len(others) and random.random() < _ENDED_SHARE:
+    if len(stale) == len(others) and random.random() < _AWAIT_FENCING_SHARE:
         await world.until(lambda: all(map(is_fenced, stale)), STARTED_LIMIT_S, "the old timeline ends")
         world.note("ended")
 
@@ -68,35 +68,35 @@ def crash_all(world: World, random: Random) -> None:
     for machine in world.machines:
         machine.is_held = True
         if machine.is_up:
-            world.crash(machine, random.random() < 0.5)
+            world.crash(machine, loses_power=random.random() < 0.5)
     world.check_files()
 
 
 async def restore_in_outage(
-    world: World, random: Random, first: Machine, others: list[Machine]
+    world: World, random: Random, restored: Machine, others: list[Machine]
 ) -> list[Machine]:
-    """Restore and start `first` while all machines are down. The world's checkers move to its timeline.
+    """Restore and start `restored` while all machines are down. The checkers move to its timeline.
 
     Returns those of `others` that have data of the old timeline.
     """
-    report = await _restore(world, random, first)
-    base = load_newest(first.disk, first.paths.store)
+    report = await _restore(world, random, restored)
+    base = load_newest(restored.disk, restored.paths.store)
     assert base is not None
     world.restored(report.restored.reached_index, base.history.base)
-    world.note("restored", first.name, report.restored.timeline, report.restored.reached_index)
+    world.note("restored", restored.name, report.restored.timeline, report.restored.reached_index)
 
     stale = [machine for machine in others if _has_vote(machine)]
     require(bool(stale), "a majority gave its state up")
     for machine in stale:
         machine.is_stale = True
 
-    await world.start(first)
-    first.is_held = False
+    await world.start(restored)
+    restored.is_held = False
     await world.until(lambda: world.leader() is not None, STARTED_LIMIT_S, "the restored node leads")
     return stale
 
 
-def _has_true_time(world: World) -> bool:
+def _has_clock_reached_log_time(world: World) -> bool:
     """Return whether there is a leader, and the log's time is not ahead of its clock."""
     leader = world.leader()
     return leader is not None and leader.log_time.last_ns <= leader.env.clock.wall_ns()
@@ -107,33 +107,35 @@ async def restore_apart(world: World, random: Random) -> None:
 
     When the partition heals, the node is fenced and made to rejoin. No client talks to it meanwhile.
     """
-    apart = random.choice(world.machines)
-    cuts = await restore_in_isolation(world, random, apart)
+    isolated = random.choice(world.machines)
+    cuts = await restore_in_isolation(world, random, isolated)
     process, node = world.leading().running
     await process.call(node.snapshot(STARTED_LIMIT_S))
     await asyncio.sleep(random.uniform(0.0, WATCHED_S))
 
     for cut in cuts:
         world.network.mend(*cut)
-    await world.until(lambda: is_fenced(apart), 2 * STARTED_LIMIT_S, "the restored timeline ends")
-    apart.is_apart = False
-    world.note("restored apart", apart.name)
-    await rejoin(world, apart)
+    await world.until(lambda: is_fenced(isolated), 2 * STARTED_LIMIT_S, "the restored timeline ends")
+    isolated.is_apart = False
+    world.note("restored apart", isolated.name)
+    await rejoin(world, isolated)
 
 
-async def restore_in_isolation(world: World, random: Random, apart: Machine) -> list[tuple[str, str]]:
-    """Cut `apart` off, and restore and start it while the others keep running. Returns the cuts."""
-    cuts = world.network.isolate(apart.name, [machine.name for machine in world.machines])
-    apart.is_held = apart.is_stale = apart.is_apart = True
-    world.crash(apart, random.random() < 0.5)
+async def restore_in_isolation(world: World, random: Random, isolated: Machine) -> list[tuple[str, str]]:
+    """Cut `isolated` off, and restore and start it while the others keep running. Returns the cuts."""
+    cuts = world.network.isolate(isolated.name, [machine.name for machine in world.machines])
+    isolated.is_held = isolated.is_stale = isolated.is_apart = True
+    world.crash(isolated, loses_power=random.random() < 0.5)
     await world.until(lambda: world.leader() is not None, STARTED_LIMIT_S, "the others go on")
     # The others look inactive during an election, and while log time waits for the clocks to catch up.
-    await world.until(lambda: _has_true_time(world), _WRONG_TIME_LIMIT_S, "the clocks have reached log time")
+    await world.until(
+        lambda: _has_clock_reached_log_time(world), _WRONG_TIME_LIMIT_S, "the clocks have reached log time"
+    )
     await asyncio.sleep(APART_S + WATCHED_S)
 
-    await _restore(world, random, apart)
-    await world.start(apart)
-    apart.is_held = False
+    await _restore(world, random, isolated)
+    await world.start(isolated)
+    isolated.is_held = False
     return cuts
 
 
@@ -155,7 +157,7 @@ async def rejoin(world: World, machine: Machine) -> None:
     if machine.is_stale:
         machine.set_peers(world.machines)
     while not world.set_aside(machine):
-        await asyncio.sleep(_TYPED_AGAIN_S)
+        await asyncio.sleep(_REJOIN_RETRY_S)
     machine.is_held = False
 
 
@@ -165,20 +167,10 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
     It is repeated after each crash, and when it asks for that: it may first have finished an interrupted swap
     of the data directory, which was not the requested restore.
     """
-    target = _target(world, random)
+    target = _draw_target(world, random)
     world.note("restore", machine.name, target.text)
-    machine.set_peers(world.machines)  # the line that a restore prints if members were replaced
-    config = machine.config
-    options = RestoreOptions(
-        target,
-        config.node.data_dir,
-        config.node.id,
-        machine.address,
-        peers={peer: at for peer, at in config.node.peers.items() if peer != machine.name},
-        wal_dir=ARCHIVE,
-        block_bytes=config.store.block_bytes,
-        segment_bytes=config.wal.segment_bytes_max,
-    )
+    machine.set_peers(world.machines)  # A restore prints this line if members were replaced.
+    options = _restore_options(machine, target)
 
     archived_at_first = world.archive.last.index
     while True:
@@ -210,8 +202,24 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
         machine.exit()
         machine.disk.heal()
         # `already`: an attempt that crashed made the result. The plan's notes name what was archived since.
-        _check(options.request.target, report, archived_at_first if report.already else archived)
+        _check_reached_index(
+            options.request.target, report, archived_at_first if report.already else archived
+        )
         return report
+
+
+def _restore_options(machine: Machine, target: Target) -> RestoreOptions:
+    config = machine.config
+    return RestoreOptions(
+        target,
+        config.node.data_dir,
+        config.node.id,
+        machine.address,
+        peers={peer: address for peer, address in config.node.peers.items() if peer != machine.name},
+        wal_dir=ARCHIVE,
+        block_bytes=config.store.block_bytes,
+        segment_bytes=config.wal.segment_bytes_max,
+    )
 
 
 def _snapshot_index(error: NotFound) -> int:
@@ -225,7 +233,7 @@ async def _replay(env: Env, options: RestoreOptions) -> RestoreReport:
     return await restore(env, plan_restore(env, options))
 
 
-def _target(world: World, random: Random) -> Target:
+def _draw_target(world: World, random: Random) -> Target:
     """Draw a recovery target: the end of the archive, or an entry in its second half."""
     last = world.archive.last.index
     if random.random() < _LATEST_SHARE or not last:
@@ -233,7 +241,7 @@ def _target(world: World, random: Random) -> Target:
     return parse_target(until_index=random.randrange(last // 2, last + 1))
 
 
-def _check(target: Target, report: RestoreReport, archived: int) -> None:
+def _check_reached_index(target: Target, report: RestoreReport, archived: int) -> None:
     """Require that a target index was reached exactly, or that `latest` includes index `archived`."""
     index = report.restored.reached_index
     if target.index:

@@ -142,7 +142,7 @@ class SimDisk:
         self.sector_bytes = 512
         self._clock_ns = clock_ns
         self._root = DirectoryNode(1)
-        self._next_number = 2  # The last inode number that is taken.
+        self._last_inode_number = 2
         self._pending: list[NameChange] = []  # The unsynced changes of names, oldest first.
         self.syncs_begun = 0
         self.syncs_failed = 0
@@ -177,8 +177,9 @@ class SimDisk:
 
         # Count the hard links again.
         for node in nodes:
-            for child in node.names.values() if isinstance(node, DirectoryNode) else ():
-                child.links += 1
+            if isinstance(node, DirectoryNode):
+                for child in node.names.values():
+                    child.links += 1
         return successor
 
     def kill(self) -> SimDisk:
@@ -186,8 +187,10 @@ class SimDisk:
         self.is_dead = True
         successor = self._successor()
         successor._pending = self._pending
-        successor.is_read_only, successor.record = self.is_read_only, self.record
-        successor.has_no_room, successor.no_space_errno = self.has_no_room, self.no_space_errno
+        successor.is_read_only = self.is_read_only
+        successor.record = self.record
+        successor.has_no_room = self.has_no_room
+        successor.no_space_errno = self.no_space_errno
         return successor
 
     def fork(self) -> SimDisk:
@@ -207,7 +210,7 @@ class SimDisk:
 
     def used_bytes(self) -> int:
         """Return the size of all files."""
-        files = {node for node in _names(self._root) if isinstance(node, FileNode)}
+        files = {node for node in _inodes_below(self._root) if isinstance(node, FileNode)}
         return sum(node.content.size for node in files)
 
     def flip(self, path: str, offset: int, bit: int) -> None:
@@ -216,7 +219,7 @@ class SimDisk:
         for content in (node.content, node.durable):
             byte = content.read(1, offset)
             if byte:
-                content.write(bytes([byte[0] ^ 1 << bit]), offset)
+                content.write(bytes([byte[0] ^ (1 << bit)]), offset)
 
     def durable_bytes(self, path: str) -> bytes:
         """Return the bytes of a file at its last sync: what surely survives a power failure now."""
@@ -272,7 +275,7 @@ class SimDisk:
             parent, name = self._parent(path)
             if name in parent.names:
                 raise _error(errno.EEXIST, path)
-            self._rename("create", path, (parent, name, FileNode(self._number())))
+            self._change_names("create", path, (parent, name, FileNode(self._new_inode_number())))
         return SimFile(self, self._file(path), path, write)
 
     def exists(self, path: str) -> bool:
@@ -307,7 +310,7 @@ class SimDisk:
         parent, name = self._parent(path)
         if name in parent.names:
             raise _error(errno.ENOTDIR, path)
-        self._rename("mkdir", path, (parent, name, DirectoryNode(self._number())))
+        self._change_names("mkdir", path, (parent, name, DirectoryNode(self._new_inode_number())))
 
     def rename(self, source: str, target: str) -> None:
         node = self._node(source, follow=False)
@@ -327,16 +330,16 @@ class SimDisk:
         elif isinstance(replaced, DirectoryNode):
             raise _error(errno.EISDIR, target)
 
-        self._rename("rename", target, (old_parent, old_name, None), (parent, name, node))
+        self._change_names("rename", target, (old_parent, old_name, None), (parent, name, node))
 
     def link(self, source: str, target: str) -> None:
         node = self._node(source, follow=False)
         if isinstance(node, DirectoryNode):
             raise _error(errno.EPERM, source)
-        self._add("link", target, node)
+        self._add_name("link", target, node)
 
     def symlink(self, content: str, path: str) -> None:
-        self._add("symlink", path, LinkNode(self._number(), content))
+        self._add_name("symlink", path, LinkNode(self._new_inode_number(), content))
 
     def modified_ns(self, path: str) -> int:
         return self._node(path, follow=False).modified_ns
@@ -357,7 +360,7 @@ class SimDisk:
         if isinstance(self._node(path, follow=False), DirectoryNode):
             raise _error(errno.EISDIR, path)
         parent, name = self._parent(path)
-        self._rename("unlink", path, (parent, name, None))
+        self._change_names("unlink", path, (parent, name, None))
 
     def remove_tree(self, path: str) -> None:
         node = self._find(path, follow=False)
@@ -374,7 +377,7 @@ class SimDisk:
                 self.unlink(child_path)
 
         parent, name = self._parent(path)
-        self._rename("rmdir", path, (parent, name, None))
+        self._change_names("rmdir", path, (parent, name, None))
 
     def sync_dir(self, path: str) -> None:
         node = self._node(path)
@@ -382,15 +385,13 @@ class SimDisk:
             raise _error(errno.ENOTDIR, path)
         self.step("sync_dir", path, NamesSync(node.number))
 
-        touching, others = list[NameChange](), list[NameChange]()
-        for change in self._pending:
-            (touching if change.touches(node) else others).append(change)
-        self._pending = others
+        synced_changes = [change for change in self._pending if change.touches(node)]
+        self._pending = [change for change in self._pending if not change.touches(node)]
 
         if self._sync_fails(path):
             self.is_read_only = True
             raise _error(errno.EIO, path)
-        for change in touching:
+        for change in synced_changes:
             change.make_durable()
 
     def sync_all(self, files: Sequence[str], directories: Sequence[str]) -> None:
@@ -433,6 +434,7 @@ class SimDisk:
             child = node.names.get(part)
             if child is None:
                 return None
+
             if type(child) is LinkNode and (follow or depth < len(parts) - 1):
                 if not links_left:
                     raise _error(errno.ELOOP, path)
@@ -462,13 +464,13 @@ class SimDisk:
             raise _error(errno.ENOTDIR, path)
         return directory, posixpath.basename(path)
 
-    def _add(self, what: str, path: str, node: Node) -> None:
+    def _add_name(self, what: str, path: str, node: Node) -> None:
         parent, name = self._parent(path)
         if name in parent.names:
             raise _error(errno.EEXIST, path)
-        self._rename(what, path, (parent, name, node))
+        self._change_names(what, path, (parent, name, node))
 
-    def _rename(self, what: str, path: str, *steps: tuple[DirectoryNode, str, Node | None]) -> None:
+    def _change_names(self, what: str, path: str, *steps: tuple[DirectoryNode, str, Node | None]) -> None:
         """Atomically point each (directory, name) of `steps` to its inode, or remove it for None."""
         self.step(what, path, NamesChange.of(steps))
         change = NameChange(steps)
@@ -480,16 +482,19 @@ class SimDisk:
             if node is not None and not node.modified_ns:
                 node.modified_ns = self.clock_ns()
 
-    def _number(self) -> int:
-        self._next_number += 1
-        return self._next_number
+    def _new_inode_number(self) -> int:
+        self._last_inode_number += 1
+        return self._last_inode_number
 
     def _successor(self) -> SimDisk:
         """Return a live disk that shares this one's inodes, without its locks and pending names."""
         successor = SimDisk(self.capacity_bytes, self._clock_ns)
-        successor.operations, successor._next_number = self.operations, self._next_number
-        successor.sector_bytes, successor.syncs_failed = self.sector_bytes, self.syncs_failed
-        successor._root, successor.unmovable = self._root, set(self.unmovable)
+        successor.operations = self.operations
+        successor.sector_bytes = self.sector_bytes
+        successor.syncs_failed = self.syncs_failed
+        successor.unmovable = set(self.unmovable)
+        successor._root = self._root
+        successor._last_inode_number = self._last_inode_number
         return successor
 
 
@@ -500,14 +505,14 @@ def _parts(path: str) -> tuple[str, ...]:
     return tuple(part for part in posixpath.normpath(path).split("/") if part)
 
 
-def _names(directory: DirectoryNode) -> list[Node]:
+def _inodes_below(directory: DirectoryNode) -> list[Node]:
     """Return the inodes below `directory`, each once for every name that it has."""
     nodes: list[Node] = []
     for name in sorted(directory.names):
         node = directory.names[name]
         nodes.append(node)
         if isinstance(node, DirectoryNode):
-            nodes += _names(node)
+            nodes += _inodes_below(node)
     return nodes
 
 

@@ -57,7 +57,7 @@ def may_stop(machine: Machine, error: BaseException) -> bool:
 
 def _has_asked(machine: Machine, replica: Replica, name: str) -> bool:
     """Return whether this process has asked a peer for the file, or no peer can be expected to have it."""
-    others = [m for m in replica.raft.configuration.members if m.node_id != machine.name]
+    others = [member for member in replica.raft.configuration.members if member.node_id != machine.name]
     is_shared = names.parse_table(name) is not None or _is_long_settled(replica, name)
     return not others or not is_shared or machine.has_asked_for(name)
 

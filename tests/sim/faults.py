@@ -28,18 +28,22 @@ CLOCK_FAULTS = (CLOCK_STEP, CLOCK_DRIFT)
 
 Fault = Callable[[World, Random], Coroutine[Any, Any, None]]
 
-_RESERVE_BYTES = 512 * 1024
+_RESERVE_BYTES = 512 * 1024  # The nodes' `disk_free_bytes_min` during `low_disk`.
+
+# For `crash`. A power failure "in the middle" comes within _OPERATIONS_AHEAD_MAX changes of the disk.
 _ALL_AT_ONCE_SHARE = 0.25
 _POWER_LOSS_SHARE = 0.8
 _IN_THE_MIDDLE_SHARE = 0.5
 _OPERATIONS_AHEAD_MAX = 40
+
 _REST_FACTORS = {1: 0.4, 2: 0.6, 3: 0.8}
 """The factor for the waits between faults, by the number of kinds that run at once.
 
 More kinds are each slower, because a cluster that never has a leader tests little.
 """
-_RARE_SHARE = 0.2
-_RESET_SHARE, _KILL_SHARE = 0.4, 0.15
+_RARE_SHARE = 0.2  # The share of seeds that get each of the less common kinds (see `draw`).
+_RESET_SHARE = 0.4  # The share of seeds that get the kind "reset".
+_KILL_SHARE = 0.15  # How often `reset` kills the process instead.
 # Parts of paths, for `fail_sync`. The empty one matches any path.
 _FILES_TO_FAIL = ("", "/raft/wal", "/raft/vote", "/raft/sync", "/store", "/snapshots")
 
@@ -52,7 +56,8 @@ async def crash(world: World, random: Random) -> None:
         loses_power = hits_all or random.random() < _POWER_LOSS_SHARE
         in_the_middle = loses_power and random.random() < _IN_THE_MIDDLE_SHARE
 
-        for machine in list(world.machines) if hits_all else [random.choice(world.machines)]:
+        victims = list(world.machines) if hits_all else [random.choice(world.machines)]
+        for machine in victims:
             if not machine.is_up:
                 continue
             if in_the_middle:
@@ -65,40 +70,39 @@ async def crash(world: World, random: Random) -> None:
 async def partition(world: World, random: Random) -> None:
     """Split the machines into groups that cannot reach each other."""
 
-    def ways() -> list[tuple[str, str]]:
+    def draw_ways() -> list[tuple[str, str]]:
         side = {machine.name: random.randrange(3) for machine in world.machines}
         return [(a, b) for a, b in permutations(sorted(side), 2) if side[a] != side[b]]
 
-    await _cut_again_and_again(world, random, "partition", ways)
+    await _cut_repeatedly(world, random, "partition", draw_ways)
 
 
 async def one_way(world: World, random: Random) -> None:
     """Cut single directions of links."""
-    all_ways = list(permutations(_names(world), 2))
-    await _cut_again_and_again(
+    all_ways = list(permutations(_machine_names(world), 2))
+    await _cut_repeatedly(
         world, random, "one-way", lambda: random.sample(all_ways, random.randrange(1, len(all_ways)))
     )
 
 
 async def partial(world: World, random: Random) -> None:
     """Cut arbitrary links, so that two machines may be separated while a third reaches both."""
-    pairs = [(a, b) for a, b in permutations(_names(world), 2) if a < b]
+    pairs = [(a, b) for a, b in permutations(_machine_names(world), 2) if a < b]
 
-    def ways() -> list[tuple[str, str]]:
-        return [
-            way for a, b in random.sample(pairs, random.randrange(1, len(pairs))) for way in ((a, b), (b, a))
-        ]
+    def draw_ways() -> list[tuple[str, str]]:
+        cut_pairs = random.sample(pairs, random.randrange(1, len(pairs)))
+        return [way for a, b in cut_pairs for way in ((a, b), (b, a))]
 
-    await _cut_again_and_again(world, random, "partial", ways)
+    await _cut_repeatedly(world, random, "partial", draw_ways)
 
 
-async def _cut_again_and_again(
-    world: World, random: Random, kind: str, ways: Callable[[], list[tuple[str, str]]]
+async def _cut_repeatedly(
+    world: World, random: Random, kind: str, draw_ways: Callable[[], list[tuple[str, str]]]
 ) -> None:
-    """Alternately cut the directions that `ways` draws and repair them, until the world is calm."""
+    """Alternately cut the directions that `draw_ways` returns and repair them, until the world is calm."""
     while not world.is_calm:
         await world.rest(random.uniform(0.1, 1.5))
-        cuts = ways()
+        cuts = draw_ways()
         if not cuts:
             continue
 
@@ -114,7 +118,7 @@ async def _cut_again_and_again(
 
 async def firewall(world: World, random: Random) -> None:
     """Keep some machines from dialling others, without blocking connections in the opposite direction."""
-    all_ways = list(permutations(_names(world), 2))
+    all_ways = list(permutations(_machine_names(world), 2))
     while not world.is_calm:
         await world.rest(random.uniform(0.1, 1.0))
         ways = random.sample(all_ways, random.randrange(1, len(all_ways)))
@@ -162,7 +166,7 @@ async def reset(world: World, random: Random) -> None:
     """Close the connections of a live process, most often the leader's. Sometimes kill it instead."""
     while not world.is_calm:
         await world.rest(random.uniform(0.02, 0.6))
-        victim = _victim(world, random, leader_share=0.7)
+        victim = _choose_victim(world, random, leader_share=0.7)
         if victim.is_up and random.random() < _KILL_SHARE:
             world.crash(victim, loses_power=False)
         else:
@@ -192,19 +196,17 @@ async def stall(world: World, random: Random) -> None:
     """
     while not world.is_calm:
         await world.rest(random.uniform(0.05, 0.8))
-        victim = _victim(world, random, leader_share=0.6)
+        victim = _choose_victim(world, random, leader_share=0.6)
         process = victim.process
         if process is None or not process.is_alive:
             continue
 
         world.fault("stall", victim.name)
         process.stall()
-        is_cut = random.random() < 0.5
-        ways = [
-            way
-            for name in (_names(world) if is_cut else ())
-            for way in ((victim.name, name), (name, victim.name))
-        ]
+        ways = []
+        if random.random() < 0.5:
+            for name in _machine_names(world):
+                ways += [(victim.name, name), (name, victim.name)]
         for way in ways:
             world.network.cut(*way)
 
@@ -221,7 +223,7 @@ async def failed_sync(world: World, random: Random) -> None:
     """Make an fsync fail and lose what it was to write. The node must stop (R9)."""
     while not world.is_calm:
         await world.rest(random.uniform(0.2, 1.5))
-        victim = _victim(world, random, leader_share=0.4)
+        victim = _choose_victim(world, random, leader_share=0.4)
         if victim.is_up:
             part = random.choice(_FILES_TO_FAIL)
             world.fault("failed sync", victim.name, part)
@@ -241,8 +243,7 @@ async def full_disk(world: World, random: Random) -> None:
         for machine in victims:
             free_bytes = random.choice((0, 100, 4 * 1024, 30 * 1024, 200 * 1024))
             world.fault("full disk", machine.name, free_bytes)
-            machine.is_full = True
-            machine.disk.capacity_bytes = machine.disk.used_bytes() + free_bytes
+            _fill_disk(machine, free_bytes)
 
         await world.rest(random.uniform(0.2, 2.0))
         for machine in victims:
@@ -262,14 +263,18 @@ async def low_disk(world: World, random: Random) -> None:
         for machine in victims:
             free_bytes = int(_RESERVE_BYTES * random.choice((0.4, 0.7, 0.95, 1.05)))
             world.fault("low disk", machine.name, free_bytes)
-            machine.is_full = True
-            machine.disk.capacity_bytes = machine.disk.used_bytes() + free_bytes
+            _fill_disk(machine, free_bytes)
 
         await world.rest(random.uniform(1.5, 5.0))
         set_reserve(world, usual_bytes)
         for machine in victims:
             machine.disk.heal()
             machine.is_full = False
+
+
+def _fill_disk(machine: Machine, free_bytes: int) -> None:
+    machine.is_full = True
+    machine.disk.capacity_bytes = machine.disk.used_bytes() + free_bytes
 
 
 def set_reserve(world: World, free_bytes_min: int) -> None:
@@ -306,7 +311,7 @@ async def wipe(world: World, random: Random) -> None:
         await world.rest(random.uniform(0.5, 1.5))
         if not world.has_spare():
             continue
-        victim = _victim(world, random, leader_share=0.4)
+        victim = _choose_victim(world, random, leader_share=0.4)
         world.fault("wipe", victim.name)
         world.wipe(victim)
 
@@ -318,7 +323,8 @@ async def rot(world: World, random: Random) -> None:
         await world.rest(random.uniform(0.2, 1.5))
         if not (victim.has_rotted or world.has_spare()):
             continue
-        path = flip_a_bit(victim, random, leads=world.leader() in (None, world.replica(victim)))
+        no_other_leads = world.leader() in (None, world.replica(victim))
+        path = flip_a_bit(victim, random, leads=no_other_leads)
         if path:
             world.fault("rot", victim.name, path)
 
@@ -354,11 +360,12 @@ def draw(random: Random) -> tuple[str, ...]:
     chosen = set(random.sample(common, count))
 
     # Each of the remaining kinds has its own probability.
+    wants_all = count == len(common)
     chosen.update(kind for kind in RARE if random.random() < _RARE_SHARE)
     if random.random() < _RESET_SHARE:
         chosen.add("reset")
-    chosen.update(kind for kind in _DIALLING if random.random() < _RARE_SHARE or count == len(common))
-    if random.random() < _RARE_SHARE or count == len(common):
+    chosen.update(kind for kind in _DIALLING if random.random() < _RARE_SHARE or wants_all)
+    if random.random() < _RARE_SHARE or wants_all:
         chosen.add("low-disk")
     return tuple(kind for kind in KINDS if kind in chosen)
 
@@ -371,15 +378,15 @@ async def trouble(world: World, kinds: tuple[str, ...]) -> None:
             group.create_task(KINDS[kind](world, world.random(f"faults/{kind}")))
 
 
-def _names(world: World) -> list[str]:
+def _machine_names(world: World) -> list[str]:
     return sorted(machine.name for machine in world.machines)
 
 
-def _victim(world: World, random: Random, leader_share: float) -> Machine:
+def _choose_victim(world: World, random: Random, leader_share: float) -> Machine:
     """Choose the leader's machine with probability `leader_share`, and otherwise any machine."""
     leader = world.leader()
     leader_name = leader.identity.node_id if leader is not None else ""
     victim = random.choice(world.machines)
     if random.random() < leader_share:
-        victim = next((m for m in world.machines if m.name == leader_name), victim)
+        victim = next((machine for machine in world.machines if machine.name == leader_name), victim)
     return victim

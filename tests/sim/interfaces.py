@@ -38,7 +38,8 @@ from tests.sim.loop import Process, SimLoop
 EPOCH_NS = 1_700_000_000_000_000_000
 """The time on a correct wall clock when a run begins."""
 
-_SYNC_STEP_S = 0.5
+_SYNC_STEP_S = 0.5  # A wait for slow syncs is split into steps of this length.
+_COMMAND_NOT_FOUND = 127  # A shell's exit status.
 _Work = tuple[Callable[[], Any], DoneCallback]
 
 
@@ -207,12 +208,13 @@ class SimIoThread:
         if self._queue:
             self._begin()
 
-    def _await_syncs(self, count: int, waited_s: float) -> None:
+    def _await_syncs(self, sync_count: int, waited_s: float) -> None:
         """Wait in steps, so that a long sync ends soon after the disk has become fast again."""
-        left_s, context = count * self._pace.sync_s - waited_s, self._process.context()
+        left_s = sync_count * self._pace.sync_s - waited_s
+        context = self._process.context()
         if left_s > _SYNC_STEP_S:
             self._loop.call_later(
-                _SYNC_STEP_S, self._await_syncs, count, waited_s + _SYNC_STEP_S, context=context
+                _SYNC_STEP_S, self._await_syncs, sync_count, waited_s + _SYNC_STEP_S, context=context
             )
         else:
             self._loop.call_later(max(0.0, left_s), self._end, context=context)
@@ -312,23 +314,23 @@ class SimCommands:
         self._shared_root = shared_root
         self._pace = pace
         self._random = random
-        self._under_way = Counter[str]()  # Running commands. Unary plus drops the finished ones.
+        self._running = Counter[str]()  # Running commands. Unary plus drops the finished ones.
 
     def targets(self, path: str) -> list[str]:
         """Return the files that a running `cp` of this file is about to write."""
-        copies = [shlex.split(command) for command in +self._under_way if command.startswith("cp ")]
-        return [target for *_, source, target in copies if source == path]
+        commands = [shlex.split(command) for command in +self._running if command.startswith("cp ")]
+        return [target for *_, source, target in commands if source == path]
 
     def replaces(self, path: str) -> bool:
         """Return whether a running `cp` of this file is about to replace an existing one."""
         return any(map(self._shared.exists, self.targets(path)))
 
     async def __call__(self, command: str, directory: str, timeout_s: float) -> CommandEnd:
-        self._under_way[command] += 1
+        self._running[command] += 1
         try:
             return await self._run(command, directory, timeout_s)
         finally:
-            self._under_way[command] -= 1
+            self._running[command] -= 1
 
     async def _run(self, command: str, directory: str, timeout_s: float) -> CommandEnd:
         # A lone `test` starts no program, so it takes no time, and leaves the schedule of a seed as it is.
@@ -342,7 +344,7 @@ class SimCommands:
         for step in command.split("&&"):
             status, stderr = self._execute(shlex.split(step), directory)
             if status:
-                reason = "not_found" if status == 127 else "exit"
+                reason = "not_found" if status == _COMMAND_NOT_FOUND else "exit"
                 return CommandEnd(reason, status, stderr)
         return CommandEnd("ok", 0, "")
 
@@ -366,11 +368,11 @@ class SimCommands:
                 return int(disk.exists(path)), ""
             case ["cp", source, target] | ["cp", "-f", source, target]:
                 return _copy(locate(source), locate(target))
-            case ["cmp", "-s", one, other]:
-                return int(read_file(*locate(one)) != read_file(*locate(other))), ""
+            case ["cmp", "-s", first, second]:
+                return int(read_file(*locate(first)) != read_file(*locate(second))), ""
             case ["neumann-admin", "wal-push", path, target]:
                 return self._push(locate(path), locate(target))
-        return 127, f"{words[0]}: not found"
+        return _COMMAND_NOT_FOUND, f"{words[0]}: not found"
 
     def _push(self, source: tuple[Disk, str], target: tuple[Disk, str]) -> tuple[int, str]:
         """Run wal-push as cli/push.py does."""

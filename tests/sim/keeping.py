@@ -17,7 +17,7 @@ FORMED_S = 20.0
 _REBOOTED_SHARE = 0.5
 """The share of ended processes whose machine is rebooted before the next start."""
 _CRASH_WHILE_STARTING_SHARE = 0.15
-_OPERATIONS_AHEAD_MAX = 60
+_OPERATIONS_AHEAD_MAX = 60  # Such a crash comes within this many changes of the disk.
 
 
 async def form(world: World) -> Machine:

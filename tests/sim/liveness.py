@@ -32,15 +32,25 @@ from tests.sim.world import World
 _RUN_LIMIT_S = 900.0
 _THINK_S = 0.05
 _ROLLBACK_SHARE = 0.15
-_SYNCS_S = (0.0, 0.0, 0.0, 0.1, 0.3, 1.0)
+_SYNCS_S = (0.0, 0.0, 0.0, 0.1, 0.3, 1.0)  # The durations of a sync within the quorum.
 _ROUND_TRIPS = (0.0, 0.0, 0.2, 0.5)
 """The round-trip times within the quorum, in election timeouts."""
-_LASTING = ("crash", "closed port", "no dialling", "deaf", "mute", "stale name", "full disk", "slow syncs")
+_LASTING_FAULTS = (
+    "crash",
+    "closed port",
+    "no dialling",
+    "deaf",
+    "mute",
+    "stale name",
+    "full disk",
+    "slow syncs",
+)
 
 
 def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> Report:
     """Run one seed in the liveness mode, like `scenario.run`. Every fifth seed has five nodes."""
-    world = World(f"liveness/{seed}", 5 if seed % 5 == 4 else 3, keep_trace, configure)
+    node_count = 5 if seed % 5 == 4 else 3
+    world = World(f"liveness/{seed}", node_count, keep_trace, configure)
     drawn = kinds or draw(world.random("kinds"))
     options = f" --liveness --kinds {','.join(kinds)}" if kinds else " --liveness"
     return simulate(world, _script(world, drawn), seed, drawn, options, _RUN_LIMIT_S)
@@ -55,7 +65,7 @@ def configure(node_id: str, peers: dict[str, str], random: Random, is_archived: 
 async def _script(world: World, kinds: tuple[str, ...]) -> None:
     random = world.random("liveness")
     await form(world)
-    watching = keep_all_up(world)
+    restart_tasks = keep_all_up(world)
     await _cause_and_freeze(world, kinds, random.uniform(0.5, 5.0))
 
     # A repaired quorum must serve, whatever is wrong with the other machines.
@@ -75,21 +85,21 @@ async def _script(world: World, kinds: tuple[str, ...]) -> None:
     world.network.heal()
     for machine in others:
         _repair(world, machine)
-    remedies = watch(follow_remedies(world))
+    remedy_tasks = watch(follow_remedies(world))
     await service.demand(world.machines)
 
     # At normal speed the replicas must converge, also after a follower was reverted.
     world.network.local_weather.clear()
     for machine in quorum:
         machine.pace.sync_s = 0.0
-    await recover(world, 0)
+    await recover(world, operations=0)
     if random.random() < _ROLLBACK_SHARE:
         follower = random.choice([machine for machine in world.machines if machine is not world.leading()])
         await revert_to_image(world, follower, starts=random.choice((1, 2)))
         await Service(world).demand(world.machines)
-        await recover(world, 0)
+        await recover(world, operations=0)
 
-    for task in watching + remedies:
+    for task in restart_tasks + remedy_tasks:
         task.cancel()
 
 
@@ -111,7 +121,9 @@ def _choose_quorum(world: World, random: Random) -> list[Machine]:
     At most one machine is not intact: the one with corruption, or else the last to lose its disk. A fault
     matters most on the leader, so that is usually left out too.
     """
-    leader = world.leading() if world.leader() is not None and random.random() < 0.6 else None
+    avoids_leader = world.leader() is not None and random.random() < 0.6
+    leader = world.leading() if avoids_leader else None
+
     machines = random.sample(world.machines, len(world.machines))
     machines.sort(key=lambda machine: (machine.has_rotted, machine.disk_replaced_s, machine is leader))
     return machines[: majority(len(machines))]
@@ -121,8 +133,10 @@ def _repair(world: World, machine: Machine) -> None:
     """End the faults of the machine itself. keeping.py starts it if it is down."""
     machine.disk.heal()
     machine.clock.set_right()
-    machine.pace.slowness, machine.pace.sync_s = 1, 0.0
+    machine.pace.slowness = 1
+    machine.pace.sync_s = 0.0
     machine.is_full = machine.is_held = False
+
     if machine.is_up:
         assert machine.process is not None
         machine.process.resume()
@@ -141,7 +155,9 @@ def _connect(world: World, quorum: list[Machine], random: Random) -> float:
         machine.pace.sync_s = sync_s * random.choice((1.0, 1.0, random.random()))
         network.stale_names.pop(machine.address, None)
 
-    weather = Weather(0.45 * round_trip_s, 0.5 * round_trip_s) if round_trip_s else Weather()
+    weather = Weather()
+    if round_trip_s:
+        weather = Weather(delay_min_s=0.45 * round_trip_s, delay_max_s=0.5 * round_trip_s)
     for way in permutations([machine.name for machine in quorum], 2):
         network.local_weather[way] = weather
         network.firewalls.discard(way)
@@ -152,7 +168,7 @@ def _connect(world: World, quorum: list[Machine], random: Random) -> float:
 
 def _add_lasting_fault(world: World, machine: Machine, random: Random) -> None:
     """Give a machine outside the quorum one more fault, which lasts until the script repairs it."""
-    network, kind = world.network, random.choice(_LASTING)
+    network, kind = world.network, random.choice(_LASTING_FAULTS)
     peers = [peer for peer in world.machines if peer is not machine]
     inward = [(peer.name, machine.name) for peer in peers]
     outward = [(machine.name, peer.name) for peer in peers]
@@ -187,14 +203,19 @@ async def follow_remedies(world: World) -> None:
     while True:
         await asyncio.sleep(1.0)
         for machine in world.machines:
-            if machine.node is not None and machine.node.serving()[2].startswith("neumann-admin rejoin"):
-                process, node = machine.running
-                machine.asked_to_rejoin = process
-                try:
-                    await process.call(node.rejoin())
-                    world.note("operator's rejoin", machine.name)
-                except (NeumannError, ProcessDied) as error:
-                    world.note("operator failed", "rejoin", machine.name, error)
+            if machine.node is None:
+                continue
+            _, _, remedy = machine.node.serving()
+            if not remedy.startswith("neumann-admin rejoin"):
+                continue
+
+            process, node = machine.running
+            machine.asked_to_rejoin = process
+            try:
+                await process.call(node.rejoin())
+                world.note("operator's rejoin", machine.name)
+            except (NeumannError, ProcessDied) as error:
+                world.note("operator failed", "rejoin", machine.name, error)
 
 
 async def revert_to_image(world: World, machine: Machine, starts: int) -> None:

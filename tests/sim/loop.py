@@ -68,7 +68,7 @@ class Handle:
     def cancel(self) -> None:
         """Keep the callback from running, and release its arguments."""
         self.is_cancelled = True
-        self.callback, self.args = _nothing, ()
+        self.callback, self.args = _do_nothing, ()
 
     def cancelled(self) -> bool:
         """Return whether cancel() was called."""
@@ -79,7 +79,7 @@ class Handle:
         return self.when_s
 
 
-def _nothing(*_: object) -> None:
+def _do_nothing(*_: object) -> None:
     """Stand in for the callback of a cancelled handle, so that the handle keeps no object alive."""
 
 
@@ -154,8 +154,9 @@ class Process:
 
     def resume(self) -> None:
         """Continue the process, with the callbacks that became due while it was suspended."""
-        handles, self.stalled = self.stalled or [], None
-        self.loop.run_soon(handles)
+        due_handles = self.stalled or []
+        self.stalled = None
+        self.loop.run_soon(due_handles)
 
     def kill(self) -> None:
         """Keep all code of the process from running again, and call the `at_death` callbacks."""
@@ -192,7 +193,7 @@ class SimLoop:
         self._task_count = 0
         self._processes: list[Process] = []
         self._tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
-        self._graveyard: list[asyncio.Task[Any]] = []  # The tasks of killed processes (see `bury`).
+        self._dead_tasks: list[asyncio.Task[Any]] = []  # Those of killed processes (see `bury`).
         self._is_closed = False
 
     # --- what asyncio calls ----------------------------------------------------------------------
@@ -253,15 +254,16 @@ class SimLoop:
             coro.close()
 
         process = _process.get() if context is None else context.get(_process)
-        (self._tasks if process is None else process.tasks).add(task)
+        owner_tasks = self._tasks if process is None else process.tasks
+        owner_tasks.add(task)
         if process is not None and not process.is_alive:
-            self._graveyard.append(task)
+            self._dead_tasks.append(task)
         return task
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Fail the run with an unhandled error, unless it comes from a dead process."""
         source = context.get("task") or context.get("future")
-        if self._is_closed or source in self._graveyard:
+        if self._is_closed or source in self._dead_tasks:
             return
         error = context.get("exception")
         if isinstance(error, SimCrash):
@@ -357,6 +359,7 @@ class SimLoop:
     def _advance(self) -> None:
         """Jump to the earliest timer, and make all timers that are then due ready."""
         timers, ready = self._timers, self._ready
+        # A timer is (due time, creation order, handle), and the earliest is at position 0.
         while timers and timers[0][2].is_cancelled:
             heappop(timers)
         if not timers:
@@ -378,7 +381,7 @@ class SimLoop:
 
     def bury(self, process: Process) -> None:
         """Keep the coroutines of a killed process from being finalised. Process.kill calls it."""
-        self._graveyard += process.tasks
+        self._dead_tasks += process.tasks
 
     def close(self) -> None:
         """Close every coroutine that is left. Nothing that they start runs any more."""
@@ -392,12 +395,12 @@ class SimLoop:
 
         events._set_running_loop(self._as_asyncio)
         try:
-            for task in [*self._graveyard, *self._tasks]:
+            for task in [*self._dead_tasks, *self._tasks]:
                 _dispose(task)
         finally:
             events._set_running_loop(None)
 
-        self._graveyard.clear()
+        self._dead_tasks.clear()
         self._ready.clear()
         self._timers.clear()
 
@@ -414,10 +417,10 @@ def _dispose(task: asyncio.Task[Any]) -> None:
     """End a task without running the loop: its `finally` blocks run, and their errors are dropped."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     if not task.done():
-        _close(task.get_coro())
+        _close_coroutine(task.get_coro())
 
 
-def _close(coroutine: object) -> None:
+def _close_coroutine(coroutine: object) -> None:
     """Close a coroutine and those that it awaits, innermost first.
 
     This is repeated after each `await` in a `finally` block. Otherwise such a coroutine would stay suspended
@@ -426,6 +429,6 @@ def _close(coroutine: object) -> None:
     for _ in range(100):  # one that swallows GeneratorExit in a loop would never end
         if not inspect.iscoroutine(coroutine) or coroutine.cr_frame is None:
             return
-        _close(coroutine.cr_await)
+        _close_coroutine(coroutine.cr_await)
         with contextlib.suppress(BaseException):
             coroutine.close()

@@ -56,7 +56,8 @@ class Burst:
 
     def wrote(self, ids: Sequence[int], first_index: int, outcomes: Sequence[int] | None) -> None:
         for position, call_id in enumerate(ids):
-            self._put(call_id, [None, [first_index + position, outcomes[position] if outcomes else 0]])
+            outcome = outcomes[position] if outcomes else 0
+            self._put(call_id, [None, [first_index + position, outcome]])
 
     def failed(self, ids: Sequence[int], error: NeumannError) -> None:
         for call_id in ids:
@@ -150,7 +151,8 @@ class Machine:
     @property
     def running(self) -> tuple[Process, Node]:
         """The process and the node on it. One must be running."""
-        assert self.process is not None and self.node is not None, f"{self.name} is down"
+        assert self.process is not None, f"{self.name} is down"
+        assert self.node is not None, f"{self.name} is down"
         return self.process, self.node
 
     @property
@@ -169,7 +171,7 @@ class Machine:
 
         Entries for its new files are kept, because those may have rotted before the rejoin was noticed.
         """
-        self.rotten = {path: old for path, old in self.rotten.items() if self._inode(path) == old.inode}
+        self.rotten = {path: file for path, file in self.rotten.items() if self._inode(path) == file.inode}
 
     def _inode(self, path: str) -> int | None:
         return self.disk.stat(path).inode if not self.disk.is_dead and self.disk.exists(path) else None
@@ -213,6 +215,7 @@ class Machine:
         process = self.process
         assert process is not None
         assert self.node is None
+
         env = self.env(process)
         node = await process.call(Node.start(self.config, env, bootstrap=True))
         assert self._net is not None
@@ -225,10 +228,10 @@ class Machine:
             self.address,
             process,
             self._serve,
-            self._net,
-            node.connection_closed,
-            node.is_member,
-            self._received,
+            door=self._net,
+            closed=node.connection_closed,
+            is_member=node.is_member,
+            received=self._received,
         )
         return node
 
@@ -290,18 +293,18 @@ class Machine:
     def env(self, process: Process) -> Env:
         """Create the simulated OS interfaces for a process on this machine."""
 
-        def random() -> Random:
+        def new_random() -> Random:
             return Random(self._random.getrandbits(64))
 
         self._net = self._network.door(process, self.name)
         return Env(
             clock=self.clock,
-            entropy=SimEntropy(random()),
+            entropy=SimEntropy(new_random()),
             disk=self.disk,
             net=self._net,
-            jobs=SimJobs(self._loop, self.disk, self.pace, random()),
-            io_thread=lambda _: SimIoThread(process, self.pace, random(), self.disk),
-            run_command=self._shell(random()),
+            jobs=SimJobs(self._loop, self.disk, self.pace, new_random()),
+            io_thread=lambda _: SimIoThread(process, self.pace, new_random(), self.disk),
+            run_command=self._shell(new_random()),
             backends=Mounts(self.disk, self._shared, SHARED_ROOT),
         )
 
@@ -327,10 +330,11 @@ class Machine:
                 node.submit_writes(burst, range(len(commands)), commands)
                 return await burst.answers
             case "get", (str() as table, str() as key, bool() as stale):
-                row = await self._callers.get(row_key(table, key), stale)
-                return row if row is not None and row[0] is not None else None
-            case "hello", (version, _, cluster_id, timeline):
-                return _hello(node, version, cluster_id, timeline)
+                version = await self._callers.get(row_key(table, key), stale)
+                is_present = version is not None and version[0] is not None  # A tombstone has no value.
+                return version if is_present else None
+            case "hello", (protocol_version, _, cluster_id, timeline):
+                return _hello(node, protocol_version, cluster_id, timeline)
             case "leader.write", _:
                 node.submit_forwarded(sink, 0, params)
                 return await sink.future

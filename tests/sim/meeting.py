@@ -37,7 +37,7 @@ _CHECK_S = 0.1
 _LINK_BYTES_PER_S = 160 * 1024
 """The bandwidth of the lagging voter. At less than 32 KiB per election timeout, its leader steps down."""
 _LAG_S = 16
-_RETAINED_ENTRIES = 1000
+_RETAINED_ENTRIES = 1000  # Enough log for the lagging voter to catch up without a snapshot.
 
 Side = Literal["old", "restored"]
 
@@ -124,7 +124,7 @@ async def _restore_beside_inactive(
 ) -> None:
     """Restore a node while all are down, and write to it. The old nodes stay down."""
     if situation.has_lagging_voter:
-        await _leave_behind(world, random, old)
+        await _make_follower_lag(world, random, old)
     disaster.crash_all(world, random)
     await disaster.restore_in_outage(world, random, restored, old)
     await _require_write(world, random)
@@ -142,12 +142,12 @@ async def _restore_beside_active(
     await asyncio.sleep(_CLEARLY_LATER_S)
     await _require_write(world, random)
     if situation.has_lagging_voter:
-        await _leave_behind(world, random, old)
+        await _make_follower_lag(world, random, old)
     for cut in cuts:
         world.network.mend(*cut)
 
 
-async def _leave_behind(world: World, random: Random, old: list[Machine]) -> None:
+async def _make_follower_lag(world: World, random: Random, old: list[Machine]) -> None:
     """Crash an old follower, and write as much as its slow link carries in `_LAG_S`."""
     # The follower must get the log, because the simulated network does not slow a snapshot down.
     for machine in old:

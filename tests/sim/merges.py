@@ -50,7 +50,10 @@ async def compact(machine: Machine, *, upgrade: bool) -> Mapping[str, Any]:
     """Request a full merge on that machine, and check its files if it leads. The reply gains `upgraded`."""
     process, node = machine.running
     replica = node.host.running_replica()
-    index, level, term = replica.state.applied.index, replica.state.feature_level, replica.raft.term
+    index = replica.state.applied.index
+    level = replica.state.feature_level
+    term = replica.raft.term
+
     reply: Mapping[str, Any] = await process.call(
         node.admin.run("compact", upgrade=upgrade, timeout_s=_TIMEOUT_S)
     )

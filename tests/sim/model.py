@@ -21,6 +21,10 @@ from neumann.format.special import Pause, Resume
 # The outcomes of a command.
 APPLIED, CONDITION_FAILED, PAUSED, SESSION_EXPIRED, SERIAL_FORGOTTEN = 0, 1, 3, 4, 5
 
+# The operation codes and the kinds of conditions of neumann/format/command.py.
+_BATCH, _CHECK, _OPEN_SESSION = 3, 4, 5
+_IF_ABSENT, _IF_REVISION = 1, 2
+
 Row = tuple[str, str]
 """(table, key)."""
 
@@ -43,18 +47,18 @@ class Model:
         self.commands: dict[int, bytes] = {}
         self._is_paused = False
         self._responses: dict[int, dict[int, tuple[int, int]]] = {}  # Session -> serial -> (index, outcome).
-        self._used: dict[int, int] = {}  # Session -> index of its last use, least recently used first.
+        self._last_used: dict[int, int] = {}  # Session -> index of its last use, least recently used first.
 
     def restored(self, cut_index: int, base_index: int) -> Model:
         """Return the model after a restore to `cut_index`: no later command, no pause, no session."""
-        other = Model()
-        other.applied_index = base_index
+        restored = Model()
+        restored.applied_index = base_index
         for row, versions in self.versions.items():
             if kept := [version for version in versions if version.revision <= cut_index]:
-                other.versions[row] = kept
-        other.outcomes = {index: outcome for index, outcome in self.outcomes.items() if index <= cut_index}
-        other.commands = {index: sent for index, sent in self.commands.items() if index <= cut_index}
-        return other
+                restored.versions[row] = kept
+        restored.outcomes = {index: outcome for index, outcome in self.outcomes.items() if index <= cut_index}
+        restored.commands = {index: sent for index, sent in self.commands.items() if index <= cut_index}
+        return restored
 
     def apply(self, frame: Frame) -> None:
         """Apply the next frame of the log."""
@@ -67,7 +71,10 @@ class Model:
                 self.outcomes[index] = self._apply_command(command, index, header.time_ns)
         else:
             entry = special.decode(frame)
-            self._is_paused = isinstance(entry, Pause) or (self._is_paused and not isinstance(entry, Resume))
+            if isinstance(entry, Pause):
+                self._is_paused = True
+            elif isinstance(entry, Resume):
+                self._is_paused = False
         self.applied_index = header.last_index
 
     def rows(self) -> dict[Row, Version]:
@@ -81,10 +88,11 @@ class Model:
         Each is (id, highest serial, {remembered serial: (index, outcome)}).
         """
         sessions = []
-        for session in self._used:
+        for session in self._last_used:
             responses = self._responses[session]
             highest = max(responses, default=0)
-            kept = {n: answer for n, answer in responses.items() if n > highest - SESSION_SERIALS_MAX}
+            forgotten_up_to = highest - SESSION_SERIALS_MAX
+            kept = {serial: response for serial, response in responses.items() if serial > forgotten_up_to}
             sessions.append((session, highest, kept))
         return sessions
 
@@ -93,40 +101,41 @@ class Model:
 
         The ranges are in order, and ignore writes after `upto`. A `revision` of None means an absent row.
         """
-        versions = [v for v in self.versions.get(row, []) if v.revision <= upto]
-        starts = [0, *(v.revision for v in versions)]
-        shown = [None, *(v.revision if v.value is not None else None for v in versions)]
-        ends = [*starts[1:], float("inf")]
-        return [
-            (start, end) for start, end, seen in zip(starts, ends, shown, strict=True) if seen == revision
-        ]
+        ranges: list[tuple[int, float]] = []
+        start = 0
+        visible_revision = None  # What a read finds from `start` on.
+        for version in self.versions.get(row, []):
+            if version.revision > upto:
+                break
+            if visible_revision == revision:
+                ranges.append((start, version.revision))
+            start = version.revision
+            visible_revision = version.revision if version.value is not None else None
+
+        if visible_revision == revision:
+            ranges.append((start, float("inf")))
+        return ranges
 
     def revisions_at(self, table: str, index: int) -> dict[str, int]:
         """Return the revision of each key that the table had after entry `index`."""
         revisions = {}
         for (row_table, key), versions in self.versions.items():
-            position = bisect_right(versions, index, key=lambda v: v.revision) - 1
-            if row_table == table and position >= 0 and versions[position].value is not None:
-                revisions[key] = versions[position].revision
+            version = _version_at(versions, index) if row_table == table else None
+            if version is not None and version.value is not None:
+                revisions[key] = version.revision
         return revisions
 
     def changes(self, table: str, after: int, upto: int) -> list[int]:
         """Return the entries after `after`, up to `upto`, that wrote to this table, in order."""
-        return sorted(
-            {
-                version.revision
-                for (row_table, _), versions in self.versions.items()
-                if row_table == table
-                for version in versions
-                if after < version.revision <= upto
-            }
-        )
+        revisions: set[int] = set()
+        for (row_table, _), versions in self.versions.items():
+            if row_table == table:
+                revisions.update(version.revision for version in versions if after < version.revision <= upto)
+        return sorted(revisions)
 
     def value_at(self, row: Row, revision: int) -> bytes | None:
         """Return the value that the entry `revision` wrote to this row."""
-        versions = self.versions.get(row, [])
-        position = bisect_right(versions, revision, key=lambda v: v.revision) - 1
-        version = versions[position] if position >= 0 else None
+        version = _version_at(self.versions.get(row, []), revision)
         return version.value if version is not None and version.revision == revision else None
 
     def _apply_command(self, command: Any, index: int, time_ns: int) -> int:
@@ -134,12 +143,12 @@ class Model:
         session, serial = command[4:6]
         if not session:
             return self._apply_once(command, index, time_ns)
-        if session not in self._used:
+        if session not in self._last_used:
             return SESSION_EXPIRED
 
         # Reinsert the session, to make it the most recently used.
-        del self._used[session]
-        self._used[session] = index
+        del self._last_used[session]
+        self._last_used[session] = index
 
         responses = self._responses[session]
         if serial <= max(responses, default=0) - SESSION_SERIALS_MAX:
@@ -149,25 +158,29 @@ class Model:
         return responses[serial][1]
 
     def _open_session(self, index: int) -> None:
-        if len(self._used) == SESSIONS_MAX:
-            del self._used[next(iter(self._used))]
-        self._used[index] = index
+        """Open a session whose id is `index`. If the table is full, evict the least recently used one."""
+        if len(self._last_used) == SESSIONS_MAX:
+            del self._last_used[next(iter(self._last_used))]
+        self._last_used[index] = index
         self._responses[index] = {}
 
     def _apply_once(self, command: Any, index: int, time_ns: int) -> int:
-        # The operation codes of format/command.py: 3 is a batch, 4 only checks, and 5 opens a session.
+        """Apply a command without regard to its session, and return the outcome."""
         op, table, key, condition, _session, _serial, value = command
-        steps = value if op == 3 else ((op, table, key, condition, value),)
         if self._is_paused:
             return PAUSED
-        if op == 5:
+        if op == _OPEN_SESSION:
             self._open_session(index)
             return APPLIED
 
-        if not all(self._holds((step[1], step[2]), step[3]) for step in steps):
-            return CONDITION_FAILED
+        # A single operation is a batch of one step. Each step is (op, table, key, condition, value).
+        steps = value if op == _BATCH else ((op, table, key, condition, value),)
+        for _, step_table, step_key, step_condition, _ in steps:
+            if not self._holds((step_table, step_key), step_condition):
+                return CONDITION_FAILED
+
         for step_op, step_table, step_key, _, step_value in steps:
-            if step_op != 4:
+            if step_op != _CHECK:
                 versions = self.versions.setdefault((step_table, step_key), [])
                 if versions and versions[-1].revision == index:
                     versions.pop()  # the same row twice in one batch: the later write counts
@@ -175,13 +188,21 @@ class Model:
         return APPLIED
 
     def _holds(self, row: Row, condition: Any) -> bool:
-        """Evaluate a condition, by its first item: 1 for absence, 2 for a revision, otherwise a value."""
+        """Evaluate a condition, which is None, or requires the row's absence, a revision or a value."""
         if condition is None:
             return True
+
         versions = self.versions.get(row)
         newest = versions[-1] if versions and versions[-1].value is not None else None
-        if condition[0] == 1:
+        if condition[0] == _IF_ABSENT:
             return newest is None
         if newest is None:
             return False
-        return bool(newest.revision == condition[1] if condition[0] == 2 else newest.value == condition[1])
+        kind, expected = condition
+        return bool(expected == (newest.revision if kind == _IF_REVISION else newest.value))
+
+
+def _version_at(versions: list[Version], index: int) -> Version | None:
+    """Return the newest of a row's versions that was written at or before `index`, if any."""
+    position = bisect_right(versions, index, key=lambda version: version.revision)
+    return versions[position - 1] if position else None

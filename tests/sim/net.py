@@ -73,7 +73,7 @@ class Weather:
 class _Listener:
     """A process that listens at an address. `Network.listen` describes the callbacks.
 
-    `breaking` has a function for each unanswered call, by id, that fails the call if its connection breaks.
+    `open_calls` has a function for each unanswered call, by id, that fails the call if its connection breaks.
     """
 
     address: str
@@ -83,7 +83,7 @@ class _Listener:
     closed: Callable[[Callable[[bytes], None]], None] | None
     is_member: Callable[[str], bool] | None
     received: Received | None
-    breaking: dict[int, Callable[[], None]] = field(default_factory=dict)
+    open_calls: dict[int, Callable[[], None]] = field(default_factory=dict)
 
 
 @dataclass(slots=True, eq=False)
@@ -137,7 +137,9 @@ class Network:
         self._context = copy_context()  # of no process: messages outlive their sender
         self._listeners: dict[str, _Listener] = {}
         self._cuts: Counter[tuple[str, str]] = Counter()  # Counted, because faults may overlap.
-        self._arrivals: dict[tuple[str, str], float] = {}  # The latest scheduled arrival, to keep the order.
+        self._last_arrival_s: dict[
+            tuple[str, str], float
+        ] = {}  # The latest scheduled arrival, to keep the order.
         # The arguments of `carry` for each message that waits at a cut.
         self._stalled: list[tuple[str, str, Callable[[], None], bool]] = []
         self._call_count = 0
@@ -178,7 +180,9 @@ class Network:
     def close_connection(self, door: SimNet, address: str) -> None:
         """Close the connection for peer messages to one address, after what is in flight on it."""
         if (connection := door.connections.pop(address, None)) is not None:
-            self.carry(door.host, host_of(connection.target), partial(self._closed, connection), once=True)
+            self.carry(
+                door.host, host_of(connection.target), partial(self._notify_closed, connection), once=True
+            )
 
     def reset(self, address: str) -> None:
         """Break the connections of the live process there, as a proxy or a firewall may."""
@@ -186,8 +190,10 @@ class Network:
             self.close_connections(listener.door)
             self._break_calls(listener)
 
-    def _closed(self, connection: _Connection) -> None:
-        connection.is_closed, listener = True, connection.listener
+    def _notify_closed(self, connection: _Connection) -> None:
+        """Mark the connection as closed, and tell its listener if that still listens."""
+        connection.is_closed = True
+        listener = connection.listener
         if listener is not None and listener is self.listener(connection.target) and listener.closed:
             self._note("closed", connection.door.host, connection.address, b"")
             self.loop.call_soon(listener.closed, connection.reply, context=listener.process.context())
@@ -198,10 +204,13 @@ class Network:
 
     def isolate(self, host: str, others: Iterable[str]) -> list[tuple[str, str]]:
         """Cut both directions between one host and each of the others. Returns the cuts, for `mend`."""
-        ways = [way for other in others if other != host for way in ((host, other), (other, host))]
-        for way in ways:
-            self.cut(*way)
-        return ways
+        cuts = []
+        for other in others:
+            if other != host:
+                cuts += [(host, other), (other, host)]
+        for source, target in cuts:
+            self.cut(source, target)
+        return cuts
 
     def mend(self, source: str, target: str) -> None:
         """Take back one cut of that direction. With the last one, delayed messages arrive."""
@@ -220,12 +229,13 @@ class Network:
         self._carry_stalled()
 
     def _carry_stalled(self) -> None:
+        """Send the messages that waited at a cut which no longer exists."""
         stalled, self._stalled = self._stalled, []
-        for waiting in stalled:
-            if waiting[:2] in self._cuts:
-                self._stalled.append(waiting)
+        for source, target, arrive, once in stalled:
+            if self.is_cut(source, target):
+                self._stalled.append((source, target, arrive, once))
             else:
-                self.carry(*waiting)
+                self.carry(source, target, arrive, once)
 
     def is_cut(self, source: str, target: str) -> bool:
         """Return whether that direction is cut now."""
@@ -244,7 +254,7 @@ class Network:
         listener = self._listeners.get(address)
         return listener if listener is not None and listener.process.is_alive else None
 
-    def _refuses(self, listener: _Listener, source: str) -> bool:
+    def _rejects_host(self, listener: _Listener, source: str) -> bool:
         return source in self.certified and listener.is_member is not None and not listener.is_member(source)
 
     # --- transport -------------------------------------------------------------------------------
@@ -271,15 +281,17 @@ class Network:
     def _schedule(self, source: str, target: str, arrive: Callable[[], None]) -> None:
         at_s = self.loop.time() + self.delay_s(source, target)
         if not self.weather_between(source, target).reorder:
-            at_s = max(at_s, self._arrivals.get((source, target), 0.0))
-            self._arrivals[source, target] = at_s
+            at_s = max(at_s, self._last_arrival_s.get((source, target), 0.0))
+            self._last_arrival_s[source, target] = at_s
         self.loop.call_at(at_s, self._arrive, source, target, arrive, context=self._context)
 
     def delay_s(self, source: str, target: str) -> float:
         """Draw the time that one message takes."""
         weather = self.weather_between(source, target)
         delay = self._random.uniform(weather.delay_min_s, weather.delay_max_s)
-        return delay * self._random.choice((1, 1, 1, 20)) if weather.reorder else delay
+        if weather.reorder:
+            delay *= self._random.choice((1, 1, 1, 20))  # Later messages overtake a much slower one.
+        return delay
 
     def _arrive(self, source: str, target: str, arrive: Callable[[], None]) -> None:
         if (source, target) not in self._cuts:
@@ -295,14 +307,16 @@ class Network:
     def send(self, door: SimNet, address: str, payload: bytes) -> None:
         """Send a peer message, with a way back for the answer."""
         target = door.resolve(address)
-        if (connection := door.connections.get(address)) is None or connection.target != target:
+        connection = door.connections.get(address)
+        if connection is None or connection.target != target:
             connection = door.connections[address] = _Connection(self, door, address, target)
 
-        way = door.host, host_of(target)
-        if way in self.firewalls:
+        direction = door.host, host_of(target)
+        if direction in self.firewalls:
             return
-        if not (bytes_per_s := self.weather_between(*way).bytes_per_s):
-            self.carry(*way, partial(self._deliver, connection, len(payload), payload))
+        bytes_per_s = self.weather_between(*direction).bytes_per_s
+        if not bytes_per_s:
+            self.carry(*direction, partial(self._deliver, connection, len(payload), payload))
             return
 
         # The bandwidth is limited, so the message travels in pieces, after those that are already queued.
@@ -310,16 +324,20 @@ class Network:
         for bytes_left in range(len(payload), 0, -_PIECE_BYTES):
             size = min(bytes_left, _PIECE_BYTES)
             connection.busy_until_s = max(connection.busy_until_s, now_s) + size / bytes_per_s
-            arrive = partial(self._deliver, connection, size, payload if size == bytes_left else None)
-            self.loop.call_at(connection.busy_until_s, self.carry, *way, arrive, context=self._context)
+            is_last_piece = size == bytes_left
+            arrive = partial(self._deliver, connection, size, payload if is_last_piece else None)
+            self.loop.call_at(connection.busy_until_s, self.carry, *direction, arrive, context=self._context)
 
     def reply(self, connection: _Connection, answer: bytes) -> None:
         """Send the answer to a peer message."""
-        door, address, host = connection.door, connection.address, host_of(connection.target)
+        door = connection.door
+        replying_host = host_of(connection.target)
         for sniffer in self.sniffers:
-            sniffer(host, door.host, answer)
+            sniffer(replying_host, door.host, answer)
         if not connection.is_closed:
-            self.carry(host, door.host, lambda: self._deliver_reply(door, address, answer))
+            self.carry(
+                replying_host, door.host, partial(self._deliver_reply, door, connection.address, answer)
+            )
 
     def _deliver(self, connection: _Connection, size: int, payload: bytes | None) -> None:
         """Hand a piece of a peer message to the listener. Only the last piece has the `payload`."""
@@ -331,7 +349,7 @@ class Network:
         if payload is None:
             return
 
-        if self._refuses(listener, connection.door.host):
+        if self._rejects_host(listener, connection.door.host):
             self._note("refused", connection.door.host, connection.address, payload)
             return
         connection.listener = listener
@@ -358,22 +376,27 @@ class Network:
         source, target = door.host, host_of(address)
         if (source, target) in self.firewalls:
             return
+
         self._call_count += 1
         call_id = self._call_count
 
-        def broken() -> None:
+        def fail_call() -> None:
             _settle(answer, None, OutcomeUnknown(f"the connection to {address} broke"))
+
+        def tell_caller_of_break() -> None:
+            self.carry(target, source, fail_call, once=True)
 
         def arrive() -> None:
             if listener is None or self.listener(address) is not listener:
-                self.carry(target, source, broken, once=True)
+                tell_caller_of_break()
                 return
             self._note("call", source, address, request)
-            listener.breaking[call_id] = lambda: _discard(self.carry(target, source, broken, once=True))
-            listener.process.spawn(self._answer(listener, call_id, source, request, answer, broken))
+            listener.open_calls[call_id] = tell_caller_of_break
+            listener.process.spawn(self._answer(listener, call_id, source, request, answer, fail_call))
 
+        # A request that the weather loses breaks the connection.
         if not self.carry(source, target, arrive, once=True):
-            self.later(self.delay_s(source, target), broken)
+            self.later(self.delay_s(source, target), fail_call)
 
     async def _answer(
         self,
@@ -382,20 +405,20 @@ class Network:
         source: str,
         request: bytes,
         answer: asyncio.Future[Any],
-        broken: Callable[[], None],
+        fail_call: Callable[[], None],
     ) -> None:
         """Serve a call in the listener's process, and send the response back."""
         method, params = msgpack.unpackb(request, use_list=False, strict_map_key=False)
         error, result = None, None
         try:
-            if method not in _ALWAYS_ADMITTED and self._refuses(listener, source):
+            if method not in _ALWAYS_ADMITTED and self._rejects_host(listener, source):
                 raise Unauthorized(f"{method} needs the certificate of a node")
             result = await listener.serve(method, params)
         except NeumannError as raised:
             error = rpc.error_to_wire(raised)
         reply = rpc.pack([error, result])
 
-        if listener.breaking.pop(call_id, None) is None:
+        if listener.open_calls.pop(call_id, None) is None:
             return  # The connection broke meanwhile.
 
         def arrive() -> None:
@@ -404,7 +427,7 @@ class Network:
             _settle(answer, value, rpc.error_from_wire(wire_error) if wire_error is not None else None)
 
         if not self.carry(host_of(listener.address), source, arrive, once=True):
-            self.later(self.delay_s(host_of(listener.address), source), broken)
+            self.later(self.delay_s(host_of(listener.address), source), fail_call)
 
     def _hang_up(self, listener: _Listener) -> None:
         if self._listeners.get(listener.address) is listener:
@@ -412,9 +435,9 @@ class Network:
         self._break_calls(listener)
 
     def _break_calls(self, listener: _Listener) -> None:
-        breaking, listener.breaking = listener.breaking, {}
-        for break_it in breaking.values():
-            break_it()
+        calls, listener.open_calls = listener.open_calls, {}
+        for break_call in calls.values():
+            break_call()
 
 
 class SimNet:
@@ -440,7 +463,9 @@ class SimNet:
 
     def send(self, address: str, payload: bytes) -> None:
         is_paused = self._network.loop.time() < self._paused_until_s.get(address, 0.0)
-        if (address in self.resolved or not is_paused) and self._look_up(address) is None:
+        if is_paused and address not in self.resolved:
+            return
+        if self._look_up(address) is None:  # A message is lost while a lookup runs.
             self._network.send(self, address, payload)
 
     def connection(self, address: str) -> object | None:
@@ -514,9 +539,13 @@ class SimNet:
             async with asyncio.timeout_at(deadline_s):
                 return await answer
         except TimeoutError:
-            if timeout_s >= UNACKNOWLEDGED_S and not self._network.can_dial(self.host, host_of(target)):
+            tcp_gives_up = timeout_s >= UNACKNOWLEDGED_S and not self._network.can_dial(
+                self.host, host_of(target)
+            )
+            if tcp_gives_up:
                 self._connected.pop(target, None)
-            if loop.time() - self.mute_since_s.get(address, loop.time()) >= MUTE_PEER_S:
+            mute_s = loop.time() - self.mute_since_s.get(address, loop.time())
+            if mute_s >= MUTE_PEER_S:
                 self.drop_wrong_peer(address)
             raise OutcomeUnknown(f"{address} did not respond to {method} within {timeout_s:g} s") from None
         finally:
@@ -553,6 +582,8 @@ class SimNet:
         if not network.can_dial(self.host, target):
             await asyncio.sleep(min(DIAL_TIMEOUT_S, max(0.0, deadline_s - network.loop.time())))
             raise Unavailable(f"{address} can't be reached", remedy="is that node running?")
+
+        # The handshake takes one round trip.
         await asyncio.sleep(network.delay_s(self.host, target) + network.delay_s(target, self.host))
         listener = network.listener(address)
         if listener is None:
@@ -561,13 +592,10 @@ class SimNet:
 
 
 def _settle(answer: asyncio.Future[Any], result: object, error: NeumannError | None) -> None:
+    """Give a call its result or its error, unless it has ended already."""
     if answer.done():
         return
     if error is not None:
         answer.set_exception(error)
     else:
         answer.set_result(result)
-
-
-def _discard(_: object) -> None:
-    """Drop the result of a callback that nobody needs."""

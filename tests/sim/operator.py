@@ -26,9 +26,9 @@ from tests.sim.machine import Machine
 
 TIMEOUT_S = 5.0
 PAUSE_MAX_S = 0.5
-SETTLE_S = 0.5
-_TWO_SHARE = 0.4  # The share of rejoins that are tried on two machines at once.
-_UPGRADE_SHARE = 0.8
+SETTLE_S = 0.5  # The pause between the final attempts to add a removed member.
+_DOUBLE_REJOIN_SHARE = 0.4  # The share of rejoins that are tried on two machines at once.
+_UPGRADE_SHARE = 0.8  # The share of compactions that may raise the feature level.
 
 
 class Operator:
@@ -51,9 +51,9 @@ class Operator:
         self._layout = layout
         self._note = note
         self._has_spare = has_spare
-        self._points = 0
+        self._restore_point_count = 0
         self.removed = ""
-        self._was_refused = False
+        self._was_add_refused = False
 
     async def run(self, is_over: Callable[[], bool]) -> None:
         """Run commands until `is_over()`, and then add a removed member again."""
@@ -61,7 +61,7 @@ class Operator:
             await asyncio.sleep(self._random.uniform(0.1, 0.8))
             machine = self._random.choice(self._machines)
             if machine.is_up and machine.node is not None:
-                await self._act(machine)
+                await self._run_random_command(machine)
 
         while self.removed:
             await asyncio.sleep(SETTLE_S)
@@ -69,58 +69,75 @@ class Operator:
             if machine.is_up and machine.node is not None:
                 await self._run("add", machine)
 
-    async def _act(self, machine: Machine) -> None:
+    async def _run_random_command(self, machine: Machine) -> None:
         """Draw one of the commands that are allowed now, and run it on the machine."""
-        verbs = ["snapshot", "snapshot", "pause", "restore_point", "transfer", "scrub", "compact", "compact"]
+        commands = [
+            "snapshot",
+            "snapshot",
+            "pause",
+            "restore_point",
+            "transfer",
+            "scrub",
+            "compact",
+            "compact",
+        ]
         if self.removed:
-            verbs.append("add")
+            commands.append("add")
         elif self._has_spare():
-            verbs.append("remove")
-        if not machine.is_stale and all(machine is m or not m.has_rotted for m in self._machines):
-            verbs.append("rejoin")
+            commands.append("remove")
+        is_other_corrupt = any(other.has_rotted for other in self._machines if other is not machine)
+        if not machine.is_stale and not is_other_corrupt:
+            commands.append("rejoin")
 
-        verb = self._random.choice(verbs)
-        if verb == "rejoin" and self._random.random() < _TWO_SHARE:
+        command = self._random.choice(commands)
+        if command == "rejoin" and self._random.random() < _DOUBLE_REJOIN_SHARE:
             await self._rejoin_two(machine)
         else:
-            await self._run(verb, machine)
+            await self._run(command, machine)
 
     async def _rejoin_two(self, machine: Machine) -> None:
         """Run `rejoin` on two machines at once. The product must know that it can spare only one."""
-        candidates = [m for m in self._machines if m.is_up and m.node is not None and not m.is_stale]
-        others = [m for m in candidates if m is not machine and not machine.has_rotted]
-        targets = [machine, self._random.choice(others)] if others else [machine]
+        others = [
+            other
+            for other in self._machines
+            if other is not machine and other.is_up and other.node is not None and not other.is_stale
+        ]
+        targets = [machine]
+        if others and not machine.has_rotted:
+            targets.append(self._random.choice(others))
         await asyncio.gather(*(self._run("rejoin", target) for target in targets))
 
-    async def _run(self, verb: str, machine: Machine) -> None:
+    async def _run(self, command: str, machine: Machine) -> None:
         """Run a command, and note its response or its error in the trace."""
         process, node = machine.running
         try:
-            if verb == "rejoin":
+            if command == "rejoin":
                 response = await self._rejoin(machine, process, node)
-            elif verb == "compact":
+            elif command == "compact":
                 response = await merges.compact(machine, upgrade=self._random.random() < _UPGRADE_SHARE)
                 if response["upgraded"]:
                     self._note("upgrades")
             else:
-                response = await self._do(verb, process, node)
+                response = await self._send_command(command, process, node)
         except (NeumannError, ProcessDied) as error:
-            self._note("operator failed", verb, machine.name, type(error).__name__, error)
+            self._note("operator failed", command, machine.name, type(error).__name__, error)
         else:
-            self._note("operated", verb, machine.name, response)
-            self._note(f"operator's {verb}")
+            self._note("operated", command, machine.name, response)
+            self._note(f"operator's {command}")
 
-    async def _do(self, verb: str, process: Process, node: Node) -> Mapping[str, Any]:
+    async def _send_command(self, command: str, process: Process, node: Node) -> Mapping[str, Any]:
         response: Mapping[str, Any]
-        match verb:
+        match command:
             case "snapshot":
                 majority = self._majority()
                 disks = {machine.name: machine.disks for machine in self._machines}
                 response = await process.call(node.snapshot(TIMEOUT_S))
                 self._check_snapshot(response, majority, disks)
             case "restore_point":
-                self._points += 1
-                response = await process.call(node.restore_point(f"point-{self._points}", TIMEOUT_S))
+                self._restore_point_count += 1
+                response = await process.call(
+                    node.restore_point(f"point-{self._restore_point_count}", TIMEOUT_S)
+                )
             case "pause":
                 response = await process.call(node.pause_writes(PAUSE_MAX_S, "sim", timeout_s=TIMEOUT_S))
                 await asyncio.sleep(self._random.uniform(0.0, 2 * PAUSE_MAX_S))
@@ -128,14 +145,14 @@ class Operator:
             case "scrub":
                 response = process.run(lambda: node.scrub(begin=True))
             case "transfer":
-                to = self._random.choice(self._machines).name
-                response = await process.call(node.leader_transfer(to, TIMEOUT_S))
+                target = self._random.choice(self._machines).name
+                response = await process.call(node.leader_transfer(target, TIMEOUT_S))
             case "remove":
                 # Record it first, because the removal may take effect without a response.
                 self.removed = self._random.choice(self._machines).name
                 response = await process.call(node.member_remove(self.removed))
             case "add":
-                response = await self._take_in(process, node)
+                response = await self._add_removed(process, node)
         return response
 
     async def _rejoin(self, machine: Machine, process: Process, node: Node) -> Mapping[str, Any]:
@@ -144,7 +161,8 @@ class Operator:
         The product has to know whether it can spare that state. So this may ask at any time, except when
         another machine has corruption that may still be undetected.
         """
-        asked_before, machine.asked_to_rejoin = machine.asked_to_rejoin, process
+        asked_before = machine.asked_to_rejoin
+        machine.asked_to_rejoin = process
         try:
             response: Mapping[str, Any] = await process.call(node.rejoin())
         except NeumannError as error:
@@ -162,7 +180,7 @@ class Operator:
         machine.asked_to_rejoin = process
         return response
 
-    async def _take_in(self, process: Process, node: Node) -> Mapping[str, Any]:
+    async def _add_removed(self, process: Process, node: Node) -> Mapping[str, Any]:
         """Add the removed node again.
 
         Its removal may still be in flight, so it counts as a member only when the addition was refused twice.
@@ -172,16 +190,16 @@ class Operator:
             response: Mapping[str, Any] = await process.call(node.member_add(removed.name, removed.address))
         except RefusedByState as error:
             response = {"refused": str(error)}
-            if self._was_refused:
+            if self._was_add_refused:
                 self.removed = ""
-            self._was_refused = not self._was_refused
+            self._was_add_refused = not self._was_add_refused
         return response
 
     def _majority(self) -> int:
         """Return the size of a majority of the voters that surely exist now: 1 in a new cluster."""
         members = [machine.node.replica for machine in self._machines if machine.node is not None]
-        voters = [len(m.raft.configuration.voters) for m in members if m is not None]
-        return min(voters, default=1) // 2 + 1
+        voter_counts = [len(member.raft.configuration.voters) for member in members if member is not None]
+        return min(voter_counts, default=1) // 2 + 1
 
     def _check_snapshot(self, response: Mapping[str, Any], majority: int, disks: dict[str, int]) -> None:
         """Require that an acknowledged snapshot is on a majority, with the digest that was reported.
@@ -195,13 +213,16 @@ class Operator:
             is_intact = machine.is_up and not (machine.has_rotted or machine.may_be_new)
             if machine.name in holders and is_intact and machine.disks == disks[machine.name]:
                 published = publish.list_published(machine.disk, machine.paths.snapshots)
-                snapshot = next((p for p in published if p.id == snapshot_id), None)
+                snapshot = next((entry for entry in published if entry.id == snapshot_id), None)
                 require(
                     snapshot is not None and snapshot.complete,
                     f"snapshot {snapshot_id} was answered, and {machine.name} has {snapshot}",
                 )
 
-        name = f"{names.manifest_name(*map(int, snapshot_id.split('-')))}"
-        for key, (digest, where) in self._layout.digests.items():
+        # The layout checker knows the digest that the nodes have for this snapshot's manifest.
+        name = names.manifest_name(*map(int, snapshot_id.split("-")))
+        for key, (digest, first_node) in self._layout.digests.items():
             if key.endswith(f"/{name}"):
-                require(digest.hex() == response["digest"], f"snapshot {snapshot_id} is another on {where}")
+                require(
+                    digest.hex() == response["digest"], f"snapshot {snapshot_id} is another on {first_node}"
+                )

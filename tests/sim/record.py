@@ -39,8 +39,11 @@ class NamesChange(NamedTuple):
     @classmethod
     def of(cls, steps: tuple[tuple[DirectoryNode, str, Node | None], ...]) -> NamesChange:
         """Describe the steps of an inode.NameChange by inode numbers."""
-        numbered = tuple((d.number, name, node.number if node else None) for d, name, node in steps)
-        return cls(numbered, tuple(_blank(node) for _, _, node in steps if node is not None))
+        numbered = tuple(
+            (directory.number, name, node.number if node else None) for directory, name, node in steps
+        )
+        blanks = tuple(_blank(node) for _, _, node in steps if node is not None)
+        return cls(numbered, blanks)
 
 
 class NamesSync(NamedTuple):

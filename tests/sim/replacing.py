@@ -27,8 +27,8 @@ LIMIT_S = 20.0
 _RETRY_S = 0.2
 _READ_HEALTH_S = 1.0
 _TLS_SHARE = 0.75
-_ABSENT_SHARE = 0.7
-_LOST_DISK_SHARE = 0.4
+_ABSENT_SHARE = 0.7  # How often a third machine is down during a replacement.
+_LOST_DISK_SHARE = 0.4  # How often that machine also loses its disk.
 
 
 def require_certificates(world: World) -> None:
@@ -59,7 +59,9 @@ async def replace_machine(world: World, old: Machine) -> Machine:
     """Replace `old` by a machine with a new id, and make that the leader."""
     new = await add_machine(world)
     await transfer_to(world, new)
-    await _repeat(world, lambda node: node.member_remove(old.name), lambda: old.name not in _voters(world))
+    await _repeat_until_done(
+        world, lambda node: node.member_remove(old.name), lambda: old.name not in _voters(world)
+    )
     await world.stop(old)
     world.machines.remove(old)
     world.note("replaced machines", old.name, new.name)
@@ -68,7 +70,8 @@ async def replace_machine(world: World, old: Machine) -> Machine:
 
 async def add_machine(world: World) -> Machine:
     """Add a voter, whose own `peers` names the present machines."""
-    name = f"n{max(int(machine.name[1:]) for machine in world.machines) + 1}"
+    highest_number = max(int(machine.name.removeprefix("n")) for machine in world.machines)
+    name = f"n{highest_number + 1}"
     peers = {machine.name: machine.address for machine in world.machines}
     new = world.new_machine(name, peers | {name: f"{name}:7878"})
     if world.network.certified:
@@ -76,14 +79,18 @@ async def add_machine(world: World) -> Machine:
     world.machines.append(new)
 
     await world.start(new)
-    await _repeat(world, lambda node: node.member_add(name, new.address), lambda: bool(world.replica(new)))
-    await _repeat(world, lambda node: node.member_promote(name), lambda: name in _voters(world))
+    await _repeat_until_done(
+        world, lambda node: node.member_add(name, new.address), lambda: bool(world.replica(new))
+    )
+    await _repeat_until_done(world, lambda node: node.member_promote(name), lambda: name in _voters(world))
     return new
 
 
 async def transfer_to(world: World, machine: Machine) -> None:
     """Make this machine the leader."""
-    await _repeat(world, lambda node: node.leader_transfer(machine.name), lambda: world.leading() is machine)
+    await _repeat_until_done(
+        world, lambda node: node.leader_transfer(machine.name), lambda: world.leading() is machine
+    )
 
 
 async def copy_peers_when_told(world: World) -> None:
@@ -98,7 +105,7 @@ async def copy_peers_when_told(world: World) -> None:
                     machine.set_peers(world.machines)
 
 
-async def _repeat(
+async def _repeat_until_done(
     world: World, command: Callable[[Node], Coroutine[Any, Any, object]], is_done: Callable[[], bool]
 ) -> None:
     """Run a command on the leader until it has had its effect."""

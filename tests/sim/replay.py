@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Sequence
-from itertools import product
+from itertools import compress, product
 from random import Random
 
 from tests.sim.disk import SimDisk
@@ -31,14 +31,14 @@ class Replay(SimDisk):
         copy = begin.fork()
         self._root, self._pending = copy._root, copy._pending
         self._nodes: dict[int, Node] = {self._root.number: self._root}
-        self._walk(self._root)
+        self._index_inodes(self._root)
 
-    def _walk(self, directory: DirectoryNode) -> None:
+    def _index_inodes(self, directory: DirectoryNode) -> None:
         """Index all inodes below `directory` by their numbers."""
         for node in directory.names.values():
             self._nodes[node.number] = node
             if isinstance(node, DirectoryNode):
-                self._walk(node)
+                self._index_inodes(node)
 
     def repeat(self, change: Change) -> None:
         """Repeat the next change."""
@@ -49,7 +49,7 @@ class Replay(SimDisk):
         elif isinstance(effect, ContentSync):
             self._file_of(effect.file).sync()
         elif isinstance(effect, NamesChange):
-            self._rename_again(effect)
+            self._repeat_names_change(effect)
         else:  # NamesSync
             directory = self._nodes[effect.directory]
             assert isinstance(directory, DirectoryNode)
@@ -63,14 +63,14 @@ class Replay(SimDisk):
         assert isinstance(node, FileNode)
         return node
 
-    def _rename_again(self, does: NamesChange) -> None:
-        for blank in does.blanks:
+    def _repeat_names_change(self, effect: NamesChange) -> None:
+        for blank in effect.blanks:
             if blank.number not in self._nodes:
-                self._nodes[blank.number] = _fresh(blank)
-                self._next_number = max(self._next_number, blank.number)
+                self._nodes[blank.number] = _empty_copy(blank)
+                self._last_inode_number = max(self._last_inode_number, blank.number)
 
         steps = []
-        for directory_number, name, number in does.steps:
+        for directory_number, name, number in effect.steps:
             directory = self._nodes[directory_number]
             assert isinstance(directory, DirectoryNode)
             steps.append((directory, name, self._nodes[number] if number is not None else None))
@@ -88,40 +88,54 @@ class Replay(SimDisk):
         files = [node for node in self._nodes.values() if isinstance(node, FileNode) and node.pending]
         count = len(self._pending) + sum(len(file.pending) for file in files)
 
-        # `kept` has a flag for each unsynced change: first those of names, and then those of each file.
-        for kept in _choices(count, subsets_max, rng):
-            survives = iter(kept)
-            image, copies = self._image([next(survives) for _ in self._pending])
-            for file in files:
-                # A file that the image lacks still has to consume its flags.
-                content = copies.get(file.number, FileNode(0)).durable
-                for change, is_kept in zip(file.pending, survives, strict=False):
-                    if is_kept:
-                        change.apply(content)
-            yield _settled(image, copies)
+        for kept in _subsets(count, subsets_max, rng):
+            yield self._image_of_subset(files, kept)
+        if count:
+            for number in range(torn):
+                yield self._torn_image(files, rng, TORN_SECTORS[number % len(TORN_SECTORS)])
 
-        for number in range(torn if count else 0):
-            image, copies = self._image([rng.random() < 0.7 for _ in self._pending])
-            for file in files:
-                copy = copies.get(file.number)
-                if copy is not None:
-                    copy.pending = list(file.pending)
-                    copy.crash(rng, TORN_SECTORS[number % len(TORN_SECTORS)])
-            yield _settled(image, copies)
+    def _image_of_subset(self, files: list[FileNode], kept: Sequence[bool]) -> SimDisk:
+        """Build the disk on which exactly the `kept` changes have survived.
+
+        `kept` has a flag for each unsynced change: first those of names, and then those of each of `files`.
+        """
+        flags = iter(kept)
+        image, copies = self._image([next(flags) for _ in self._pending])
+
+        for file in files:
+            # A file that the image lacks still has to consume its flags.
+            content = copies.get(file.number, FileNode(0)).durable
+            for change, is_kept in zip(file.pending, flags, strict=False):
+                if is_kept:
+                    change.apply(content)
+        return _rebooted(image, copies)
+
+    def _torn_image(self, files: list[FileNode], rng: Random, sector_bytes: int) -> SimDisk:
+        """Build a disk with a random subset of the unsynced names, and with torn writes in `files`."""
+        image, copies = self._image([rng.random() < 0.7 for _ in self._pending])
+
+        for file in files:
+            copy = copies.get(file.number)
+            if copy is not None:
+                copy.pending = list(file.pending)
+                copy.crash(rng, sector_bytes)
+        return _rebooted(image, copies)
 
     def _image(self, kept: Sequence[bool]) -> tuple[SimDisk, dict[int, FileNode]]:
         """Build a disk with the durable names, the `kept` changes of names, and all files as last synced.
 
         Returns the disk, and its files by inode number.
         """
+        # The entries of each directory that a kept change affects, by the directory's inode number.
         names: dict[int, dict[str, Node]] = {}
-        for change, survives in zip(self._pending, kept, strict=True):
-            for directory, name, node in change.steps if survives else ():
+        for change in compress(self._pending, kept):
+            for directory, name, node in change.steps:
                 entries = names.setdefault(directory.number, dict(directory.durable))
                 entries.pop(name, None)
                 if node is not None:
                     entries[name] = node
 
+        # Copy the tree that those entries make reachable. Hard links share one copy.
         image = self._successor()
         copies: dict[int, Node] = {}
         files: dict[int, FileNode] = {}
@@ -129,11 +143,13 @@ class Replay(SimDisk):
         def copy(node: Node) -> Node:
             if node.number in copies:
                 return copies[node.number]
-            clone = copies[node.number] = _fresh(node)
+
+            clone = copies[node.number] = _empty_copy(node)
             clone.modified_ns = node.modified_ns
             if isinstance(node, FileNode):
                 assert isinstance(clone, FileNode)
-                clone.durable, files[node.number] = node.durable.copy(), clone
+                clone.durable = node.durable.copy()
+                files[node.number] = clone
             elif isinstance(node, DirectoryNode):
                 assert isinstance(clone, DirectoryNode)
                 for name, child in names.get(node.number, node.durable).items():
@@ -168,7 +184,7 @@ def digest_of(disk: SimDisk) -> bytes:
     return hasher.digest()
 
 
-def _choices(count: int, choices_max: int, rng: Random) -> Iterator[tuple[bool, ...]]:
+def _subsets(count: int, choices_max: int, rng: Random) -> Iterator[tuple[bool, ...]]:
     """Yield all subsets of `count` items as tuples of flags, the empty one first.
 
     If there are more than `choices_max`, yield a sample: none, all, all but one, only one, and random ones.
@@ -181,21 +197,22 @@ def _choices(count: int, choices_max: int, rng: Random) -> Iterator[tuple[bool, 
     yield (True,) * count
     for number in range(choices_max - 2):
         if number % 2:
-            lone, is_kept = rng.randrange(count), rng.random() < 0.3
-            yield tuple(is_kept if n == lone else not is_kept for n in range(count))
+            exception = rng.randrange(count)
+            keeps_only_that = rng.random() < 0.3
+            yield tuple((position == exception) == keeps_only_that for position in range(count))
         else:
             share = rng.choice((0.2, 0.5, 0.8))
             yield tuple(rng.random() < share for _ in range(count))
 
 
-def _settled(image: SimDisk, files: dict[int, FileNode]) -> SimDisk:
+def _rebooted(image: SimDisk, files: dict[int, FileNode]) -> SimDisk:
     """Make the durable contents of `files` readable, as after a reboot, and return the image."""
     for file in files.values():
         file.content = file.durable.copy()
     return image
 
 
-def _fresh(node: Node) -> Node:
+def _empty_copy(node: Node) -> Node:
     if isinstance(node, LinkNode):
         return LinkNode(node.number, node.content)
     return DirectoryNode(node.number) if isinstance(node, DirectoryNode) else FileNode(node.number)

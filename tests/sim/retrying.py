@@ -14,11 +14,11 @@ from neumann.format import command
 from neumann.format.limits import SESSIONS_MAX
 from tests.sim.checkers.clients import Operation
 from tests.sim.checkers.sessions import Answer, Sessions
-from tests.sim.clients import AFTER_FAILURE_S, KEY_COUNT, Client, Setting
+from tests.sim.clients import AFTER_FAILURE_S, KEY_COUNT, TIMEOUT_S, Client, Setting
 from tests.sim.model import APPLIED, SERIAL_FORGOTTEN, SESSION_EXPIRED
 
 TRIES_MAX = 8
-REMEMBERED_MAX = 200
+REMEMBERED_MAX = 200  # About this many commands are kept for `_repeat`.
 
 
 class RetryingClient(Client):
@@ -28,7 +28,7 @@ class RetryingClient(Client):
         super().__init__(setting)
         self._sessions = sessions
         self._session = 0  # The id of the open session, or 0.
-        self._number = 0  # The last serial in that session.
+        self._session_serial = 0  # The last serial in that session.
         self._sent: list[tuple[int, int, bytes]] = []  # (session, serial, command), for `_repeat`.
 
     def _choose(self) -> Callable[[], Awaitable[bool]]:
@@ -43,13 +43,16 @@ class RetryingClient(Client):
         return self._repeat if draw < 0.4 and self._sent else self._write_in_session
 
     async def _open(self) -> bool:
+        """Open a new session. Its id is the index of the entry that opened it."""
         try:
             index, outcome = await self._call("write", [command.encode_open()])
         except NeumannError as error:
             self._note("open", type(error).__name__)
             return False
+
         self._sessions.opened(index, outcome)
-        self._session, self._number = (index, 0) if outcome == APPLIED else (0, 0)
+        self._session = index if outcome == APPLIED else 0
+        self._session_serial = 0
         self._note("open", index, outcome)
         return True
 
@@ -65,22 +68,24 @@ class RetryingClient(Client):
 
     async def _write_in_session(self) -> bool:
         self._serial += 1
-        self._number += 1
-        session, serial = self._session, self._number
+        self._session_serial += 1
+        session, serial = self._session, self._session_serial
         key = f"k{self._random.randrange(KEY_COUNT)}"
         raw = command.with_session(self._command(key), session, serial)
         text = f"write {self._name}/{self._serial}, {serial} of session {session}"
 
         operation = self._checker.begin_write(text, raw, may_repeat=True)
-        answer, was_refused = await self._until_known(operation, session, serial)
+        answer, was_refused = await self._send_until_known(operation, session, serial)
         if not was_refused:
             self._sent = [*self._sent[-REMEMBERED_MAX:], (session, serial, raw)]
+
         if answer is None:
             return False
-        self._revisions[key] = answer[0]
+        index, _ = answer
+        self._revisions[key] = index
         return True
 
-    async def _until_known(
+    async def _send_until_known(
         self, operation: Operation, session: int, serial: int
     ) -> tuple[Answer | None, bool]:
         """Send a command until its outcome is known, at most TRIES_MAX times, and report to the checker.
@@ -91,7 +96,8 @@ class RetryingClient(Client):
         for _ in range(TRIES_MAX):
             answer, error = await self._send(session, serial, operation.command)
             if answer is not None:
-                is_forgotten = answer[1] in (SESSION_EXPIRED, SERIAL_FORGOTTEN)
+                _, outcome = answer
+                is_forgotten = outcome in (SESSION_EXPIRED, SERIAL_FORGOTTEN)
                 if is_forgotten:
                     self._session = 0
                 if is_forgotten and is_unknown:
@@ -126,10 +132,11 @@ class RetryingClient(Client):
         addresses = [self._address]
         if self._random.random() < 0.2:
             addresses.append(self._random.choice(self._addresses))
-        calls = [self._net.call(address, "write", [raw], 3.0) for address in addresses]
+        calls = [self._net.call(address, "write", [raw], TIMEOUT_S) for address in addresses]
         results = await asyncio.gather(*calls, return_exceptions=True)
 
-        answers, errors = [], list[NeumannError]()
+        answers: list[Answer] = []
+        errors: list[NeumannError] = []
         for result in results:
             if isinstance(result, NeumannError):
                 errors.append(result)
@@ -141,5 +148,6 @@ class RetryingClient(Client):
         self._note(f"serial {serial} of session {session}", *addresses, *answers, *map(str, errors))
         for answer in answers:
             self._sessions.answered(session, serial, raw, answer)
+
         errors.sort(key=lambda error: isinstance(error, OutcomeUnknown | StorageFailed))
         return answers[0] if answers else None, errors[-1] if errors else None

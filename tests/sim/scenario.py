@@ -61,6 +61,7 @@ DISASTER_SHARE = 0.3
 """The share of the seeds with an archive that end in a restore from it."""
 APART_SHARE = 0.3
 """The share of the others in which a node that is cut off is restored, and the cluster runs on."""
+# How long a single node runs under faults before it grows.
 ALONE_S = 3.0
 ALONE_KINDS = ("crash", "weather", "slow-disk", "stall", "failed-sync", "full-disk", "clock", "reset")
 """The faults that a single node must survive."""
@@ -68,7 +69,7 @@ UNARCHIVED_S = 0.4  # How long clients write just before a disaster.
 TROUBLE_MIN_S, TROUBLE_MAX_S = 3.0, 30.0
 """After the maximum, the faults no longer wait for the clients to reach OPERATIONS_IN_TROUBLE."""
 RECOVERY_LIMIT_S = 20.0
-AGAIN_S = 0.1
+_RETRY_S = 0.1
 RUN_LIMIT_S = 300.0
 
 EVENTS = (
@@ -143,7 +144,7 @@ def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> 
     Raises the error that broke the run, with the command that repeats it as a note.
     """
     world = World(f"{seed}/{'+'.join(kinds)}", keep_trace=keep_trace)
-    drawn = kinds or draw(world.random("kinds"))
+    fault_kinds = kinds or draw(world.random("kinds"))
     options = f" --kinds {','.join(kinds)}" if kinds else ""
     with (
         merges.scaled_down(world.random("merges"), world.counts),
@@ -151,19 +152,19 @@ def run(seed: int, kinds: tuple[str, ...] = (), *, keep_trace: bool = False) -> 
     ):
         script = _script(
             world,
-            drawn,
+            fault_kinds,
             is_alone=begins_alone(seed),
             replaces=replaces_members(seed) and not kinds,
             may_meet=not kinds,
         )
-        return simulate(world, script, seed, drawn, options, RUN_LIMIT_S)
+        return simulate(world, script, seed, fault_kinds, options, RUN_LIMIT_S)
 
 
 def simulate(
     world: World,
     script: Coroutine[Any, Any, None],
     seed: int,
-    drawn: tuple[str, ...],
+    fault_kinds: tuple[str, ...],
     options: str,
     limit_s: float,
 ) -> Report:
@@ -175,7 +176,9 @@ def simulate(
         except BaseException as caught:
             error = _innermost(caught)
             error.add_note(f"repeat it with: scripts/campaign sim --seeds {seed}{options}")
-            error.add_note(f"at {world.loop.time() - began_s:.6f} s, {'+'.join(drawn)}; {world.describe()}")
+            error.add_note(
+                f"at {world.loop.time() - began_s:.6f} s, {'+'.join(fault_kinds)}; {world.describe()}"
+            )
             raise error from None
         finally:
             if world.keeps_trace:
@@ -183,7 +186,7 @@ def simulate(
 
     return Report(
         seed,
-        drawn,
+        fault_kinds,
         world.trace.digest(),
         world.loop.steps,
         round(world.loop.time() - began_s, 6),
@@ -193,6 +196,7 @@ def simulate(
 
 
 def begins_alone(seed: int) -> bool:
+    """Return whether this seed begins with a single node that grows into the cluster."""
     return seed % 4 == 3
 
 
@@ -201,6 +205,7 @@ def replaces_members(seed: int) -> bool:
 
 
 def _counts(world: World) -> dict[str, int]:
+    """Collect the counts of a report from the world and its checkers."""
     clients, counted = world.clients, world.counts
     totals = {
         "acknowledged": clients.acknowledged,
@@ -231,25 +236,28 @@ def _innermost(error: BaseException) -> BaseException:
 async def live_alone(world: World, kinds: tuple[str, ...]) -> None:
     """Run the first machine without a port and peers, and stop it, so that it can start with them."""
     first, *others = world.machines
-    in_cluster = first.config
+    cluster_config = first.config
     first.config = replace(
-        in_cluster, node=NodeConfig(id=first.name, data_dir=first.paths.root, listen="", admin_listen="")
+        cluster_config, node=NodeConfig(id=first.name, data_dir=first.paths.root, listen="", admin_listen="")
     )
-    first.pace.has_fast_disk = world.expiry.is_portless = True
+    first.pace.has_fast_disk = True
+    world.expiry.is_portless = True
     del world.machines[1:]
 
     await world.start(first)
-    watching = keep_all_up(world) + watch(world.watch_files())
+    background_tasks = keep_all_up(world) + watch(world.watch_files())
     await world.until(world.is_formed, RECOVERY_LIMIT_S, "it leads")
     survivable = tuple(kind for kind in kinds if kind in ALONE_KINDS)
-    await _live_through(world, survivable or ("crash",), lambda world: asyncio.sleep(ALONE_S))
-    await recover(world, 0)
-    for task in watching:
+    await _run_under_faults(world, survivable or ("crash",), lambda world: asyncio.sleep(ALONE_S))
+    await recover(world, operations=0)
+    for task in background_tasks:
         task.cancel()
 
     # Stop the node, so that its next start has a port and peers.
     await world.stop(first)
-    first.config, world.is_calm, world.expiry.is_portless = in_cluster, False, False
+    first.config = cluster_config
+    world.is_calm = False
+    world.expiry.is_portless = False
     world.machines += others
     world.note("grows")
 
@@ -272,24 +280,23 @@ async def _script(
         await world.start(machine)
     if replaces:
         await _replace_members(world)
-    watching = keep_all_up(world) + (watch(replacing.copy_peers_when_told(world)) if replaces else [])
-    if world.random("early").random() >= EARLY_SHARE and not is_alone:
+    background_tasks = keep_all_up(world)
+    if replaces:
+        background_tasks += watch(replacing.copy_peers_when_told(world))
+
+    faults_begin_early = world.random("early").random() < EARLY_SHARE
+    if not faults_begin_early and not is_alone:
         await world.until(world.is_formed, RECOVERY_LIMIT_S, "three voters and a leader")
         world.note("formed")
-    watching += watch(world.watch_files())
+    background_tasks += watch(world.watch_files())
 
     # Inject faults under load, and recover.
-    await _live_through(world, kinds, _enough_trouble)
+    await _run_under_faults(world, kinds, _wait_for_enough_faults)
     await recover(world, OPERATIONS_MIN)
 
     # With an archive, the seed may continue with one of three kinds of restore.
     if world.is_archived and world.random("disaster").random() < DISASTER_SHARE:
-        await _live_through(world, (), lambda world: asyncio.sleep(UNARCHIVED_S))
-        stale = await strike(world, world.random("disaster/what"))
-        lasting = tuple(kind for kind in kinds if kind not in RARE)
-        await _live_through(world, lasting, lambda world: asyncio.sleep(TROUBLE_MIN_S))
-        await rejoin(world, stale)
-        await recover(world, OPERATIONS_MIN)
+        await _recover_from_disaster(world, kinds)
     elif world.is_archived and world.random("apart").random() < APART_SHARE:
         await restore_apart(world, world.random("apart/what"))
         await recover(world, OPERATIONS_MIN)
@@ -298,7 +305,7 @@ async def _script(
         await recover(world, OPERATIONS_MIN)
 
     # Everything must also survive a clean restart of all nodes.
-    for task in watching:
+    for task in background_tasks:
         task.cancel()
     for machine in world.machines:
         await world.stop(machine)
@@ -308,30 +315,44 @@ async def _script(
     world.finish_checks()
 
 
-def _clients(world: World) -> list[Client]:
-    return [world.client(number, number <= READER_COUNT) for number in range(1, CLIENT_COUNT + 1)]
+async def _recover_from_disaster(world: World, kinds: tuple[str, ...]) -> None:
+    """Write briefly, stop all nodes and restore one. Continue the faults until the last node must rejoin."""
+    await _run_under_faults(world, (), lambda world: asyncio.sleep(UNARCHIVED_S))
+    stale = await strike(world, world.random("disaster/what"))
+
+    common_kinds = tuple(kind for kind in kinds if kind not in RARE)
+    await _run_under_faults(world, common_kinds, lambda world: asyncio.sleep(TROUBLE_MIN_S))
+    await rejoin(world, stale)
+    await recover(world, OPERATIONS_MIN)
 
 
-async def _live_through(
-    world: World, kinds: tuple[str, ...], enough: Callable[[World], Awaitable[None]]
+def _create_clients(world: World) -> list[Client]:
+    return [world.client(number, is_reader=number <= READER_COUNT) for number in range(1, CLIENT_COUNT + 1)]
+
+
+async def _run_under_faults(
+    world: World, kinds: tuple[str, ...], wait_for_end: Callable[[World], Awaitable[None]]
 ) -> None:
-    """Run clients and an operator under these kinds of faults until `enough` returns. Then end the faults."""
+    """Run clients and an operator under these faults until `wait_for_end` returns. Then end them."""
     world.is_calm = False
     async with asyncio.TaskGroup() as group:
-        for client in (*_clients(world), *world.coordinating()):
+        for client in (*_create_clients(world), *world.coordinating()):
             group.create_task(client.run(lambda: world.is_calm, lambda: _think_s(world)))
         group.create_task(world.operator().run(lambda: world.is_calm))
+
         await asyncio.sleep(CALM_S if world.is_formed() else 0.0)
         group.create_task(trouble(world, kinds))
-        await enough(world)
+        await wait_for_end(world)
         world.calm()
+
     await world.until(lambda: all(m.is_up for m in world.machines), RECOVERY_LIMIT_S, "all machines up")
 
 
 def _think_s(world: World) -> float:
     """Return a client's pause between operations, which is longer while clients are ahead of the faults."""
-    worked = world.clients.operations / OPERATIONS_IN_TROUBLE
-    return THINK_AHEAD_S if worked > world.counts["faults"] / FAULTS_MIN else THINK_S
+    client_progress = world.clients.operations / OPERATIONS_IN_TROUBLE
+    fault_progress = world.counts["faults"] / FAULTS_MIN
+    return THINK_AHEAD_S if client_progress > fault_progress else THINK_S
 
 
 async def recover(world: World, operations: int) -> None:
@@ -339,16 +360,18 @@ async def recover(world: World, operations: int) -> None:
 
     Clients run until more than 50 further writes are acknowledged, and the run has `operations` in all.
     """
-    before = world.clients.acknowledged
+    acknowledged_before = world.clients.acknowledged
+
+    def are_clients_served() -> bool:
+        return (
+            world.clients.acknowledged > acknowledged_before + 50 and world.clients.operations >= operations
+        )
+
     async with asyncio.TaskGroup() as group:
         served = group.create_task(
-            world.until(
-                lambda: world.clients.acknowledged > before + 50 and world.clients.operations >= operations,
-                RECOVERY_LIMIT_S,
-                "clients are served again",
-            )
+            world.until(are_clients_served, RECOVERY_LIMIT_S, "clients are served again")
         )
-        for client in _clients(world):
+        for client in _create_clients(world):
             group.create_task(client.run(served.done))
         group.create_task(_end_pause(world))
 
@@ -369,20 +392,20 @@ async def _end_pause(world: World) -> None:
     if not world.fault_kinds.isdisjoint(CLOCK_FAULTS):
         await asyncio.sleep(PAUSE_MAX_S)
         with contextlib.suppress(RefusedByState):  # there is no pause
-            await _ask(world, lambda node: node.resume_writes(RECOVERY_LIMIT_S))
+            await _ask_any_node(world, lambda node: node.resume_writes(RECOVERY_LIMIT_S))
 
 
 async def _flush_archive(world: World) -> None:
     """Archive the whole log, with one retry if a corrupt copy in the archive was in the way."""
     try:
-        await _ask(world, lambda node: node.archive_flush(RECOVERY_LIMIT_S))
+        await _ask_any_node(world, lambda node: node.archive_flush(RECOVERY_LIMIT_S))
     except OutcomeUnknown as error:
         if not move_corrupt_away(world, error.message):
             raise
-        await _ask(world, lambda node: node.archive_flush(RECOVERY_LIMIT_S))
+        await _ask_any_node(world, lambda node: node.archive_flush(RECOVERY_LIMIT_S))
 
 
-async def _ask(world: World, ask: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
+async def _ask_any_node(world: World, request: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
     """Send an operator's request to one node after the other, until one answers.
 
     A node does not answer while it installs a snapshot, rejoins, or has corruption that no peer can repair.
@@ -390,15 +413,16 @@ async def _ask(world: World, ask: Callable[[Node], Coroutine[Any, Any, object]])
     deadline_s = world.loop.time() + RECOVERY_LIMIT_S
     while True:
         for machine in world.machines:
-            if machine.process is not None and machine.node is not None:
-                try:
-                    await machine.process.call(ask(machine.node))
-                    return
-                except (Unavailable, ProcessDied) as error:
-                    if world.loop.time() >= deadline_s:
-                        raise
-                    world.note("asks again", machine.name, type(error).__name__)
-        await asyncio.sleep(AGAIN_S)
+            if machine.process is None or machine.node is None:
+                continue
+            try:
+                await machine.process.call(request(machine.node))
+                return
+            except (Unavailable, ProcessDied) as error:
+                if world.loop.time() >= deadline_s:
+                    raise
+                world.note("asks again", machine.name, type(error).__name__)
+        await asyncio.sleep(_RETRY_S)
 
 
 async def _follow_remedies(world: World) -> None:
@@ -410,14 +434,14 @@ async def _follow_remedies(world: World) -> None:
                 await rejoin(world, machine)
 
 
-async def _enough_trouble(world: World) -> None:
+async def _wait_for_enough_faults(world: World) -> None:
     """Wait until the phase with faults has had enough time, client operations and faults."""
     began_s = world.loop.time()
 
     def is_enough() -> bool:
         elapsed_s = world.loop.time() - began_s
-        worked = world.clients.operations >= OPERATIONS_IN_TROUBLE or elapsed_s > TROUBLE_MAX_S
-        return elapsed_s > TROUBLE_MIN_S and worked and world.counts["faults"] >= FAULTS_MIN
+        has_enough_operations = world.clients.operations >= OPERATIONS_IN_TROUBLE or elapsed_s > TROUBLE_MAX_S
+        return elapsed_s > TROUBLE_MIN_S and has_enough_operations and world.counts["faults"] >= FAULTS_MIN
 
     while not is_enough():
         await asyncio.sleep(0.05)

@@ -37,7 +37,7 @@ _RETRIES_S = 10.0
 """The worst weather breaks half of all calls, and delays a message by up to a second."""
 _STOP = re.compile(r"\b(?:stop|restart) (n[0-9]|the leader|the node|it)\b")
 _CONDITION = re.compile(r"\bif\b")
-_OWN_STEPS = ("leader-port", "corruption", "disk-space", "flush")
+_SELF_REPORTED_STEPS = ("leader-port", "corruption", "disk-space", "flush")
 """The problems that a member reports about itself. Their cause names it first."""
 
 
@@ -55,26 +55,28 @@ class Service:
     async def demand(self, healthy: Collection[Machine]) -> None:
         """Wait until ROUNDS rounds in a row pass. Raise Violation if one still fails after `bound_s`."""
         world = self._world
-        deadline_s, passed = world.loop.time() + self.bound_s, 0
-        while passed < ROUNDS:
+        deadline_s = world.loop.time() + self.bound_s
+        passed_rounds = 0
+        while passed_rounds < ROUNDS:
             if complaint := await self._round(healthy):
                 world.note("no service", complaint)
                 require(world.loop.time() < deadline_s, f"after {self.bound_s:g} s, {complaint}")
-            passed = 0 if complaint else passed + 1
+            passed_rounds = 0 if complaint else passed_rounds + 1
             await asyncio.sleep(_PAUSE_S)
 
     async def _round(self, healthy: Collection[Machine]) -> str:
         """Probe the running nodes once, and describe the first broken rule, or return ""."""
         world = self._world
-        running = [
-            m for m in world.machines if m.node is not None and m.process and m.process.stalled is None
-        ]
-        if world.leader() is None or (leader := world.leading()) not in running:
+        running = [machine for machine in world.machines if _is_running(machine)]
+        if world.leader() is None or world.leading() not in running:
             return "there is no leader"
+        leader = world.leading()
 
         # Write and read through each node.
         results = await asyncio.gather(*(self._ask(machine, self._write_and_read) for machine in running))
-        errors = {m: error for m, error in zip(running, results, strict=True) if error is not None}
+        errors = {
+            machine: error for machine, error in zip(running, results, strict=True) if error is not None
+        }
         for machine, error in errors.items():
             is_connected = self._reaches(machine, leader) and self._reaches(leader, machine)
             if machine is leader or (machine in healthy and is_connected):
@@ -82,9 +84,12 @@ class Service:
             if not is_connected and machine.node is not None and machine.node.serving()[0]:
                 return f"{machine.name} is cut off from {leader.name}, and reports that it serves"
 
-        # If a member cannot serve, each node's status must say so and give sound advice.
-        failing = [m.name for m in world.machines if m in errors or m not in running]
-        for machine in running if failing else ():
+        failing = [machine.name for machine in world.machines if machine in errors or machine not in running]
+        return await self._check_statuses(leader, running, failing) if failing else ""
+
+    async def _check_statuses(self, leader: Machine, running: list[Machine], failing: list[str]) -> str:
+        """Describe the first status that hides the `failing` members or gives bad advice, or return ""."""
+        for machine in running:
             status = await self._ask(machine, Node.status)
             if isinstance(status, ProcessDied):
                 continue
@@ -103,14 +108,14 @@ class Service:
         if (replica := self._world.leader()) is None:
             return ""
 
-        voters, up = set(replica.raft.configuration.voters), {machine.name for machine in running}
-        for problem in [
-            {"step": "", "cause": status["reason"], "remedy": status["remedy"]},
-            *status["problems"],
-        ]:
+        voters = set(replica.raft.configuration.voters)
+        up = {machine.name for machine in running}
+        headline = {"step": "", "cause": status["reason"], "remedy": status["remedy"]}
+
+        for problem in [headline, *status["problems"]]:
             # A problem concerns the first node that its cause names, or else the leader.
             subject = next(iter(re.findall(r"\bn[0-9]\b", problem["cause"])), leader.name)
-            if problem["step"] in _OWN_STEPS and subject not in up:
+            if problem["step"] in _SELF_REPORTED_STEPS and subject not in up:
                 return f"repeats a problem of {subject}, which is down: {problem['cause']}"
 
             names = {"the leader": leader.name, "the node": subject, "it": subject}
@@ -177,5 +182,11 @@ class Service:
             await asyncio.sleep(_RETRY_S)
 
     def _has_lossy_link(self, node: Node) -> bool:
-        node_id, leader = node.config.node.id, node.replica.raft.leader if node.replica else ""
+        node_id = node.config.node.id
+        leader = node.replica.raft.leader if node.replica else ""
         return leader not in ("", node_id) and self._world.network.weather_between(node_id, leader).loss > 0
+
+
+def _is_running(machine: Machine) -> bool:
+    """Return whether the machine has a node whose process is not suspended."""
+    return machine.node is not None and machine.process is not None and machine.process.stalled is None

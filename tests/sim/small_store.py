@@ -28,7 +28,7 @@ SETTLE_S = 10.0
 
 def configure(name: str, peers: dict[str, str], random: Random, is_archived: bool) -> Config:
     """Return settings with a snapshot every ROWS entries, a disk reserve, and never an archive."""
-    config = make_config(name, peers, random, False)
+    config = make_config(name, peers, random, is_archived=False)
     return replace(
         config,
         snapshot=replace(config.snapshot, interval_entries=ROWS, publish_interval_s=60.0),
@@ -53,10 +53,7 @@ def simulated(script: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
 async def ask(world: World, call: Callable[[Node], Coroutine[Any, Any, Any]]) -> Any:
     """Run `call` on the leader's node, and return its result."""
-    leader = world.leading()
-    assert leader is not None
-    assert leader.running is not None
-    process, node = leader.running
+    process, node = world.leading().running
     return await process.call(call(node))
 
 
@@ -82,10 +79,9 @@ def copies(world: World) -> set[int]:
     counts = set()
     for machine in filter(lambda machine: machine.is_up, world.machines):
         disk, store = machine.disk, machine.paths.store
-        sizes = [
-            disk.stat(f"{store}/{name}").size_bytes for name in disk.list(store) if name.endswith(".table")
-        ]
-        counts.add(sum(sizes) // LIVE_BYTES)
+        table_names = [name for name in disk.list(store) if name.endswith(".table")]
+        table_bytes = sum(disk.stat(f"{store}/{name}").size_bytes for name in table_names)
+        counts.add(table_bytes // LIVE_BYTES)
     return counts
 
 

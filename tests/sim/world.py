@@ -57,7 +57,7 @@ FILES_CHECK_S = 0.5
 SKEW_NS = 400_000_000  # A machine's wall clock starts out wrong by up to this much.
 ARCHIVED_SHARE = 0.5  # The share of seeds whose nodes archive their log.
 WORKER_COUNT = 2
-_REPAIRS = {
+_EVENT_BY_LOG_TEXT = {
     "repaired %s": "repaired",
     "rewritten": "repaired",
     "it is not needed": "let go",
@@ -76,12 +76,12 @@ class _TraceHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         process = current_process()
         where = process.name if process is not None else "-"
-        for text, event in _REPAIRS.items():
-            self._world.counts[event] += text in str(record.msg)
+        for text, event in _EVENT_BY_LOG_TEXT.items():
+            self._world.counts[event] += int(text in str(record.msg))
         self._world.note("log", where, record.levelname, record.getMessage())
 
 
-class _Seen(NamedTuple):
+class _RaftState(NamedTuple):
     """The Raft state of a node when it was last checked. The checkers run again only if it changes."""
 
     role: str
@@ -97,6 +97,7 @@ class World:
 
     Attributes:
         shared: The disk that all machines mount, which holds the archive.
+        is_archived: Whether the nodes of this seed archive their log.
         archives: One archive checker for each timeline, oldest first.
         counts: How often each kind of event has happened.
         is_calm: Whether the period of faults is over.
@@ -129,7 +130,7 @@ class World:
         self.archives: list[Archive] = []
         self.committed = Committed()
         self.clients = Clients(self.committed)
-        self.network.sniffers.append(self._hear)
+        self.network.sniffers.append(self._report_reply)
         self.expiry = Expiry(self.committed)
         self._begin_timeline()
 
@@ -140,9 +141,9 @@ class World:
         self._operators: list[Operator] = []
         self.is_calm = False
         self.rest_factor = 1.0
-        self._seen: dict[str, _Seen] = {}
+        self._last_states: dict[str, _RaftState] = {}
         self._rolled_back: set[str] = set()  # The machines that were reverted to a disk image.
-        self._storages: dict[str, bytes] = {}  # The last known storage id of each machine.
+        self._storage_ids: dict[str, bytes] = {}  # The last known storage id of each machine.
 
         self._logger = logging.getLogger("neumann")
         self._handler = _TraceHandler(self)
@@ -181,12 +182,15 @@ class World:
         self.counts["restores"] += 1
         self.counts["leader changes"] += max(0, len(self.election.leaders) - 1)
         self.counts["repeats"] += self.sessions.repeats
+
         self.archive.is_closed = True
         self.committed = self.committed.restored(cut_index, base)
         self.clients = self.clients.restored(self.committed, cut_index)
         self.expiry.restored(self.committed)
-        self._seen.clear()
-        self._storages.clear()
+
+        self._last_states.clear()
+        self._storage_ids.clear()
+
         self._begin_timeline()
 
     def random(self, purpose: str) -> Random:
@@ -218,6 +222,9 @@ class World:
         machine.clock.skew_ns = self.random(f"{name}/clock").randrange(-SKEW_NS, SKEW_NS)
         return machine
 
+    def _machine_named(self, name: str) -> Machine:
+        return next(machine for machine in self.machines if machine.name == name)
+
     async def start(self, machine: Machine, crash_at: int | None = None) -> bool:
         """Start a node on the machine. Return False if it crashed, or refused to start with an excuse.
 
@@ -230,7 +237,7 @@ class World:
         process = machine.power_on()
         if crash_at is not None:
             machine.crash_at_operation(crash_at)
-        self._seen.pop(machine.name, None)
+        self._last_states.pop(machine.name, None)
         process.observer = partial(self._observe, machine)
 
         try:
@@ -275,7 +282,7 @@ class World:
             machine.crash(loses_power=True)
         machine.replace_disk()
         self.promises.forgot(machine.name)
-        self._storages.pop(machine.name, None)
+        self._storage_ids.pop(machine.name, None)
 
     def roll_back(self, machine: Machine, image: SimDisk) -> None:
         """Revert a stopped machine to an image of its disk. The checkers forget what it has promised."""
@@ -307,7 +314,7 @@ class World:
 
         self.promises.forgot(machine.name)
         self.note("rejoined", machine.name)
-        self._storages.pop(machine.name, None)
+        self._storage_ids.pop(machine.name, None)
         machine.is_stale = False
         machine.made_whole()
         return True
@@ -317,11 +324,15 @@ class World:
 
         For that, every node must be a voter with intact data, in a committed configuration.
         """
+        if any(operator.removed for operator in self._operators):
+            return False
+        if any(machine.has_rotted or machine.may_be_new for machine in self.machines):
+            return False
+
         leader = self.leader()
-        settled = not any(operator.removed for operator in self._operators)
-        settled &= not any(machine.has_rotted or machine.may_be_new for machine in self.machines)
-        settled &= leader is not None and leader.raft.configuration_index <= leader.raft.commit_index
-        return settled and self.is_formed()
+        if leader is None or leader.raft.configuration_index > leader.raft.commit_index:
+            return False
+        return self.is_formed()
 
     async def stop(self, machine: Machine) -> None:
         """Shut a node down cleanly."""
@@ -347,7 +358,7 @@ class World:
         member = node.replica
         if member is None:
             return
-        raft = member.raft
+
         # A node of another timeline is not compared with the cluster (see `Machine` for both flags).
         if machine.is_apart:
             return
@@ -355,52 +366,55 @@ class World:
             check_stale(machine.name, node)
             return
 
+        raft = member.raft
         state = (raft.role, raft.term, raft.leader, raft.commit_index, raft.last, member)
-        before = self._seen.get(machine.name)
+        before = self._last_states.get(machine.name)
         if state != before:
-            self._seen[machine.name] = _Seen(*state)
+            self._last_states[machine.name] = _RaftState(*state)
             if before is None or before.replica is not member:
-                before = self._identify(machine, member, before)
-            self._check(machine.name, member, before)
+                before = self._detect_rejoin(machine, member, before)
+            self._check_raft_state(machine.name, member, before)
 
     def _stopped_by_itself(self, machine: Machine, error: BaseException) -> None:
         """End the process of a node that cannot continue, or raise its error if it has no excuse.
 
         A node may stop if its disk failed (R9), or has corruption that no peer could repair in time.
         """
-        for_rot = may_stop(machine, error)
-        if not machine.is_excused and not for_rot:
+        is_excused_by_rot = may_stop(machine, error)
+        if not machine.is_excused and not is_excused_by_rot:
             raise error
 
-        self.counts["stopped for rot"] += for_rot
-        machine.stops_for_rot += for_rot
+        self.counts["stopped for rot"] += is_excused_by_rot
+        machine.stops_for_rot += is_excused_by_rot
         self.note("stopped by itself", machine.name, type(error).__name__, error)
         machine.exit()
 
-    def _identify(self, machine: Machine, member: Replica, before: _Seen | None) -> _Seen | None:
+    def _detect_rejoin(
+        self, machine: Machine, member: Replica, before: _RaftState | None
+    ) -> _RaftState | None:
         """Tell by its storage id whether a newly opened replica is the result of a requested rejoin.
 
         If so, forget the node's earlier state and return None. Otherwise return `before`.
         """
         name, storage_id = machine.name, member.identity.storage_id
-        known_storage_id = self._storages.setdefault(name, storage_id)
+        known_storage_id = self._storage_ids.setdefault(name, storage_id)
         if known_storage_id == storage_id:
             if machine.asked_to_rejoin is not machine.process:
                 machine.asked_to_rejoin = None
             return before
         if not machine.may_be_new:  # No rejoin was requested, so its promises still count.
-            self._storages[name] = storage_id
+            self._storage_ids[name] = storage_id
             return before
 
         self.note("rejoined", name)
         self.promises.forgot(name)
-        self._storages[name] = storage_id
+        self._storage_ids[name] = storage_id
         machine.disks += 1
         machine.asked_to_rejoin = None
         machine.began_again()
         return None
 
-    def _check(self, name: str, member: Replica, before: _Seen | None) -> None:
+    def _check_raft_state(self, name: str, member: Replica, before: _RaftState | None) -> None:
         """Pass the changed Raft state of a node to the checkers."""
         raft = member.raft
 
@@ -411,7 +425,7 @@ class World:
             if before is not None:
                 self.note("installed", name, raft.log.base.index, raft.last.index)
                 self.promises.installed(name, before.replica.raft.log, raft.log)
-            machine = next(machine for machine in self.machines if machine.name == name)
+            machine = self._machine_named(name)
             may_lose = not MAY_LOSE.isdisjoint(machine.rotten_kinds)
             self.promises.started(name, raft.term, raft.log, raft.floor, may_lose=may_lose)
             self.expiry.started(raft.last.index, machine.clock.watch_offset())
@@ -422,7 +436,9 @@ class World:
         # Compare the node with all others.
         self.election.saw(name, raft.term, raft.leader)
         self.log_matching.saw(name, raft.log)
-        self.committed.saw(name, raft.term, raft.commit_index, raft.log, partial(self._frames, name, member))
+        self.committed.saw(
+            name, raft.term, raft.commit_index, raft.log, partial(self._read_committed, name, member)
+        )
         if raft.role == "leader":
             self.expiry.leads(raft.term)
         self.expiry.look(self.loop.time())
@@ -435,25 +451,25 @@ class World:
                 self.committed.leads(name, raft.term, raft.log)
         self.note("raft", name, raft.role, raft.term, raft.leader, raft.commit_index, *raft.last)
 
-    def _frames(self, name: str, member: Replica, after: int, last: int) -> Sequence[Frame]:
+    def _read_committed(self, name: str, member: Replica, after: int, last: int) -> Sequence[Frame]:
         """Read the frames that a member has just committed.
 
         If its copy has bit rot, they are read from another member with the same log.
         """
         try:
-            return _read(member, after, last)
+            return _read_frames(member, after, last)
         except Corrupt as error:
-            machine = next(machine for machine in self.machines if machine.name == name)
+            machine = self._machine_named(name)
             if not machine.kinds_at(str(error.detail.get("path"))):
                 raise
 
             end = member.raft.log.end_at(last)
             for other in filter(None, map(self.replica, self.machines)):
                 if other is not member and other.raft.log.end_at(last) == end:
-                    return _read(other, after, last)
+                    return _read_frames(other, after, last)
             raise
 
-    def _hear(self, source: str, target: str, answer: bytes) -> None:
+    def _report_reply(self, source: str, target: str, answer: bytes) -> None:
         """Report a node's reply to a peer to the checker of promises, unless the node is stale."""
         decoded = message.decode(answer).message
         if not any(machine.is_stale and machine.name == source for machine in self.machines):
@@ -489,7 +505,7 @@ class World:
         """Return the member that leads the highest term, if it can take writes."""
         members = [self.replica(machine) for machine in self.machines if not machine.is_stale]
         leading = [member for member in members if member is not None and member.leads]
-        return max(leading, key=lambda m: m.raft.term, default=None)
+        return max(leading, key=lambda member: member.raft.term, default=None)
 
     def leading(self) -> Machine:
         """Return the machine of the leader. There must be one."""
@@ -514,12 +530,15 @@ class World:
 
         configuration = leader.raft.configuration
         voters = {name: configuration.member(name) for name in configuration.voters}
-        return len(voters) == len(self.machines) and all(
-            (voter := voters.get(machine.name)) is not None
-            and (member := self.replica(machine)) is not None
-            and voter.storage_id == member.identity.storage_id
-            for machine in self.machines
-        )
+        if len(voters) != len(self.machines):
+            return False
+
+        for machine in self.machines:
+            voter = voters.get(machine.name)
+            member = self.replica(machine)
+            if voter is None or member is None or voter.storage_id != member.identity.storage_id:
+                return False
+        return True
 
     def is_converged(self) -> bool:
         """Return whether every machine has applied everything that is committed, and one leads."""
@@ -542,7 +561,8 @@ class World:
                     f" {raft.last.index} commit {raft.commit_index} applied {member.applier.applied_index}"
                 )
             else:
-                descriptions.append(f"{machine.name} {node.serving()[1] if node is not None else 'down'}")
+                state = node.serving()[1] if node is not None else "down"
+                descriptions.append(f"{machine.name} {state}")
         return "; ".join(descriptions)
 
     # --- clients ---------------------------------------------------------------------------------
@@ -560,6 +580,7 @@ class World:
         return [*workers, Watcher(self._setting(), self.counts, self.committed)]
 
     def _setting(self, is_reader: bool = False) -> Setting:
+        """Return the environment of a new client, which has its own name, endpoint and random numbers."""
         self._client_count += 1
         name = f"c{self._client_count}"
         addresses = [machine.address for machine in self.machines]
@@ -578,6 +599,7 @@ class World:
     def finish_checks(self) -> None:
         """Check the converged cluster: replicas equal the model, files are equal, and nothing was lost."""
         require(self.is_converged(), f"not converged; {self.describe()}")
+
         for machine in self.machines:
             member = self.replica(machine)
             assert member is not None
@@ -591,7 +613,7 @@ class World:
         self.expiry.finish()
 
 
-def _read(member: Replica, after: int, last: int) -> Sequence[Frame]:
+def _read_frames(member: Replica, after: int, last: int) -> Sequence[Frame]:
     frames: list[Frame] = []
     while after < last:
         frames += member.wal.read_frames(after, last)

@@ -36,45 +36,53 @@ class Archive:
         self._timeline_counter = timeline_counter
         self._committed = committed
         self._frames_seen = 0
-        self._through = 0  # the highest index that the log declares archived
+        self._declared_index = 0  # the highest index that the log declares archived
         self._contents: dict[str, bytes] = {}  # the checked segments, by name
 
     def look(self, disk: Disk, directory: str) -> None:
         """Check the segments that are new since the last call, and that the others have not changed."""
-        # Find out how far the archive must reach.
-        for new_frame in self._committed.frames[self._frames_seen :]:
-            entry = special.decode(new_frame) if new_frame.header.kind is frame.Kind.ARCHIVED else None
-            if isinstance(entry, Archived):
-                self._through = max(self._through, entry.through)
-        self._frames_seen = len(self._committed.frames)
+        self._read_declarations()
 
         listing = disk.list(directory)
         for name in listing:
-            # A segment's name gives its (timeline, first index).
             parsed = names.parse_segment(name)
-            if parsed is None or parsed[0].counter != self._timeline_counter:
+            if parsed is None:
                 continue
-            has_history = parsed[0].counter == 1 or names.history_name(parsed[0]) in listing
-            require(has_history, f"{name} is archived before the history of its timeline")
+            timeline, first_index = parsed
+            if timeline.counter != self._timeline_counter:
+                continue
 
-            data = read_file(disk, posixpath.join(directory, name))
-            checked_data = self._contents.get(name)
-            if checked_data is None and self.is_closed:
-                continue
-            if checked_data is None and parsed[1] > self._through and is_corrupt(data, name):
-                # Its source was corrupted during the copy. It is copied again before it counts as archived.
-                continue
-            if checked_data is None:
-                self._check(name, data)
-                self._contents[name] = data
-            require(checked_data in (None, data), f"the archive's {name} has changed")
+            has_history = timeline.counter == 1 or names.history_name(timeline) in listing
+            require(has_history, f"{name} is archived before the history of its timeline")
+            self._check_file(name, first_index, read_file(disk, posixpath.join(directory, name)))
 
         require(
-            self._through <= self.last.index,
-            f"the log says archived through {self._through}; the archive ends at {self.last.index}",
+            self._declared_index <= self.last.index,
+            f"the log says archived through {self._declared_index}; the archive ends at {self.last.index}",
         )
 
-    def _check(self, name: str, data: bytes) -> None:
+    def _read_declarations(self) -> None:
+        """Find out from the newly committed frames how far the archive must reach."""
+        for new_frame in self._committed.frames[self._frames_seen :]:
+            entry = special.decode(new_frame) if new_frame.header.kind is frame.Kind.ARCHIVED else None
+            if isinstance(entry, Archived):
+                self._declared_index = max(self._declared_index, entry.through)
+        self._frames_seen = len(self._committed.frames)
+
+    def _check_file(self, name: str, first_index: int, data: bytes) -> None:
+        if name in self._contents:
+            require(self._contents[name] == data, f"the archive's {name} has changed")
+            return
+        if self.is_closed:
+            return
+        if first_index > self._declared_index and is_corrupt(data, name):
+            # Its source was corrupted during the copy. It is copied again before it counts as archived.
+            return
+
+        self._check_new_segment(name, data)
+        self._contents[name] = data
+
+    def _check_new_segment(self, name: str, data: bytes) -> None:
         """Check that a new segment continues the archive with committed frames, and advance `last`."""
         header = segment.decode_header(data, name)
         frames = frame.decode_run(data[segment.SEGMENT_HEADER_BYTES :])

@@ -55,21 +55,27 @@ class Clients:
 
         self._committed = committed
         self._floor = 0  # of the next operation
-        self._left: Clients | None = None  # the checker of the timeline before the last restore
+        self._previous_timeline: Clients | None = None  # the checker from before the last restore
         self._sent: dict[bytes, Operation] = {}  # all writes, by command
-        self._not_done: dict[bytes, str] = {}  # the reason for each refusal, by command
-        self._indexes: dict[int, Operation] = {}  # the acknowledged writes, by log index
+        self._refusals: dict[bytes, str] = {}  # the reason for each refusal, by command
+        self._acknowledged_writes: dict[int, Operation] = {}  # by log index
 
     def restored(self, committed: Committed, cut_index: int) -> Clients:
         """Return the checker for after a restore. Writes acknowledged up to `cut_index` must survive it."""
         successor = Clients(committed)
-        successor.operations, successor.acknowledged = self.operations, self.acknowledged
-        successor.unknown, successor.refused, successor.reads = self.unknown, self.refused, self.reads
+        successor.operations = self.operations
+        successor.acknowledged = self.acknowledged
+        successor.unknown = self.unknown
+        successor.refused = self.refused
+        successor.reads = self.reads
 
         successor._floor = cut_index
-        successor._left = self
-        successor._sent, successor._not_done = self._sent, self._not_done
-        successor._indexes = {index: write for index, write in self._indexes.items() if index <= cut_index}
+        successor._previous_timeline = self
+        successor._sent = self._sent
+        successor._refusals = self._refusals
+        successor._acknowledged_writes = {
+            index: write for index, write in self._acknowledged_writes.items() if index <= cut_index
+        }
         return successor
 
     def begin_write(self, text: str, command: bytes, *, may_repeat: bool = False) -> Operation:
@@ -92,14 +98,15 @@ class Clients:
         model, text = self._committed.model, operation.text
         require(index <= self._committed.last.index, f"{text}: acknowledged at {index}, not committed")
         require(model.commands[index] == operation.command, f"{text}: {index} holds another command")
-        reported, actual = outcome, model.outcomes[index]
-        require(
-            reported == actual, f"{text}: told outcome {reported} of entry {index}, the log says {actual}"
-        )
+        actual = model.outcomes[index]
+        require(outcome == actual, f"{text}: told outcome {outcome} of entry {index}, the log says {actual}")
         require(index > operation.floor, f"{text}: at {index}, below {operation.floor}, seen before it began")
-        require(index not in self._indexes, f"{text}: {index} was acknowledged before, to another write")
+        require(
+            index not in self._acknowledged_writes,
+            f"{text}: {index} was acknowledged before, to another write",
+        )
 
-        self._indexes[index] = operation
+        self._acknowledged_writes[index] = operation
         self._floor = max(self._floor, index)
         self.acknowledged += 1
 
@@ -110,35 +117,34 @@ class Clients:
 
     def end_refused(self, operation: Operation, why: str) -> None:
         """Record a write that was refused, and so must never be committed."""
-        self._not_done[operation.command] = f"{operation.text}: {why}"
+        self._refusals[operation.command] = f"{operation.text}: {why}"
         self.refused += 1
 
     def end_read(self, operation: Operation, row: Row, found: tuple[bytes, int] | None) -> None:
         """Check the result of a read. `found` is (value, revision), or None if there was no row."""
-        index, mismatch = self._position(operation.floor, row, found)
-        if mismatch and operation.is_stale and self._left is not None:
-            _, mismatch = self._left._position(0, row, found)
+        index, mismatch = self._first_matching_index(operation.floor, row, found)
+        if mismatch and operation.is_stale and self._previous_timeline is not None:
+            _, mismatch = self._previous_timeline._first_matching_index(0, row, found)
         require(not mismatch, f"{operation.text}: {mismatch}")
-        self._saw(operation, index)
+        self._count_read(operation, index)
 
-    def _position(self, floor: int, row: Row, found: tuple[bytes, int] | None) -> tuple[int, str]:
+    def _first_matching_index(self, floor: int, row: Row, found: tuple[bytes, int] | None) -> tuple[int, str]:
         """Find the first log index, from `floor` on, at which a read of `row` returns `found`.
 
         Returns (index, ""), or (0, the reason) if there is no such index.
         """
         committed = self._committed
-        revision = found[1] if found is not None else None
-        if found is not None and committed.model.value_at(row, found[1]) != found[0]:
-            return 0, f"read a value that entry {revision} did not write"
+        revision = None
+        if found is not None:
+            value, revision = found
+            if committed.model.value_at(row, revision) != value:
+                return 0, f"read a value that entry {revision} did not write"
 
         end = committed.last.index
-        matching_indexes = [
-            max(start, floor)
-            for start, stop in committed.model.span(row, revision, end)
-            if max(start, floor) < stop
-        ]
-        if matching_indexes:
-            return matching_indexes[0], ""
+        for start, stop in committed.model.span(row, revision, end):
+            index = max(start, floor)
+            if index < stop:
+                return index, ""
         return 0, (
             f"read revision {revision}, which the row does not have anywhere "
             f"between {floor} (seen before it began) and {end} (committed)"
@@ -153,11 +159,11 @@ class Clients:
         first = max([operation.floor, *found.values()])
         for index in (first, *committed.model.changes(table, first, end)):
             if committed.model.revisions_at(table, index) == found:
-                self._saw(operation, index)
+                self._count_read(operation, index)
                 return
         require(False, f"{operation.text}: the table was never so between {first} and {end}: {found}")
 
-    def _saw(self, operation: Operation, index: int) -> None:
+    def _count_read(self, operation: Operation, index: int) -> None:
         """Count a read that has observed `index`. Unless it is stale, that raises the floor."""
         if not operation.is_stale:
             self._floor = max(self._floor, index)
@@ -171,12 +177,14 @@ class Clients:
             if command == OPEN or is_of_the_leader(command):
                 continue
             require(command in self._sent, f"entry {index} was sent by nobody")
+
             first = first_indexes.setdefault(command, index)
             is_once = first == index or self._sent[command].may_repeat
             require(is_once, f"{self._sent[command].text} is in the log twice: {first} and {index}")
-            refusal = self._not_done.get(command)
+
+            refusal = self._refusals.get(command)
             require(refusal is None, f"entry {index} was done, and its client was told it was not: {refusal}")
 
-        for index, operation in self._indexes.items():
+        for index, operation in self._acknowledged_writes.items():
             logged = self._committed.model.commands.get(index)
             require(logged == operation.command, f"{operation.text}: {index} was lost")

@@ -39,7 +39,7 @@ class Committed:
         self.model = model if model is not None else Model()
 
         self._ends: dict[int, LogPoint] = {base.index: base}  # where the frames end, by index
-        self._seen: dict[str, int] = {}  # each node's last reported commit index
+        self._commit_indexes: dict[str, int] = {}  # each node's last reported commit index
         self._ends_by_term: dict[int, LogPoint] = {}  # how far the log was committed in each term
         self._pause_term: int | None = None  # the term in which the current pause of writes began
 
@@ -58,14 +58,14 @@ class Committed:
 
     def started(self, node_id: str) -> None:
         """Note a restart. The node's commit index may be lower at first; its log must be complete."""
-        self._seen.pop(node_id, None)
+        self._commit_indexes.pop(node_id, None)
 
     def saw(self, node_id: str, term: int, commit_index: int, log: FrameLog, read_frames: ReadFrames) -> None:
         """Check a node's commit index after a step, and record the frames that it is the first to commit."""
-        before = self._seen.get(node_id, 0)
+        before = self._commit_indexes.get(node_id, 0)
         require(commit_index >= before, f"{node_id}: commit index fell from {before} to {commit_index}")
         require(commit_index <= log.last.index, f"{node_id}: commits {commit_index} behind its log's end")
-        self._seen[node_id] = commit_index
+        self._commit_indexes[node_id] = commit_index
 
         if commit_index > self.last.index:
             self._extend(node_id, max(self.last.index, log.base.index), commit_index, read_frames)
@@ -104,9 +104,9 @@ class Committed:
         elif header.kind is Kind.DATA:
             require(header.term != self._pause_term, f"the write at {header.first_index} follows a pause")
 
-    def _compare(self, node_id: str, own: LogPoint | None) -> None:
+    def _compare(self, node_id: str, point: LogPoint | None) -> None:
         """Check that the point up to which a node has committed, if known, is in the cluster's log."""
-        if own is None or own.index == 0:
+        if point is None or point.index == 0:
             return
-        expected = self._ends.get(own.index)
-        require(expected == own, f"{node_id} committed {own} where {expected} was committed before")
+        expected = self._ends.get(point.index)
+        require(expected == point, f"{node_id} committed {point} where {expected} was committed before")

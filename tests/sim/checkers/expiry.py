@@ -26,7 +26,7 @@ from tests.sim.model import APPLIED
 
 GUARDED = "guarded"
 """The table that only a lock's holder writes to. Its values are lists that begin with the lock's number."""
-_NAME = EXPIRY_TABLE.encode()  # to skip unrelated commands without decoding them
+_EXPIRY_TABLE_BYTES = EXPIRY_TABLE.encode()  # to skip unrelated commands without decoding them
 _ROUNDING_S = 1e-6
 
 
@@ -35,7 +35,7 @@ def operations_of(command: bytes) -> Any:
 
     Each operation is (op, table, key, condition, value).
     """
-    if _NAME not in command:
+    if _EXPIRY_TABLE_BYTES not in command:
         return ()
     op, *_, value = msgpack.unpackb(command, use_list=False)
     return value if op == BATCH else ()
@@ -63,7 +63,7 @@ class Expiry:
         self.is_portless = False
 
         # The arguments of `started`: for the latest start, and for the start during which each term was led.
-        self._start: tuple[int, Callable[[], int]] = 0, int
+        self._start: tuple[int, Callable[[], int]] = (0, lambda: 0)
         self._start_of_term: dict[int, tuple[int, Callable[[], int]]] = {}
 
         self._committed = committed
@@ -90,36 +90,40 @@ class Expiry:
         """Check the frames that were committed since the last call. `now_s` is the true time."""
         frames, model = self._committed.frames, self._committed.model
         for frame in frames[self._frames_seen :]:
-            if frame.header.kind is Kind.DATA and _NAME in frame.body:
+            if frame.header.kind is Kind.DATA and _EXPIRY_TABLE_BYTES in frame.body:
                 for index in range(frame.header.first_index, frame.header.last_index + 1):
                     if model.outcomes[index] == APPLIED:
-                        self._applied(index, operations_of(model.commands[index]), now_s, frame.header)
+                        self._check_batch(index, operations_of(model.commands[index]), now_s, frame.header)
         self._frames_seen = len(frames)
 
-    def _applied(self, index: int, operations: Any, now_s: float, header: FrameHeader) -> None:
+    def _check_batch(self, index: int, operations: Any, now_s: float, header: FrameHeader) -> None:
         """Remember when a batch wrote records, and check the age of those that it expires."""
         for op, table, key, condition, _ in operations:
             if table == EXPIRY_TABLE and op == PUT:
                 self._written[index] = now_s, header
             elif table == EXPIRY_TABLE and condition and operations[0][1] == EXPIRY_TABLE:
-                # The leader expires the record whose revision is in the condition, which is (kind, revision).
-                packed_record = self._committed.model.value_at((table, key), condition[1])
-                assert packed_record is not None
-                row = msgpack.unpackb(packed_record)
+                # Only a leader's batch starts in this table. Its condition names the record's revision.
+                _, revision = condition
+                self._check_lifetime(key, revision, now_s, header.term)
 
-                # The lifetime starts at the origin, which is (index, log time), or else at that revision.
-                written_s, written_header = self._written[row.get("origin", condition[1:])[0]]
-                lived_s = now_s - written_s
-                if self.is_portless:
-                    start_index, wall_offset_ns = self._start_of_term[header.term]
-                    if written_header.last_index <= start_index:
-                        lived_s = now_s + (wall_offset_ns() - written_header.time_ns) / 1e9
+    def _check_lifetime(self, key: str, revision: int, now_s: float, term: int) -> None:
+        """Check that the record, which the leader of `term` has expired, has lived for long enough."""
+        packed_record = self._committed.model.value_at((EXPIRY_TABLE, key), revision)
+        assert packed_record is not None
+        record = msgpack.unpackb(packed_record)
 
-                require(
-                    lived_s >= row["seconds"] - _ROUNDING_S,
-                    f"{row['table']}/{row['key']} has {row['seconds']} s, and expired after {lived_s:.3f} s",
-                )
-                self.deletes += 1
+        # The lifetime starts at the origin, which is (index, log time), or else at the record's own revision.
+        written_index = record["origin"][0] if "origin" in record else revision
+        written_s, written_header = self._written[written_index]
+        lived_s = now_s - written_s
+        if self.is_portless:
+            start_index, wall_offset_ns = self._start_of_term[term]
+            if written_header.last_index <= start_index:
+                lived_s = now_s + (wall_offset_ns() - written_header.time_ns) / 1e9
+
+        row, seconds = f"{record['table']}/{record['key']}", record["seconds"]
+        require(lived_s >= seconds - _ROUNDING_S, f"{row} has {seconds} s, and expired after {lived_s:.3f} s")
+        self.deletes += 1
 
     def finish(self) -> None:
         """Check that no holder of a lock has written after a newer holder did."""

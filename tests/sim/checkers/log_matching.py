@@ -23,11 +23,11 @@ class LogMatching:
     def saw(self, node_id: str, log: FrameLog) -> None:
         """Check the node's new frame ends, from the newest backwards."""
         point = log.last
-        while self._is_news(node_id, point) and point.index > log.base.index:
+        while self._check_chain(node_id, point) and point.index > log.base.index:
             point = log.previous_end(point.index)
         self._ends[node_id] = log.last
 
-    def _is_news(self, node_id: str, point: LogPoint) -> bool:
+    def _check_chain(self, node_id: str, point: LogPoint) -> bool:
         """Check the chain at `point`, and return whether the frames before it still need to be checked."""
         index, term, chain = point
         expected, first_node = self._chains.setdefault((index, term), (chain, node_id))

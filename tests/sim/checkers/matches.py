@@ -23,7 +23,7 @@ class Matches:
     def __init__(self) -> None:
         self._terms: dict[str, int] = {}  # the last term that each node has led
         # By (leader, member): the match index of each incarnation, and the newest incarnation.
-        self._known: dict[tuple[str, str], dict[Incarnation, int]] = {}
+        self._match_indexes: dict[tuple[str, str], dict[Incarnation, int]] = {}
         self._newest: dict[tuple[str, str], Incarnation] = {}
 
     def saw(self, leader: str, term: int, last_index: int, progress: Mapping[str, Progress]) -> None:
@@ -31,10 +31,10 @@ class Matches:
         # Forget the members that were removed, or all of them in a new term.
         is_new_term = self._terms.get(leader) != term
         self._terms[leader] = term
-        for pair in [
-            pair for pair in self._known if pair[0] == leader and (is_new_term or pair[1] not in progress)
-        ]:
-            del self._known[pair], self._newest[pair]
+        for known_leader, member in list(self._match_indexes):
+            if known_leader == leader and (is_new_term or member not in progress):
+                del self._match_indexes[leader, member]
+                del self._newest[leader, member]
 
         for member, member_progress in progress.items():
             index, incarnation = member_progress.match_index, member_progress.incarnation
@@ -45,7 +45,7 @@ class Matches:
                 self._compare(leader, member, incarnation, index)
 
     def _compare(self, leader: str, member: str, incarnation: Incarnation, index: int) -> None:
-        matches = self._known.setdefault((leader, member), {})
+        matches = self._match_indexes.setdefault((leader, member), {})
         newest = self._newest.setdefault((leader, member), incarnation)
         if incarnation != newest:
             require(incarnation not in matches, f"{leader} believes an earlier start of {member} again")

@@ -28,7 +28,7 @@ class Promises:
         # (node, term) -> the candidate that got its vote
         self._votes: dict[tuple[str, int], tuple[str, bytes]] = {}
         # node -> {index: term} of the frames that it has acknowledged
-        self._matches: dict[str, dict[int, int]] = {}
+        self._acknowledged: dict[str, dict[int, int]] = {}
         # node -> the highest acknowledged (term, index) that it has lost to corruption
         self._lost: dict[str, tuple[int, int]] = {}
 
@@ -46,7 +46,7 @@ class Promises:
         elif isinstance(message, AppendReply):
             self._promise_term(node_id, message.term)
             if message.ok:
-                self._matches.setdefault(node_id, {})[message.match_index] = message.match_term
+                self._acknowledged.setdefault(node_id, {})[message.match_index] = message.match_term
 
     def started(
         self,
@@ -64,7 +64,8 @@ class Promises:
         )
 
         # Frames up to the log's base are covered by a snapshot, so they need not be in the log.
-        acknowledged, kept = self._matches.get(node_id, {}), self._kept(node_id, log)
+        acknowledged = self._acknowledged.get(node_id, {})
+        kept = self._frames_still_in(node_id, log)
         for index, match_term in sorted(acknowledged.items()):
             if index > log.base.index and index not in kept:
                 require(
@@ -73,13 +74,14 @@ class Promises:
                     f"{log.end_at(index)} there",
                 )
                 self._lost[node_id] = max(self._lost.get(node_id, (0, 0)), (match_term, index))
-        self._matches[node_id] = {i: t for i, t in kept.items() if i > log.base.index}
+        self._acknowledged[node_id] = {index: kept[index] for index in kept if index > log.base.index}
 
         self._check_floor(node_id, log, floor)
 
     def _check_floor(self, node_id: str, log: FrameLog, floor: tuple[int, int]) -> None:
         """Check that the floor covers the lost frames, until the node's log reaches them again."""
-        lost, last = self._lost.get(node_id, (0, 0)), (log.last.term, log.last.index)
+        lost = self._lost.get(node_id, (0, 0))
+        last = (log.last.term, log.last.index)
         require(
             max(floor, last) >= lost,
             f"{node_id} has lost {lost}, and starts with a log up to {last} and the floor {floor}",
@@ -93,11 +95,11 @@ class Promises:
         Corruption there looks like a torn write, so acknowledged frames may be lost silently. That is a known
         remaining risk.
         """
-        self._matches.pop(node_id, None)
+        self._acknowledged.pop(node_id, None)
 
     def truncated(self, node_id: str, log: FrameLog) -> None:
         """Release the node from its promises for the frames that a leader made it truncate."""
-        self._matches[node_id] = self._kept(node_id, log)
+        self._acknowledged[node_id] = self._frames_still_in(node_id, log)
 
     def installed(self, node_id: str, before: FrameLog, log: FrameLog) -> None:
         """Note that the node has installed a leader's snapshot, which is the base of its new `log`.
@@ -106,7 +108,7 @@ class Promises:
         promises still hold. Otherwise it is superseded.
         """
         if before.end_at(log.base.index) != log.base:
-            self._matches[node_id] = self._kept(node_id, log)
+            self._acknowledged[node_id] = self._frames_still_in(node_id, log)
 
     def forgot(self, node_id: str) -> None:
         """Forget all promises of a node that has lost its state, for example with its disk.
@@ -114,18 +116,18 @@ class Promises:
         A node that comes back under its name is another voter (Raft thesis, 3.11.2).
         """
         self._terms.pop(node_id, None)
-        self._matches.pop(node_id, None)
+        self._acknowledged.pop(node_id, None)
         self._lost.pop(node_id, None)
         self._votes = {vote: target for vote, target in self._votes.items() if vote[0] != node_id}
 
-    def _kept(self, node_id: str, log: FrameLog) -> dict[int, int]:
+    def _frames_still_in(self, node_id: str, log: FrameLog) -> dict[int, int]:
         """Return {index: term} of the node's acknowledged frames that `log` still has."""
-        matches = self._matches.get(node_id, {})
-        return {
-            index: match_term
-            for index, match_term in matches.items()
-            if (end := log.end_at(index)) is not None and end.term == match_term
-        }
+        kept = {}
+        for index, match_term in self._acknowledged.get(node_id, {}).items():
+            end = log.end_at(index)
+            if end is not None and end.term == match_term:
+                kept[index] = match_term
+        return kept
 
     def _promise_term(self, node_id: str, term: int) -> None:
         self._terms[node_id] = max(term, self._terms.get(node_id, 0))

@@ -11,7 +11,10 @@ from tests.sim.model import Model
 def compare_rows(node_id: str, view: View, model: Model) -> None:
     """Raise Violation unless a node's rows have the same values, revisions and times as the model's."""
     actual_rows = dict(view.scan())
-    expected_rows = {row_key(*row): (v.value, v.revision, v.time_ns) for row, v in model.rows().items()}
+    expected_rows = {
+        row_key(*row): (version.value, version.revision, version.time_ns)
+        for row, version in model.rows().items()
+    }
 
     for row in sorted(actual_rows.keys() | expected_rows.keys()):
         actual, expected = actual_rows.get(row), expected_rows.get(row)

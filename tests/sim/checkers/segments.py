@@ -33,7 +33,8 @@ class SealedSegments:
             # A segment ends where its successor begins, whose name gives (timeline, first index).
             parsed = names.parse_segment(successor)
             assert parsed is not None
-            if parsed[1] > commit_index + 1:
+            _, successor_first_index = parsed
+            if successor_first_index > commit_index + 1:
                 break
             if not full and (node_id, name) in self._read:
                 continue

@@ -71,10 +71,9 @@ class Sessions:
                 revision not in repeats,
                 f"{node_id}: {row!r} is of {revision}, a repeat of what {repeats.get(revision)} had done",
             )
-        for request, (index, _) in self._responses.items():
+        for (session, serial), (index, _) in self._responses.items():
             require(
-                index not in repeats,
-                f"serial {request[1]} of session {request[0]} was told of a repeat, {index}",
+                index not in repeats, f"serial {serial} of session {session} was told of a repeat, {index}"
             )
 
         # Convert the session table to the model's form: (id, highest serial, {serial: response}).
