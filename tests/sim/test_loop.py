@@ -1,11 +1,16 @@
-"""The virtual loop: asyncio's own tools work on it, time jumps, and a killed process never runs again."""
+"""Tests `SimLoop`, the event loop in virtual time, and its simulated processes.
+
+asyncio's own tools must work on it. Time begins at START_S, and jumps to the next timer. A `Process` owns all
+tasks and callbacks that its code starts, and they never run again once it is killed. `process.call` runs a
+coroutine in the process, and `process.run` a plain function.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import gc
 import warnings
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 
 import pytest
@@ -27,7 +32,7 @@ def test_time_jumps_to_the_next_timer(loop: SimLoop) -> None:
         return asyncio.get_running_loop().time()
 
     assert loop.run(main()) == START_S + 3600
-    assert loop.steps < 10
+    assert loop.steps < 10, "the loop must not poll while it waits"
 
 
 def test_timers_of_the_same_time_run_in_the_order_they_were_made(loop: SimLoop) -> None:
@@ -39,29 +44,28 @@ def test_timers_of_the_same_time_run_in_the_order_they_were_made(loop: SimLoop) 
         await asyncio.sleep(2)
 
     loop.run(main())
+
     assert seen == list(range(20))
 
 
-async def _timeout() -> str:
-    try:
+async def _timeout_expires() -> None:
+    with pytest.raises(TimeoutError):
         async with asyncio.timeout(1):
             await asyncio.Event().wait()
-    except TimeoutError:
-        return "timeout"
-    return "no"
 
 
-async def _wait_for_shield() -> str:
+async def _shielded_task_outlives_wait_for() -> None:
     inner = asyncio.ensure_future(asyncio.sleep(5, "kept"))
-    try:
+
+    with pytest.raises(TimeoutError):
         await asyncio.wait_for(asyncio.shield(inner), 1)
-    except TimeoutError:
-        return await inner
-    return "no"
+
+    assert await inner == "kept"
 
 
-async def _lock() -> str:
-    lock, seen = asyncio.Lock(), []
+async def _lock_serializes_tasks() -> None:
+    lock = asyncio.Lock()
+    seen = []
 
     async def use(name: str) -> None:
         async with lock:
@@ -72,40 +76,41 @@ async def _lock() -> str:
     async with asyncio.TaskGroup() as group:
         for name in "abc":
             group.create_task(use(name))
-    return "".join(seen)
+
+    assert "".join(seen) == "aabbcc"
 
 
-async def _gather_and_wait() -> str:
-    one, two = await asyncio.gather(asyncio.sleep(2, "x"), asyncio.sleep(1, "y"))
+async def _gather_keeps_order_and_wait_times_out() -> None:
+    assert await asyncio.gather(asyncio.sleep(2, "x"), asyncio.sleep(1, "y")) == ["x", "y"]
+
     task = asyncio.create_task(asyncio.sleep(1))
     done, pending = await asyncio.wait([task], timeout=0.5)
-    return f"{one}{two}{len(done)}{len(pending)}"
+    assert not done
+    assert pending == {task}
 
 
-async def _queue() -> str:
+async def _queue_wakes_its_reader() -> None:
     queue: asyncio.Queue[str] = asyncio.Queue()
     asyncio.get_running_loop().call_soon(queue.put_nowait, "item")
-    return await queue.get()
+    assert await queue.get() == "item"
 
 
 @pytest.mark.parametrize(
-    ("main", "result"),
+    "check",
     [
-        (_timeout, "timeout"),
-        (_wait_for_shield, "kept"),
-        (_lock, "aabbcc"),
-        (_gather_and_wait, "xy01"),
-        (_queue, "item"),
+        _timeout_expires,
+        _shielded_task_outlives_wait_for,
+        _lock_serializes_tasks,
+        _gather_keeps_order_and_wait_times_out,
+        _queue_wakes_its_reader,
     ],
-    ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_asyncio_runs_on_it(loop: SimLoop, main: Any, result: str) -> None:
-    coroutine: Coroutine[Any, Any, str] = main()
-    assert loop.run(coroutine) == result
+def test_asyncio_runs_on_it(loop: SimLoop, check: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    loop.run(check())
 
 
 def test_a_killed_process_runs_no_more(loop: SimLoop) -> None:
-    """Finalising a killed coroutine would run its `finally` block: code of a machine without power."""
+    """Not even a `finally` block may run, because that would be code of a machine without power."""
     seen: list[str] = []
 
     async def child() -> None:
@@ -128,6 +133,8 @@ def test_a_killed_process_runs_no_more(loop: SimLoop) -> None:
     async def main() -> None:
         call = asyncio.create_task(process.call(node()))
         await asyncio.sleep(1)
+
+        # Both the running call and a new one fail. Then all timers of the process become due.
         process.kill()
         with pytest.raises(ProcessDied):
             await call
@@ -136,6 +143,7 @@ def test_a_killed_process_runs_no_more(loop: SimLoop) -> None:
         await asyncio.sleep(100)
 
     loop.run(main())
+
     assert seen == ["alive"]
 
 
@@ -144,14 +152,16 @@ def test_a_stalled_process_continues_late_and_in_order(loop: SimLoop) -> None:
     seen: list[float] = []
 
     async def node() -> None:
-        for number in range(3):
-            asyncio.get_running_loop().call_later(number, seen.append, number)
+        for delay_s in range(3):
+            asyncio.get_running_loop().call_later(delay_s, seen.append, delay_s)
         await asyncio.sleep(4)
         seen.append(loop.time() - START_S)
 
     async def main() -> None:
         call = asyncio.create_task(process.call(node()))
         await asyncio.sleep(0.5)
+
+        # The process is suspended from 0.5 s to 10 s, while its timers for 1, 2 and 4 s become due.
         process.stall()
         await asyncio.sleep(9.5)
         assert seen == [0]
@@ -159,6 +169,7 @@ def test_a_stalled_process_continues_late_and_in_order(loop: SimLoop) -> None:
         await call
 
     loop.run(main())
+
     assert seen == [0, 1, 2, 10]
 
 
@@ -168,15 +179,21 @@ def test_callbacks_know_their_process(loop: SimLoop) -> None:
 
     async def main() -> None:
         shared = asyncio.get_running_loop().create_future()
-        wake = lambda _: seen.append(current_process())  # noqa: E731
-        first.run(shared.add_done_callback, wake)
-        second.run(shared.add_done_callback, wake)
-        shared.add_done_callback(wake)
+
+        def note_process(_: object) -> None:
+            seen.append(current_process())
+
+        # Both processes, and code outside any process, wait for the same future.
+        first.run(shared.add_done_callback, note_process)
+        second.run(shared.add_done_callback, note_process)
+        shared.add_done_callback(note_process)
+
         first.kill()
         shared.set_result(None)
         await asyncio.sleep(1)
 
     loop.run(main())
+
     assert seen == [second, None]
 
 
@@ -202,8 +219,9 @@ def test_a_task_that_failed_unseen_fails_the_run(loop: SimLoop) -> None:
 
 
 def test_an_observer_sees_every_step_of_its_process(loop: SimLoop) -> None:
-    process, seen = loop.process("n1"), []
-    process.observer = lambda: seen.append(loop.time() - START_S)
+    process = loop.process("n1")
+    step_times_s = []
+    process.observer = lambda: step_times_s.append(loop.time() - START_S)
 
     async def node() -> None:
         await asyncio.sleep(1)
@@ -212,8 +230,9 @@ def test_an_observer_sees_every_step_of_its_process(loop: SimLoop) -> None:
         await process.call(node())
 
     loop.run(main())
-    assert seen[0] == 0
-    assert seen[-1] == 1
+
+    assert step_times_s[0] == 0
+    assert step_times_s[-1] == 1
 
 
 def test_a_dead_end_and_a_busy_loop_are_reported(loop: SimLoop) -> None:
@@ -238,7 +257,8 @@ def test_a_dead_end_and_a_busy_loop_are_reported(loop: SimLoop) -> None:
 
 def test_a_closed_loop_starts_nothing_any_more() -> None:
     """Bug: a `finally` block started a task while the loop closed, and nobody awaited its coroutine."""
-    loop, seen = SimLoop(), list[str]()
+    loop = SimLoop()
+    seen: list[str] = []
 
     async def late() -> None:
         seen.append("late")
@@ -248,8 +268,8 @@ def test_a_closed_loop_starts_nothing_any_more() -> None:
             await asyncio.sleep(3600)
         finally:
             seen.append("closed")
-            begun = late()
-            asyncio.get_running_loop().create_task(begun)
+            coroutine = late()
+            asyncio.get_running_loop().create_task(coroutine)
 
     async def main() -> None:
         asyncio.get_running_loop().create_task(work())
@@ -260,6 +280,7 @@ def test_a_closed_loop_starts_nothing_any_more() -> None:
         loop.run(main())
         loop.close()
         gc.collect()
+
     assert seen == ["closed"]
 
 
@@ -280,6 +301,7 @@ def test_a_closed_loop_ends_coroutines_that_await_in_their_cleanup() -> None:
         asyncio.get_running_loop().create_task(work(2))
         await asyncio.sleep(1)
 
+    # Without the garbage collector, only the loop can end the three nested coroutines.
     gc.disable()
     try:
         with SimLoop() as loop:

@@ -1,4 +1,10 @@
-"""The right timeline wins under each fault of meeting.py, and its checks find planted bugs."""
+"""When a restored timeline meets the old one, the right one wins under each fault of meeting.py.
+
+The restore must win if the old cluster was inactive during the restore, and otherwise the old cluster must.
+The loser is fenced, so that it accepts no writes. The tests have no assertions of their own, because the
+simulated cluster (`World`) and meeting.py raise Violation. The tests marked "planted" break the product, and
+require that.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +22,7 @@ from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 
-ARCHIVED_SEED = "disaster/0"
+ARCHIVED_SEED = "disaster/0"  # Only some seeds give the cluster an archive.
 FAULTS = {
     "lagging-voter": Situation(has_lagging_voter=True),
     "old-side-cannot-dial": Situation(cannot_dial="old", firewall_stays=True),
@@ -34,14 +40,14 @@ def simulate(world: World, situation: Situation) -> None:
         world.is_calm = True
         process, node = (await form(world)).running
         await process.call(node.archive_flush(LIMIT_S))
-        keeping = keep_all_up(world)
+        restart_tasks = keep_all_up(world)
 
         await meeting.restore_and_meet(world, situation)
 
         await world.until(world.is_formed, LIMIT_S, "three voters and a leader")
         await world.until(world.is_converged, LIMIT_S, "all replicas equal")
         world.finish_checks()
-        for task in keeping:
+        for task in restart_tasks:
             task.cancel()
 
     with world:
@@ -66,7 +72,7 @@ async def _send_nothing(*_: object) -> None:
 @pytest.mark.release("planted")
 @pytest.mark.parametrize("fault", ["lagging-voter", "old-side-cannot-dial", "slow-lookups-on-old-side"])
 def test_a_restore_that_gives_up_after_ten_rounds(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
-    """Planted: the rule of 0.14.0, which takes every old timeline that has a leader for an active one."""
+    """Planted bug: the rule of 0.14.0, which takes every old timeline that has a leader for an active one."""
     monkeypatch.setattr(fencing, "_verdict_of_reports", lambda *_: fencing.Verdict.ACTIVE)
     monkeypatch.setattr(HigherSide, "notify_lower_timeline", _send_nothing)
 
