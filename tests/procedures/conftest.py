@@ -1,4 +1,4 @@
-"""A cluster with an archive, for all procedures that do not need another one."""
+"""The default cluster of the procedure tests, and its WAL archive. Some modules override them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.cluster import Cluster
 
 @pytest.fixture
 def archive(tmp_path: Path) -> Path:
-    """The directory of its archive."""
+    """An empty directory, to which the fixture `cluster` archives its log."""
     directory = tmp_path / "archive"
     directory.mkdir()
     return directory

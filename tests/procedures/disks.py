@@ -1,16 +1,16 @@
-"""Compares whole data directories of a cluster: what must be equal, to the last byte (R4, R5).
+"""Asserts that a cluster's members have identical data directories (rules R4 and R5 of the architecture).
 
-Compare while writes are paused. Then every member has applied the same log, and nothing works in the
-background.
+Tests call `compare_disks`. It pauses writes, so that every member has applied the same log and nothing works
+in the background. These files must then be equal:
 
 * The log: a sealed segment that two members have is the same file. Each member has a gap-free end of the same
-  list. The open segment has the same frames; only the reserved room after them may differ.
-* The store: the newest manifest is the same file, and so is every table that it names.
+  list. The open segment has the same frames; only the preallocated space after them may differ.
+* The store: the newest manifest is the same file, and so is every table file that it names.
 * Published snapshots: if two members have one, it has the same files, except for `asked`, which only tells
   its member how long to keep it. Which snapshots a member has depends on when it joined, and on what was
   pruned.
 
-The rest of raft/ (identity, vote, sync mark, what a restore left) belongs to one member.
+The rest of raft/ (identity, vote, sync mark, what a restore left) is specific to each member.
 """
 
 from __future__ import annotations
@@ -28,18 +28,20 @@ Digests = Mapping[str, str]
 
 
 class Disk(NamedTuple):
-    """A member's data directory, without the files that belong to it alone."""
+    """The digests of the files in a member's data directory that replicas share."""
 
     sealed: Digests
     open_segment: tuple[str, str]
+    """The segment's file name, and the digest of its frames."""
     manifest: tuple[str, str]
+    """The file name and digest of the newest manifest."""
     tables: Digests
     snapshots: Mapping[str, Digests]
-    """The disks by member id."""
+    """The files of each published snapshot, by snapshot id."""
 
 
 class Compared(NamedTuple):
-    """How much was equal on all members."""
+    """How many sealed segments, table files and snapshots all members have, and their manifest's name."""
 
     segments: int
     tables: int
@@ -48,24 +50,30 @@ class Compared(NamedTuple):
 
 
 def _newest_manifest(member: Member) -> Path:
+    """Return the manifest with the highest index, with which its name begins."""
     return max((member.data / "store").glob("*.manifest"), key=lambda path: int(path.name.partition("-")[0]))
 
 
 def read_disk(member: Member) -> Disk:
-    """Every file that replicas share."""
-    *sealed, last = sorted((member.data / "raft/wal").glob("*.wal"))
+    """Read and hash every file that replicas share."""
+    *sealed, open_segment = sorted((member.data / "raft/wal").glob("*.wal"))
     store = member.data / "store"
-    newest = _newest_manifest(member)
-    named = {path.name for path in store.glob("*.table") if bytes.fromhex(path.stem) in newest.read_bytes()}
+    manifest = _newest_manifest(member)
+    # A manifest contains the name of each of its table files, as raw bytes.
+    tables = [path for path in store.glob("*.table") if bytes.fromhex(path.stem) in manifest.read_bytes()]
     published = [path for path in (member.data / "raft/snapshots").iterdir() if not path.is_symlink()]
-    frames = last.read_bytes().rstrip(b"\0")
+    frames = open_segment.read_bytes().rstrip(b"\0")
     return Disk(
-        _digests(sealed),
-        (last.name, hashlib.sha256(frames).hexdigest()),
-        (newest.name, _digest(newest)),
-        _digests(store / name for name in named),
-        {path.name: _digests(file for file in path.iterdir() if file.name != "asked") for path in published},
+        sealed=_digests(sealed),
+        open_segment=(open_segment.name, hashlib.sha256(frames).hexdigest()),
+        manifest=(manifest.name, _digest(manifest)),
+        tables=_digests(tables),
+        snapshots={path.name: _snapshot_digests(path) for path in published},
     )
+
+
+def _snapshot_digests(directory: Path) -> Digests:
+    return _digests(file for file in directory.iterdir() if file.name != "asked")
 
 
 def compare_disks(cluster: Cluster) -> Compared:
@@ -78,9 +86,10 @@ def compare_disks(cluster: Cluster) -> Compared:
     cluster.wait_for(
         lambda _: len({_newest_manifest(member).name for member in cluster.members}) == 1, "the same snapshot"
     )
-    found = assert_same_disks(cluster.members)
+
+    compared = assert_same_disks(cluster.members)
     leader.must_admin("resume-writes")
-    return found
+    return compared
 
 
 def assert_same_disks(members: Sequence[Member]) -> Compared:
@@ -91,22 +100,30 @@ def assert_same_disks(members: Sequence[Member]) -> Compared:
         assert disk.open_segment == first.open_segment, f"{node_id}: another open segment"
         assert disk.manifest == first.manifest, f"{node_id}: another layout at the same marker"
         assert disk.tables == first.tables, f"{node_id}: other tables"
-    _assert_one_list({node_id: disk.sealed for node_id, disk in disks.items()})
-    snapshots: defaultdict[str, list[Digests]] = defaultdict(list)
-    for disk in disks.values():
+    _assert_same_sealed_segments({node_id: disk.sealed for node_id, disk in disks.items()})
+    shared_snapshot_count = _assert_same_snapshots(list(disks.values()))
+
+    shared_segments = set.intersection(*(set(disk.sealed) for disk in disks.values()))
+    manifest_name, _ = first.manifest
+    return Compared(len(shared_segments), len(first.tables), shared_snapshot_count, manifest_name)
+
+
+def _assert_same_snapshots(disks: Sequence[Disk]) -> int:
+    """Assert that all copies of each snapshot are equal. Returns how many snapshots are on every disk."""
+    copies_by_id: defaultdict[str, list[Digests]] = defaultdict(list)
+    for disk in disks:
         for snapshot_id, files in disk.snapshots.items():
-            snapshots[snapshot_id].append(files)
-    for snapshot_id, found in snapshots.items():
-        for files in found:
-            differing = sorted(set(files.items()) ^ set(found[0].items()))
+            copies_by_id[snapshot_id].append(files)
+
+    for snapshot_id, copies in copies_by_id.items():
+        for files in copies:
+            differing = sorted(set(files.items()) ^ set(copies[0].items()))
             assert not differing, f"snapshot {snapshot_id} differs: {differing}"
-    on_all = sum(len(found) == len(disks) for found in snapshots.values())
-    shared = set.intersection(*(set(disk.sealed) for disk in disks.values()))
-    return Compared(len(shared), len(first.tables), on_all, first.manifest[0])
+    return sum(len(copies) == len(disks) for copies in copies_by_id.values())
 
 
-def _assert_one_list(sealed: Mapping[str, Digests]) -> None:
-    """Each member has the end of the longest list, with the same bytes."""
+def _assert_same_sealed_segments(sealed: Mapping[str, Digests]) -> None:
+    """Assert that each member's sealed segments are the last ones of the member that has the most."""
     longest = max(sealed.values(), key=len)
     for node_id, files in sealed.items():
         expected = dict(sorted(longest.items())[len(longest) - len(files) :])

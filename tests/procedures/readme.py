@@ -1,9 +1,9 @@
-"""The commands in README.md, for the tests and scripts that execute them as printed.
+"""Extracts the code blocks of README.md, for the tests and scripts that execute them as printed.
 
-    python -m tests.procedures.readme --print SECTION    its sh blocks
+    python -m tests.procedures.readme --print SECTION    prints the sh blocks of that section
 
 A console block has lines `$ command`, each followed by the output that it must print, byte for byte.
-test_readme.py, scripts/compose-test and scripts/bare-install-test use this.
+Its users include test_readme.py, scripts/compose-test and scripts/bare-install-test.
 """
 
 from __future__ import annotations
@@ -36,45 +36,51 @@ class Spoken(NamedTuple):
 
 
 def blocks(language: str) -> Iterator[Block]:
-    """The blocks with that language, from the top."""
-    text = (ROOT / "README.md").read_text()
-    for part in re.split(r"^## ", text, flags=re.MULTILINE):
+    """Yield the README's blocks in that language, from the top."""
+    readme = (ROOT / "README.md").read_text()
+    for part in re.split(r"^## ", readme, flags=re.MULTILINE):
         section = part.partition("\n")[0]
-        for found, text in re.findall(r"^```(\w*)\n(.*?)^```", part, re.DOTALL | re.MULTILINE):
-            if found == language:
+        for block_language, text in re.findall(r"^```(\w*)\n(.*?)^```", part, re.DOTALL | re.MULTILINE):
+            if block_language == language:
                 yield Block(section, language, text)
 
 
 def block(section: str, language: str) -> str:
-    """The text of the blocks of that language in a section."""
-    texts = [found.text for found in blocks(language) if found.section == section]
+    """Return the joined text of a section's blocks in that language."""
+    texts = [candidate.text for candidate in blocks(language) if candidate.section == section]
     assert texts, f"the section {section!r} has no {language} block"
     return "".join(texts)
 
 
 def dialogue(text: str) -> list[Spoken]:
-    """The commands of a console block, in order."""
-    parts = re.split(r"^\$ ", text, flags=re.MULTILINE)
-    assert not parts[0], "a console block begins with a command"
-    return [Spoken(command, output) for command, _, output in (part.partition("\n") for part in parts[1:])]
+    """Split a console block into its commands and their outputs."""
+    before, *parts = re.split(r"^\$ ", text, flags=re.MULTILINE)
+    assert not before, "a console block begins with a command"
+
+    commands = []
+    for part in parts:
+        command, _, output = part.partition("\n")
+        commands.append(Spoken(command, output))
+    return commands
 
 
 def check_text(text: str, replaced: Mapping[str, str] | None = None) -> int:
-    """Run a console block. AssertionError if a command prints something else. Returns how many ran.
+    """Run a console block, and assert that each command prints its output. Returns the number of commands.
 
-    `replaced` changes the commands first: an address of this machine for a printed one.
+    `replaced` maps text in the commands, such as a printed address, to its replacement on this machine.
     """
-    spoken = dialogue(text)
-    for command, output in spoken:
-        here = command
-        for printed, own in (replaced or {}).items():
-            assert printed in here, f"{command!r} has no {printed}"
-            here = here.replace(printed, own)
-        ended = run(["bash", "-o", "pipefail", "-c", here])
+    commands = dialogue(text)
+    for command, output in commands:
+        adapted = command
+        for printed, replacement in (replaced or {}).items():
+            assert printed in adapted, f"{command!r} has no {printed}"
+            adapted = adapted.replace(printed, replacement)
+
+        ended = run(["bash", "-o", "pipefail", "-c", adapted])
         actual = ended.out if ended.out.endswith("\n") else ended.out + "\n"
-        assert ended.code == 0, f"$ {here}\nended with {ended.code}: {ended.err}"
-        assert actual == output, f"$ {here}\nprinted   {actual}the page  {output}"
-    return len(spoken)
+        assert ended.code == 0, f"$ {adapted}\nended with {ended.code}: {ended.err}"
+        assert actual == output, f"$ {adapted}\nprinted   {actual}the page  {output}"
+    return len(commands)
 
 
 def main() -> None:

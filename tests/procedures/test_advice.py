@@ -1,4 +1,8 @@
-"""A slice of `scripts/campaign advice --real 40`."""
+"""Real servers that cannot serve recover if an operator runs the commands that their /health suggests.
+
+This is one seed of `scripts/campaign advice --real 40`. `RealDeadEnd` causes the accident and follows the
+advice.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,6 @@ from tests.campaigns.advice.real import RealDeadEnd
 pytestmark = pytest.mark.integration
 
 
-def test_what_real_nodes_say_leads_out(tmp_path: Path) -> None:
-    outcome = RealDeadEnd(1, tmp_path).run()
+def test_the_advice_of_real_nodes_recovers_the_cluster(tmp_path: Path) -> None:
+    outcome = RealDeadEnd(seed=1, root=tmp_path).run()
     assert outcome.is_good, outcome.story

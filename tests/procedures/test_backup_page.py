@@ -1,4 +1,8 @@
-"""Runs every block of docs/guides/backup-and-restore.md, on one node and a staging machine."""
+"""Runs every block of docs/guides/backup-and-restore.md, on one node and a staging machine.
+
+A `Site` simulates the page's machines. `site.section` runs the commands of one section, and collects output
+that differs from the page in `site.problems`.
+"""
 
 from __future__ import annotations
 
@@ -29,20 +33,26 @@ def wait_protected(cluster):
 
 
 def test_the_commands(tmp_path):
-    sections = tomllib.loads(only_block("toml").replace("/mnt/backup", f"{tmp_path}/backup/backups/neumann"))
-    site = Site(tmp_path, PAGE, sections)
-    site.cluster, site.new_cluster = Cluster(tmp_path, ["n1"], sections), Cluster(tmp_path, ["m1"])
+    config = tomllib.loads(only_block("toml").replace("/mnt/backup", f"{tmp_path}/backup/backups/neumann"))
+    site = Site(tmp_path, PAGE, config)
+    site.cluster = Cluster(tmp_path, ["n1"], config)
+    site.new_cluster = Cluster(tmp_path, ["m1"])  # the staging machine
+    headings = [block.section for block in blocks(PAGE) if block.language == "console"]
     try:
         site.repository.mkdir(parents=True)
         site.cluster.start("--bootstrap")
         site.put("berlin", 1)
         site.put("rome", 1)  # The page shows a count of several rows.
-        for section in dict.fromkeys(block.section for block in blocks(PAGE) if block.language == "console"):
+
+        # Run each section once, in the order of the page.
+        for section in dict.fromkeys(headings):
             wait_protected(site.cluster)
             if section == "Restore":
                 site.put("berlin", 2)
                 site.cluster["n1"].must_request("POST", "/admin/archive/flush")  # The dry run shows it.
             site.section(section)
+
+        # Both machines end with the rows from before the second write to berlin.
         for cluster in (site.cluster, site.new_cluster):
             cluster.wait_serving()
             rows = cluster.members[0].must_request("GET", "/kv/cities")["rows"]

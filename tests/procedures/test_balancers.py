@@ -1,4 +1,8 @@
-"""The load balancers of docs/guides/http.md, in front of a cluster with TLS as in docs/guides/deploy.md."""
+"""The HAProxy and nginx configurations of docs/guides/http.md work in front of a cluster with TLS.
+
+`guide.BALANCERS[name](cluster)` runs that load balancer with the page's configuration, and yields its
+address. The cluster requires TLS and a token, as in docs/guides/deploy.md.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,14 @@ from tests.support.cluster import BIN, ONE_LEADER, Cluster, must, run
 pytestmark = pytest.mark.integration
 each_balancer = pytest.mark.parametrize("balancer", guide.BALANCERS)
 
+NO_RESPONSE = (0, "")
+"""What `curl` below returns if the connection is closed without a response."""
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     programs.require("curl", *guide.BALANCERS)
-    # Every node fails its check during an election.
+    # ONE_LEADER prevents elections: every node fails its check during one.
     with Cluster(tmp_path_factory.mktemp("cluster"), sections=ONE_LEADER, is_closed=True) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
@@ -39,20 +46,31 @@ def wait_until_served_by(cluster: Cluster, address: str, nodes: set[str]) -> Non
     """Wait until six reads in a row succeed promptly, and exactly these nodes serve them."""
     deadline = time.monotonic() + 60
     expected = {(200, node) for node in nodes}
-    while (responses := {curl(cluster, f"http://{address}/kv", "-m1") for _ in range(6)}) != expected:
+    while True:
+        responses = {curl(cluster, f"http://{address}/kv", "-m1") for _ in range(6)}
+        if responses == expected:
+            return
         assert time.monotonic() < deadline, responses
+
+
+def status_of(cluster: Cluster, url: str, *options: str) -> int:
+    status, _node = curl(cluster, url, *options)
+    return status
 
 
 @each_balancer
 def test_odd_keys_large_batches_and_the_origin_pass(cluster: Cluster, tmp_path: Path, balancer: str) -> None:
     puts = [{"put": {"table": "large", "key": key, "value": "x" * 900_000}} for key in "ab"]
     (tmp_path / "batch").write_text(json.dumps({"ops": puts}))
+
     with guide.BALANCERS[balancer](cluster) as address:
         wait_until_served_by(cluster, address, {"n1", "n2", "n3"})
-        url, environ = f"http://{address}", cluster["n1"].environ
+        url = f"http://{address}"
+        environ = cluster["n1"].environ  # It makes curl send the token.
         must(["curl", "-fsS", "-d", f"@{tmp_path}/batch", f"{url}/kv"], environ)
         must(["curl", "-fsSXPUT", "-H", f"Origin: {url}", "-d1", f"{url}/kv/{balancer}/a//b%3F"], environ)
         assert json.loads(must(["curl", "-s", f"{url}/kv"]))["code"] == "unauthorized"
+
     assert [row["key"] for row in cluster["n1"].must_request("GET", f"/kv/{balancer}")["rows"]] == ["a//b?"]
 
 
@@ -63,21 +81,24 @@ def test_reads_continue_while_writes_are_paused(cluster: Cluster, balancer: str)
         cluster.leader().must_request("POST", "/admin/writes/pause")
         try:
             for _ in range(6):
-                assert curl(cluster, f"http://{address}/kv/t/k", "-XPUT", "-d1")[0] == 503
-                assert curl(cluster, f"http://{address}/kv")[0] == 200
-                assert curl(cluster, f"http://{address}/health/ready?serving=true")[0] == 200
+                assert status_of(cluster, f"http://{address}/kv/t/k", "-XPUT", "-d1") == 503
+                assert status_of(cluster, f"http://{address}/kv") == 200
+                assert status_of(cluster, f"http://{address}/health/ready?serving=true") == 200
         finally:
             cluster.leader().must_request("POST", "/admin/writes/resume")
 
 
 @each_balancer
 def test_a_node_of_another_authority_gets_no_request(cluster: Cluster, tmp_path: Path, balancer: str) -> None:
+    """The balancer trusts another certificate authority than the one that signed the nodes' certificates."""
     must([BIN / "neumann-admin", "cert-create", "--dir", tmp_path, "n1=127.0.0.1"])
     with guide.BALANCERS[balancer](cluster, ca_file=str(tmp_path / "ca.pem")) as address:
         # HAProxy trusts a node until its first check fails, and then closes the requests that wait for it.
         # That happens at most once for each node.
         responses = {curl(cluster, f"http://{address}/kv") for _ in range(len(cluster.members) + 1)}
-    assert responses - {(0, "")} == {(503 if balancer == "haproxy" else 502, "")}
+
+    balancer_error = 503 if balancer == "haproxy" else 502
+    assert responses - {NO_RESPONSE} == {(balancer_error, "")}
 
 
 def test_haproxy_drops_a_hung_follower_until_it_returns(cluster: Cluster) -> None:
@@ -85,9 +106,11 @@ def test_haproxy_drops_a_hung_follower_until_it_returns(cluster: Cluster) -> Non
     hung, other = (member for member in cluster.members if member is not leader)
     with guide.behind_haproxy(cluster) as address:
         wait_until_served_by(cluster, address, {"n1", "n2", "n3"})
+
         hung.process.send(signal.SIGSTOP)
         try:
             wait_until_served_by(cluster, address, {leader.id, other.id})
         finally:
             hung.process.send(signal.SIGCONT)
+
         wait_until_served_by(cluster, address, {"n1", "n2", "n3"})

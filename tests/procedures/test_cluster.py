@@ -1,4 +1,8 @@
-"""A cluster of real processes: any node takes writes, a killed leader loses nothing, disks are equal."""
+"""A cluster of three real processes accepts writes on any node, and loses none when its leader is killed.
+
+A `Writer` is a thread that keeps putting rows, and remembers the acknowledged ones. `compare_disks` asserts
+that the members' data directories are byte-identical.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,9 @@ from tests.procedures.writer import Writer, scan
 from tests.support.cluster import ONE_LEADER, Cluster
 
 WRITERS = 6
-LOAD_BEFORE_KILL_S, LOAD_AFTER_S = 1.5, 3.0
+LOAD_BEFORE_KILL_S = 1.5
+LOAD_AFTER_S = 3.0
+EXIT_DOWN = 8
 
 
 @pytest.fixture
@@ -29,6 +35,7 @@ def test_any_node_takes_a_write_and_every_node_reads_it(cluster: Cluster) -> Non
     for writer in cluster.members:
         response = writer.request("PUT", f"/kv/cities/{writer.id}", {"name": writer.id})
         assert response.status == 200, response
+
         for reader in cluster.members:
             read = reader.request("GET", f"/kv/cities/{writer.id}")
             assert (read.status, read.body) == (200, {"name": writer.id})
@@ -40,6 +47,8 @@ def test_killed_leader_loses_no_acknowledged_write_and_disks_end_equal(cluster: 
     writers = [Writer(f"w{number}", cluster.members) for number in range(WRITERS)]
     for writer in writers:
         writer.start()
+
+    # Kill the leader under load, and restart it later.
     time.sleep(LOAD_BEFORE_KILL_S)
     leader = cluster.leader()
     leader.kill()
@@ -47,12 +56,15 @@ def test_killed_leader_loses_no_acknowledged_write_and_disks_end_equal(cluster: 
     before_restart = sum(len(writer.acknowledged) for writer in writers)
     leader.start("--bootstrap")
     cluster.wait_serving()
+
     for writer in writers:
         writer.ending.set()
         writer.join()
     acknowledged = {key: index for writer in writers for key, index in writer.acknowledged.items()}
-    assert len(acknowledged) > before_restart > 0
+    assert before_restart > 0
+    assert len(acknowledged) > before_restart
 
+    # Every member has each acknowledged row, with the acknowledged revision.
     for member in cluster.members:
         revisions = {row["key"]: row["revision"] for row in scan(member, "load")}
         assert acknowledged.items() <= revisions.items()
@@ -62,14 +74,18 @@ def test_killed_leader_loses_no_acknowledged_write_and_disks_end_equal(cluster: 
 @pytest.mark.integration
 def test_three_voters_of_which_two_are_down_are_waited_for(cluster: Cluster) -> None:
     """Bug: `--wait --for voters=3` counted the configured voters, and exited with 0 beside `DOWN`."""
-    alone, *others = cluster.members
+    survivor, *others = cluster.members
     for member in others:
         member.kill()
     cluster.wait_for(lambda status: status["verdict"] == "DOWN", "a lost majority")
-    result = alone.admin("cluster-status", "--wait", "1", "--for", "voters=3")
-    assert result.code == 8, result
+
+    result = survivor.admin("cluster-status", "--wait", "1", "--for", "voters=3")
+    assert result.code == EXIT_DOWN, result
     assert result.out.startswith("DOWN")
     assert "after 1 s" in result.err
+
+    # With a quorum, the wait succeeds.
     others[0].start()
-    result = alone.admin("cluster-status", "--wait", "30", "--for", "voters=3")
-    assert result.code == 0 and result.out.startswith("DEGRADED"), result
+    result = survivor.admin("cluster-status", "--wait", "30", "--for", "voters=3")
+    assert result.code == 0, result
+    assert result.out.startswith("DEGRADED"), result

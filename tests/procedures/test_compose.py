@@ -1,4 +1,4 @@
-"""docker-compose.yml, and the scripts that need a Docker engine: its cluster, and a bare installation."""
+"""Checks docker-compose.yml, and runs the two scripts that test the README's installation in containers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import yaml
 from tests.procedures.readme import ROOT
 from tests.support.environment import download_settings
 
-NOT_HERE = 2
+EXIT_UNSUPPORTED_MACHINE = 2
 """The scripts' exit code if root, a package or the right to make namespaces is missing."""
 
 
@@ -23,7 +23,8 @@ def test_script_passes(script: str) -> None:
     done = subprocess.run(
         [ROOT / script], env=environ, stdin=subprocess.DEVNULL, capture_output=True, text=True
     )
-    if done.returncode == NOT_HERE:
+
+    if done.returncode == EXIT_UNSUPPORTED_MACHINE:
         pytest.skip(done.stderr.strip())
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -39,5 +40,6 @@ def test_volume_options_are_in_the_long_form() -> None:
     """podman-compose rejects `nocopy` in the short form."""
     services = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]
     volumes = [volume for service in services.values() for volume in service["volumes"]]
+
     assert all(volume.count(":") == 1 for volume in volumes if isinstance(volume, str))
     assert [volume["volume"] for volume in volumes if isinstance(volume, dict)] == [{"nocopy": True}] * 2

@@ -1,4 +1,8 @@
-"""The manual's unattended jobs on a bad night: a job that fails says so, and harms no earlier backup."""
+"""The backup scripts of docs/guides/standard-tools.md report a failure, and leave earlier backups intact.
+
+A "recipe" is the bash script in one section of that page. `site.run_recipe(section, machine)` runs it on a
+simulated machine as cron would, after replacing text as `site.replaced` says.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,14 @@ from tests.support.standard_tools import PAGE, ByHand
 
 pytestmark = pytest.mark.integration
 
-FULL, PAUSED, EXPIRY = "Create a full backup", "Pack all snapshots during a pause", "Delete old backups"
-ON_A_NODE = ("Copy a snapshot", FULL, PAUSED)
+# The page's sections that have a recipe.
+FULL_BACKUP = "Create a full backup"
+PAUSED_BACKUP = "Pack all snapshots during a pause"
+EXPIRY = "Delete old backups"
+NODE_RECIPES = ("Copy a snapshot", FULL_BACKUP, PAUSED_BACKUP)
+
+EXIT_CORRUPT = 5
+EXIT_PAUSE_ENDED_EARLY = 9
 
 
 @pytest.fixture
@@ -36,10 +46,11 @@ def site(tmp_path: Path) -> Iterator[ByHand]:
         "s3://backups/neumann": str(tmp_path / "bucket"),
     }
     site.pack_paths_of_n1()
+
     try:
         site.cluster.start("--bootstrap")
         site.put("berlin", 1)
-        for section in ON_A_NODE:
+        for section in NODE_RECIPES:
             site.must_run_recipe(section, "n1")
         site.cluster["n1"].must_admin("archive-flush")
         yield site
@@ -47,24 +58,26 @@ def site(tmp_path: Path) -> Iterator[ByHand]:
         site.close()
 
 
-def backups(site: ByHand) -> dict[Path, bytes]:
-    """Every file that the jobs have written, including those in their working directory."""
+def backup_files(site: ByHand) -> dict[Path, bytes]:
+    """Read every file that the jobs wrote, also in their working directory, except the log."""
     directories = (site.repository, site.root / "bucket", site.root / "n1/tmp")
     paths = (path for directory in directories for path in directory.rglob("*"))
     return {path: path.read_bytes() for path in paths if path.is_file() and path.parent.name != "wal"}
 
 
 def test_every_script_of_the_page_is_tested_here() -> None:
-    assert {block.section for block in blocks(PAGE) if block.language == "bash"} == {*ON_A_NODE, EXPIRY}
+    assert {block.section for block in blocks(PAGE) if block.language == "bash"} == {*NODE_RECIPES, EXPIRY}
 
 
-def test_with_the_node_down(site: ByHand) -> None:
+def test_jobs_fail_without_harm_while_the_node_is_down(site: ByHand) -> None:
     site.cluster.stop()
     site.replaced["--wait 30"] = "--wait 0.1"
-    before = backups(site)
-    for section in ON_A_NODE:
+    before = backup_files(site)
+    assert before
+
+    for section in NODE_RECIPES:
         assert site.run_recipe(section, "n1").code != 0, section
-        assert backups(site) == before, section
+        assert backup_files(site) == before, section
     with tarfile.open(site.root / "bucket/latest.tar.gz") as tarball:
         assert any(name.endswith(".table") for name in tarball.getnames())
 
@@ -75,18 +88,22 @@ def test_with_the_node_down(site: ByHand) -> None:
         assert ended.code == 0, ended.out + ended.err
 
 
-def test_a_later_step_fails(site: ByHand) -> None:
-    before = backups(site)
-    site.environ["TAR_OPTIONS"] += " --exclude=*.table"  # tar succeeds, but its tarball has no rows
-    assert site.run_recipe(FULL, "n1").code != 0
-    assert backups(site) == before
+def test_a_job_fails_if_one_of_its_later_steps_does(site: ByHand) -> None:
+    before = backup_files(site)
 
+    # tar succeeds, but its tarball has no rows.
+    site.environ["TAR_OPTIONS"] += " --exclude=*.table"
+    assert site.run_recipe(FULL_BACKUP, "n1").code != 0
+    assert backup_files(site) == before
+
+    # tar fails during the pause. The job resumes writes nevertheless, so the put succeeds.
     site.environ["TAR_OPTIONS"] = "--no-such-option"
-    assert site.run_recipe(PAUSED, "n1").code != 0
-    site.put("bern", 2)  # the failed job has resumed writes
+    assert site.run_recipe(PAUSED_BACKUP, "n1").code != 0
+    site.put("bern", 2)
 
+    # The expiry finds a corrupt backup.
     flip(find(site.repository, "snapshots/*/*.table"), 20)
-    assert site.run_recipe(EXPIRY, "backup").code == 5
+    assert site.run_recipe(EXPIRY, "backup").code == EXIT_CORRUPT
 
 
 def test_the_pause_of_an_operator_outlasts_the_job(site: ByHand) -> None:
@@ -94,11 +111,17 @@ def test_the_pause_of_an_operator_outlasts_the_job(site: ByHand) -> None:
     assert node.status()["paused"] is None
 
     def run_job(during_tar: str) -> int:
+        """Run the recipe with this shell command inserted just before its `tar`, and return its exit code."""
         site.replaced["tar -czf"] = f"{during_tar}; tar -czf"
-        return site.run_recipe(PAUSED, "n1").code
+        return site.run_recipe(PAUSED_BACKUP, "n1").code
 
-    assert run_job("neumann-admin pause-writes --max 4h") == 0
+    # An operator's pause, which has no reason, replaces that of the job. The job leaves it in place.
+    assert run_job(during_tar="neumann-admin pause-writes --max 4h") == 0
     assert node.status()["paused"]["reason"] == ""
-    assert run_job("true") == 0
+
+    # So does a job that begins during the operator's pause.
+    assert run_job(during_tar="true") == 0
     assert node.status()["paused"]["reason"] == ""
-    assert run_job("neumann-admin resume-writes") == 9
+
+    # The job fails if the operator ends the pause before it is done.
+    assert run_job(during_tar="neumann-admin resume-writes") == EXIT_PAUSE_ENDED_EARLY

@@ -1,7 +1,8 @@
-"""docs/runbook.md, "Corrupt files": what becomes of a node is what the table says.
+"""A node with a corrupt file behaves as the table in "Corrupt files" of docs/runbook.md says.
 
-Its remedy works as it is typed. tests/node has the rows that a running node mends (test_repair.py and
-test_superseded.py), and those on the log (test_floor.py).
+Each test flips a bit in the files of a stopped node, and starts it. The node either recovers automatically,
+or prints a remedy, which the test runs as printed. tests/node covers the table's rows that a running node
+repairs (test_repair.py and test_superseded.py), and those about the log (test_floor.py).
 """
 
 from __future__ import annotations
@@ -23,27 +24,30 @@ SECTIONS = {
     "raft": {"election_timeout_ms": 300, "heartbeat_ms": 50},
     "store": {"disk_free_bytes_min": "1 MiB"},
 }
+VOTE_OFFSETS = (20, 4096 + 20)
+"""One byte in each of the two 4096-byte slots of the vote file."""
 
 
 @pytest.fixture
-def alone(tmp_path: Path) -> Iterator[Member]:
-    """A node that was stopped with two snapshots, and rows behind them."""
+def sole_voter(tmp_path: Path) -> Iterator[Member]:
+    """The only node of a cluster. It is stopped, and has two snapshots and further rows after them."""
     with Cluster(tmp_path, ["n1"], SECTIONS) as cluster:
-        write(cluster)
+        start_and_write_rows(cluster)
         cluster["n1"].stop()
         yield cluster["n1"]
 
 
 @pytest.fixture
-def one(tmp_path: Path) -> Iterator[Member]:
-    """The same, as one of three. The others run."""
+def one_of_three(tmp_path: Path) -> Iterator[Member]:
+    """A stopped voter with the same data as `sole_voter`. The two other voters run."""
     with Cluster(tmp_path, sections=SECTIONS) as cluster:
-        write(cluster)
+        start_and_write_rows(cluster)
         cluster["n3"].stop()
         yield cluster["n3"]
 
 
-def write(cluster: Cluster) -> None:
+def start_and_write_rows(cluster: Cluster) -> None:
+    """Start the cluster and write ROWS rows, with two snapshots in between."""
     cluster.start("--bootstrap")
     cluster.wait_voters(len(cluster.members))
     for number in range(ROWS):
@@ -52,16 +56,16 @@ def write(cluster: Cluster) -> None:
             cluster["n1"].must_request("POST", "/admin/snapshot")
 
 
-def serves_all(member: Member) -> bool:
-    """Start it, and wait for its rows."""
+def starts_with_all_rows(member: Member) -> bool:
+    """Start the node, wait until it serves, and return whether it has every row."""
     member.start("--bootstrap")
     assert member.process is not None
     member.process.wait_until(member.serves, 20, "it serves")
     return len(member.must_request("GET", "/kv/t")["rows"]) == ROWS
 
 
-def refusal(member: Member) -> str:
-    """The last line of a start that ends by itself."""
+def start_until_refused(member: Member) -> str:
+    """Start the node, wait until it exits, and return the last line of its log."""
     member.start("--bootstrap")
     assert member.process is not None
     member.process.wait(20)
@@ -70,15 +74,15 @@ def refusal(member: Member) -> str:
 
 
 def remedy_of(member: Member) -> str:
-    """What /health says to do."""
+    """Return the remedy in the node's /health, or "" if there is none or the node does not respond."""
     try:
         return str(member.request("GET", "/health").body.get("remedy", ""))
     except OSError:
         return ""
 
 
-def type_remedy(member: Member, line: str) -> None:
-    """The first command in that line, as it stands there."""
+def run_remedy(member: Member, line: str) -> None:
+    """Run the first command that this line of advice names, taking each of its conditions as true."""
     command = next(step for step in steps(line, member.id, bool) if step.action == "type")
     assert command.nodes == (member.id,)
     member.must_admin(*command.words.split(), "--yes")
@@ -89,49 +93,60 @@ def newest_manifest(member: Member) -> Path:
 
 
 @pytest.mark.parametrize("published", [True, False])
-def test_the_newest_manifest(alone: Member, *, published: bool) -> None:
-    """Bug: the node did not start, although its log led there from the older one."""
-    flip(newest_manifest(alone), 40)
+def test_a_node_recovers_from_a_corrupt_newest_manifest(sole_voter: Member, *, published: bool) -> None:
+    """Bug: the node did not start, although it could replay its log from the older manifest."""
+    flip(newest_manifest(sole_voter), 40)
     if not published:
-        shutil.rmtree(alone.data / "raft/snapshots")
-    assert serves_all(alone)
+        shutil.rmtree(sole_voter.data / "raft/snapshots")
+
+    assert starts_with_all_rows(sole_voter)
 
 
-def test_both_slots_of_the_only_vote(alone: Member) -> None:
-    for offset in (20, 4116):
-        flip(alone.data / "raft/vote", offset)
-    message = refusal(alone)
+def test_a_sole_voter_with_a_corrupt_vote_prints_a_working_remedy(sole_voter: Member) -> None:
+    for offset in VOTE_OFFSETS:
+        flip(sole_voter.data / "raft/vote", offset)
+
+    message = start_until_refused(sole_voter)
     assert "only voter" in message
-    type_remedy(alone, message)
-    assert serves_all(alone)
+
+    run_remedy(sole_voter, message)
+    assert starts_with_all_rows(sole_voter)
 
 
-def test_both_slots_of_a_vote(one: Member) -> None:
-    for offset in (20, 4116):
-        flip(one.data / "raft/vote", offset)
-    assert serves_all(one)
+def test_a_voter_with_a_corrupt_vote_rejoins_automatically(one_of_three: Member) -> None:
+    for offset in VOTE_OFFSETS:
+        flip(one_of_three.data / "raft/vote", offset)
+
+    assert starts_with_all_rows(one_of_three)
 
 
-def test_the_identity_of_the_only_node(alone: Member) -> None:
-    """Bug: it named no remedy."""
-    flip(alone.data / "raft/identity", 20)
-    message = refusal(alone)
+def test_a_sole_voter_with_a_corrupt_identity_prints_a_working_remedy(sole_voter: Member) -> None:
+    """Bug: the refusal named no remedy."""
+    flip(sole_voter.data / "raft/identity", 20)
+
+    message = start_until_refused(sole_voter)
     assert "raft/identity" in message
-    type_remedy(alone, message)
-    assert serves_all(alone)
+
+    run_remedy(sole_voter, message)
+    assert starts_with_all_rows(sole_voter)
 
 
-def test_the_identity(one: Member) -> None:
-    """Bug: the start was refused. The remedy was to rejoin, which is refused while nobody leads."""
-    flip(one.data / "raft/identity", 20)
-    assert serves_all(one)
+def test_a_voter_with_a_corrupt_identity_rejoins_automatically(one_of_three: Member) -> None:
+    """Bug: the start was refused. The remedy was to rejoin, which is refused while there is no leader."""
+    flip(one_of_three.data / "raft/identity", 20)
+    assert starts_with_all_rows(one_of_three)
 
 
-def test_all_manifests(one: Member) -> None:
-    for path in [*one.data.glob("store/*.manifest"), *one.data.glob("raft/snapshots/[0-9]*/manifest")]:
+def test_a_voter_without_an_intact_manifest_asks_for_a_rejoin(one_of_three: Member) -> None:
+    for path in [
+        *one_of_three.data.glob("store/*.manifest"),
+        *one_of_three.data.glob("raft/snapshots/[0-9]*/manifest"),
+    ]:
         flip(path, 40)
-    one.start("--bootstrap")
-    assert one.process is not None
-    one.process.wait_until(lambda: "rejoin" in remedy_of(one), 20, "it says what to do")
-    type_remedy(one, remedy_of(one))
-    one.process.wait_until(one.serves, 20, "it serves")
+
+    one_of_three.start("--bootstrap")
+    assert one_of_three.process is not None
+    one_of_three.process.wait_until(lambda: "rejoin" in remedy_of(one_of_three), 20, "it says what to do")
+
+    run_remedy(one_of_three, remedy_of(one_of_three))
+    one_of_three.process.wait_until(one_of_three.serves, 20, "it serves")

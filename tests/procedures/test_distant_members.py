@@ -1,4 +1,7 @@
-"""Server processes on slow links. tests/node/replica/test_distance.py checks the delays, in virtual time."""
+"""Server processes keep their leader on slow links, which `Links` simulates with relays between them.
+
+tests/node/replica/test_distance.py checks the delays, in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +25,13 @@ def test_a_frame_that_outlasts_the_election_timeout_causes_no_election(tmp_path,
         links.connect(cluster, ONE_LEADER)
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
-        leader, value = cluster.leader(), os.urandom(_VALUE_BYTES // 2).hex()
+        leader = cluster.leader()
+        value = os.urandom(_VALUE_BYTES // 2).hex()
         term = leader.must_request("GET", "/admin/status")["term"]
-        links.set(0.03, _VALUE_BYTES / _TRANSFER_S)
+
+        links.set(round_trip_s=0.03, bytes_per_s=_VALUE_BYTES / _TRANSFER_S)
         leader.must_request("PUT", "/kv/t/large?timeout_s=60", value)
+
         for member in cluster.members:
             member.must_request("GET", "/kv/t/large")
             assert member.must_request("GET", "/admin/status")["term"] == term

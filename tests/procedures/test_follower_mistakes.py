@@ -1,4 +1,9 @@
-"""A mistake in the backup setup of n3 is named before a failover. After its correction, no row is lost."""
+"""A mistake in a follower's backup setup is reported before a failover makes it matter.
+
+Only the leader archives, so a mistake on the follower n3 would otherwise stay unnoticed. A note in the
+cluster's status or `archive-check` must report it. After its correction, n3 can lead and fail without the
+loss of a row.
+"""
 
 import errno
 import os
@@ -21,34 +26,44 @@ pytestmark = pytest.mark.integration
 
 
 class Mistake(NamedTuple):
+    """A wrong backup setup, and its correction.
+
+    Attributes:
+        right: The backup settings of every node after the correction. {mount} is a node's path to the
+            shared directory; see `Site.expand` for the other placeholders.
+        wrong: The settings of n3 before the correction, if they differ.
+        unmounted: The nodes whose {mount} is a local directory.
+        wrapper: The command under which n3 and its archive-check run.
+        named: The node that the status note names; empty if only archive-check can detect the mistake.
+    """
+
     right: dict
-    """The keys of every node after the correction. {mount} is a node's path to the shared directory."""
     wrong: dict | None = None
-    """The keys of n3 before it."""
     unmounted: tuple = ()
-    """The nodes whose {mount} is a local directory."""
     wrapper: tuple = ()
-    """The command under which n3 and its archive-check run."""
     named: str = "n3"
-    """The node in the note; empty if only archive-check can tell."""
 
 
+# Backup settings.
 PROTECT = {"protect": "{mount}"}
 ENCRYPTED = {**PROTECT, "encryption_key_file": "{root}/key"}
 CP = {"archive_command": "cp %p {mount}/wal/%f", "repo": "{mount}"}
 PUSH = {"archive_command": "'{bin}/neumann-admin' wal-push %p {s3}/wal", "repo": "{s3}"}
+
+# Wrappers that take something away from n3.
 READ_ONLY = "unshare", "-m", "sh", "-c", 'mount --bind -o ro "$0" "$0" && exec "$@"', "{root}/share"
 NO_CREDENTIALS = "env", "-u", "AWS_ACCESS_KEY_ID", "-u", "AWS_SECRET_ACCESS_KEY"
 NO_SSH_KEY = "sh", "-c", 'NEUMANN_SSH="$NEUMANN_SSH -o PubkeyAuthentication=no" exec "$@"', "sh"
+
 MISTAKES = {
-    "no protect": Mistake(PROTECT, {}),
-    "forgotten cp": Mistake(ENCRYPTED, CP),
-    "another key": Mistake(ENCRYPTED, {**PROTECT, "encryption_key_file": "{root}/other-key"}),
-    "no key": Mistake(ENCRYPTED, PROTECT),
-    "shorter retention": Mistake(PROTECT, {**PROTECT, "keep_full_days": 2}),
-    "another bucket": Mistake({"protect": "{s3}"}, {"protect": "s3://staging/neumann"}),
+    "no protect": Mistake(PROTECT, wrong={}),
+    "forgotten cp": Mistake(ENCRYPTED, wrong=CP),
+    "another key": Mistake(ENCRYPTED, wrong={**PROTECT, "encryption_key_file": "{root}/other-key"}),
+    "no key": Mistake(ENCRYPTED, wrong=PROTECT),
+    "shorter retention": Mistake(PROTECT, wrong={**PROTECT, "keep_full_days": 2}),
+    "another bucket": Mistake({"protect": "{s3}"}, wrong={"protect": "s3://staging/neumann"}),
     "another bucket in the command": Mistake(
-        PUSH, {"archive_command": "'{bin}/neumann-admin' wal-push %p s3://staging/wal"}
+        PUSH, wrong={"archive_command": "'{bin}/neumann-admin' wal-push %p s3://staging/wal"}
     ),
     "protect without the mount": Mistake(ENCRYPTED, unmounted=("n3",)),
     "cp without the mount": Mistake(CP, unmounted=("n3",)),
@@ -58,6 +73,10 @@ MISTAKES = {
     "no ssh key": Mistake({"protect": "{ssh}"}, wrapper=NO_SSH_KEY, named=""),
 }
 QUICK = ("shorter retention",)
+"""The other mistakes run only in the release tier."""
+
+EXIT_FAILED = 1
+EXIT_NOT_FOUND = 10
 
 
 class Site(Cluster):
@@ -65,24 +84,31 @@ class Site(Cluster):
 
     def __init__(self, root):
         super().__init__(root)
-        self.share, self.rows = root / "share", 0
+        self.share = root / "share"
+        self.rows = 0
+        """How many rows `archive_a_row` has written."""
         (self.share / "wal").mkdir(parents=True)
         self.s3 = f"s3://{remotes.BUCKET}/{uuid.uuid4()}"
         for name in ("key", "other-key"):
             create_key_file(str(root / name))
 
     def expand(self, value, member):
-        words = {"mount": member.directory / "mount", "s3": self.s3, "ssh": f"{remotes.ALIAS}:{self.share}"}
-        return value.format(root=self.root, bin=BIN, **words) if isinstance(value, str) else value
+        """Fill in the placeholders of a setting or a word of a command, for this member."""
+        placeholders = {
+            "mount": member.directory / "mount",
+            "s3": self.s3,
+            "ssh": f"{remotes.ALIAS}:{self.share}",
+        }
+        return value.format(root=self.root, bin=BIN, **placeholders) if isinstance(value, str) else value
 
-    def configure(self, member, keys):
-        backup = {key: self.expand(value, member) for key, value in keys.items()}
+    def configure(self, member, settings):
+        backup = {key: self.expand(value, member) for key, value in settings.items()}
         wal = {"archive_command": backup.pop("archive_command", "")}
-        peers = {one.id: one.address for one in self.members}
+        peers = {peer.id: peer.address for peer in self.members}
         member.write_config(peers, {**ONE_LEADER, "wal": wal, "backup": backup})
 
     def mount(self, member):
-        """As the runbook says, the files of a local directory go into the archive first."""
+        """Link the member's mount to the share. As the runbook says, its local files move there first."""
         path = member.directory / "mount"
         if path.exists():
             shutil.copytree(path, self.share, dirs_exist_ok=True)
@@ -111,11 +137,13 @@ def test_a_mistake_is_named_before_a_failover(name, tmp_path, request, monkeypat
     mistake = MISTAKES[name]
     if mistake.wrapper == READ_ONLY and os.geteuid():
         pytest.skip("needs root, to mount a directory read-only")
-    for word, fixture in (("{s3}", "bucket"), ("{ssh}", "host")):
-        if word in mistake.right.values():
+    for placeholder, fixture in (("{s3}", "bucket"), ("{ssh}", "host")):
+        if placeholder in mistake.right.values():
             for variable, value in request.getfixturevalue(fixture).environ.items():
                 monkeypatch.setenv(variable, value)
+
     with Site(tmp_path) as site:
+        # Start the cluster with the mistake.
         n1, _, n3 = site.members
         for member in site.members:
             is_wrong = member is n3 and mistake.wrong is not None
@@ -129,13 +157,18 @@ def test_a_mistake_is_named_before_a_failover(name, tmp_path, request, monkeypat
         site.start("--bootstrap")
         site.archive_a_row(n1)
 
+        # The status or archive-check reports it.
         site.wait_for_note(mistake.named)
         checked = run([*wrapper, BIN / "neumann-admin", "archive-check"], n3.environ)
-        assert n1.status()["notes"][0]["remedy"] in checked.err if mistake.named else checked.code
+        if mistake.named:
+            assert n1.status()["notes"][0]["remedy"] in checked.err
+        else:
+            assert checked.code != 0
         if mistake.unmounted:
-            assert checked.code
+            assert checked.code != 0
             assert [path.name for path in (n3.directory / "mount").rglob("*")] == ["wal"]
 
+        # After the correction, the reports are gone.
         for node_id in mistake.unmounted:
             site.mount(site[node_id])
         site.configure(n3, mistake.right)
@@ -149,6 +182,7 @@ def test_a_mistake_is_named_before_a_failover(name, tmp_path, request, monkeypat
         has_command = "archive_command" in mistake.right
         assert [note["step"] for note in checked.json["notes"]] == (["leader-only"] if has_command else [])
 
+        # n3 leads and dies. Then all nodes are killed, and the repository restores every row.
         n1.must_request("POST", "/admin/leader/transfer", {"to": "n3"})
         site.archive_a_row(n3)
         n3.kill()
@@ -170,11 +204,12 @@ def test_archive_check_writes_nothing_into_an_empty_mount_point(tmp_path, monkey
     with Cluster(tmp_path, ("n1",), {"backup": backup}) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
+
         for flags in ([], ["--begin"], ["--encryption-key-file", ""]):
             checked = run_admin(
                 ["archive-check", "--repo", empty, *flags], cluster["n1"].environ, monkeypatch
             )
-            assert checked.code == 10
+            assert checked.code == EXIT_NOT_FOUND
             assert not list(empty.iterdir())
 
         # Bug: the missing log hid the missing permission.
@@ -182,7 +217,7 @@ def test_archive_check_writes_nothing_into_an_empty_mount_point(tmp_path, monkey
         unprivileged = () if os.geteuid() else ("setpriv", "--bounding-set=-dac_override")
         command = [*unprivileged, BIN / "neumann-admin", "archive-check", "--repo", empty]
         checked = run(command, cluster["n1"].environ)
-        assert checked.code == 1
+        assert checked.code == EXIT_FAILED
         assert os.strerror(errno.EACCES) in checked.err
 
 

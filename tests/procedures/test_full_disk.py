@@ -1,4 +1,9 @@
-"""The runbook's procedure for a full disk, on three nodes whose file systems really run short."""
+"""The runbook's procedure for a full disk works on three nodes whose file systems really run short.
+
+A node refuses writes, even deletes, while it has less free space than its reserve. The procedure lowers the
+reserve, deletes rows, compacts, and restores the reserve. A `Site` runs the runbook's commands, and collects
+output that differs from the page in `site.problems`.
+"""
 
 import os
 import shutil
@@ -27,6 +32,7 @@ watches keep, which is `watch_bytes_max` rounded up to whole segments."""
 
 @pytest.fixture
 def site(tmp_path):
+    """Three nodes that have not started, each with a tmpfs of 1 GiB as its data directory."""
     site = Site(tmp_path, DOCS / "runbook.md", {})
     site.cluster = Cluster(tmp_path, sections=ONE_LEADER)  # An election would interrupt `compact`.
     with ExitStack() as cleanup:
@@ -42,9 +48,13 @@ def site(tmp_path):
 def test_the_procedure_frees_the_space_of_deleted_rows(site):
     cluster = site.cluster
     peers = {node.id: node.address for node in cluster.members}
-    settings, freeing, ending = (block for block in blocks(site.page) if block.section == SECTION)
-    lowered = tomllib.loads(settings.text)
+    settings_block, freeing_block, ending_block = (
+        block for block in blocks(site.page) if block.section == SECTION
+    )
+    lowered = tomllib.loads(settings_block.text)
     assert [key for keys in lowered.values() for key in keys] == ["disk_free_bytes_min"]
+
+    # Write about 108 MB of rows.
     cluster.start("--bootstrap")
     cluster.wait_voters(3)
     with neumann.sync.connect(cluster.contact, timeout_s=60, **cluster.access) as db:
@@ -54,20 +64,25 @@ def test_the_procedure_frees_the_space_of_deleted_rows(site):
                 keys = [f"2023-{month:02}/{day}/{n}" for n in range(100)]
                 db.batch([neumann.Put("events", key, os.urandom(30_000)) for key in keys])
         db.compact()  # A published snapshot now pins the rows, as in any store of some age.
+
+        # Shrink the file systems, until even a delete is refused.
         for node in cluster.members:
             must(["mount", "-o", f"remount,size={RESERVE + USABLE_BYTES}", node.data])
         cluster.wait_for(
-            lambda status: all((one["free_bytes"] or RESERVE) < RESERVE for one in status["members"]),
+            lambda status: all((member["free_bytes"] or RESERVE) < RESERVE for member in status["members"]),
             "all disks are full",
         )
         with pytest.raises(DiskFull):
             db.delete("events", "2023-01/0/0")
 
-        for sections, block in (lowered, freeing), ({}, ending):
+        # Follow the runbook: free space with the lowered reserve, and end with the default one.
+        for sections, block in ((lowered, freeing_block), ({}, ending_block)):
             for node in cluster.members:
                 node.write_config(peers, ONE_LEADER | sections)
             for typed in dialogue(block):
                 site.type(typed, block.line)
+
+        # Writes succeed again, and the space is really free.
         db.put("events", "2024-02", "new")
         assert [row.value for row in db.scan("events")] == ["kept", "new"]
     for node in cluster.members:

@@ -1,4 +1,7 @@
-"""The runbook's procedure for a full repository, on a small file system that really fills up."""
+"""The runbook's procedure for a full repository works on a small file system that really fills up.
+
+A `Site` runs the runbook's commands, and collects output that differs from the page in `site.problems`.
+"""
 
 import errno
 import os
@@ -19,6 +22,7 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 def site(tmp_path):
+    """A site whose repository is an empty tmpfs of 32 MiB."""
     site = Site(tmp_path, DOCS / "runbook.md", {})
     site.repository.mkdir(parents=True)
     mount = ["mount", "-t", "tmpfs", "-o", "size=32m", "neumann-test", site.repository]
@@ -29,23 +33,31 @@ def site(tmp_path):
 
 
 def test_the_procedure_leads_back_to_safe(site):
+    # Give the repository twelve days of backups. Its first one replaces the page's example of a backup id.
     months = Months(site.root / "earlier")
     months.cluster.put("large", os.urandom(400_000))
     months.pass_days(12)
     shutil.copytree(months.path, site.repository, dirs_exist_ok=True)
     repository = neumann.Repository(site.repository)
     site.replaced["1207-3"] = repository.list().backups[0].id
-    status = [str(BIN / "neumann-admin"), "status", "--data-dir", str(site.root / "data")]
+    status_command = [str(BIN / "neumann-admin"), "status", "--data-dir", str(site.root / "data")]
 
     with neumann.sync.open(site.root / "data", protect=site.repository, restore_if_missing=True) as db:
-        must([*status, "--wait", "120"])
+        # Restore a store from it, and wait until that is SAFE.
+        must([*status_command, "--wait", "120"])
         wait_until((site.repository / "records/log/expiry.json").exists)
+
+        # Fill the file system. The status then suggests the commands that free space.
         with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
             (site.repository / "other data").write_bytes(bytes(32 << 20))
         db.put("t", "while full", os.urandom(20_000))
-        wait_until(lambda: all(command in run(status).out for command in ("expire --repo", "backup-delete")))
+        wait_until(
+            lambda: all(command in run(status_command).out for command in ("expire --repo", "backup-delete"))
+        )
+
+        # After the procedure, the store is SAFE again, and the row that had to wait is archived.
         site.section("The repository is full")
-        must([*status, "--wait", "120"])
+        must([*status_command, "--wait", "120"])
     assert not site.problems, "\n\n".join(site.problems)
     with repository.open_at("latest") as state:
         assert state.get("t", "while full") is not None

@@ -1,4 +1,8 @@
-"""The names of writers over HTTP on real clusters, from the request to `history` and `revert`."""
+"""Writes over HTTP carry their writer's name on real clusters, from the request to `history` and `revert`.
+
+A writer is recorded as NAME:RUN, where the number RUN identifies one period of its activity. The name comes
+from the header X-Neumann-Writer, or else from the client's User-Agent and address.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from tests.support.releases import check_out, version_of
 
 pytestmark = pytest.mark.integration
 
-CURL = "http/curl@127.0.0.1"
+CURL_WRITER = "http/curl@127.0.0.1"
 
 
 @pytest.fixture
@@ -36,7 +40,7 @@ def wait_until_safe(cluster):
 
 
 def writers_of(cluster, table):
-    """Return the writer of each change, as the repository has it."""
+    """Flush the archive, and return the writer of each change to the table that the repository has."""
     cluster.leader().must_request("POST", "/admin/archive/flush")
     return [change.writer for change in neumann.Repository(str(cluster.root / "repo")).history(table)]
 
@@ -61,12 +65,16 @@ def test_one_revert_brings_back_exactly_the_rows_that_curl_deleted(cluster, monk
     node = cluster["n1"]
     puts = [{"put": {"table": "orders", "key": str(key), "value": key}} for key in range(40)]
     node.must_request("POST", "/kv", {"ops": puts})
+
+    # curl deletes the first half of the rows, and another client the second half.
     for key in range(20):
         member = cluster.members[key % 3]
         must(["curl", "-fsS", "-X", "DELETE", f"{member.admin_url}/kv/orders/{key}"])
         member.must_request("DELETE", f"/kv/orders/{key + 20}")
-    assert CURL in node.must_admin("history")
-    node.must_admin("revert", "--writer", CURL, "--confirm")
+
+    assert CURL_WRITER in node.must_admin("history")
+    node.must_admin("revert", "--writer", CURL_WRITER, "--confirm")
+
     rows = node.must_request("GET", "/kv/orders")["rows"]
     assert {row["key"]: row["value"] for row in rows} == {str(key): key for key in range(20)}
 
@@ -78,6 +86,8 @@ def test_sessions_runs_and_watches_end_with_their_timeline(cluster):
     restored, running, lost = cluster.members
     revision = running.must_request("PUT", "/kv/t/before", 1)["revision"]
     running.must_request("POST", "/admin/archive/flush")
+
+    # Restore one node while the other is frozen, so that the restore does not see it.
     lost.kill()
     restored.kill()
     running.process.wait_until(lambda: not running.serves(), 60, "without a quorum")
@@ -90,6 +100,8 @@ def test_sessions_runs_and_watches_end_with_their_timeline(cluster):
     restored.process.wait_until(restored.serves, 60, "serving")
     running.must_admin("rejoin", "--yes")
     cluster.wait_serving()
+
+    # On the new timeline, a watch from the old one is gone (410), and the writer has a new run.
     running.must_request("PUT", "/kv/t/after", 1)
     assert running.request("GET", f"/kv/t?watch=true&since={revision}").status == 410
     name, _, run = writers_of(cluster, "t")[-1].partition(":")
@@ -110,11 +122,17 @@ def test_many_connections_and_many_names_with_a_leader_of_0_7_0(cluster, tmp_pat
     asyncio.run(put_as(new, "many_names", [f"job {number}" for number in range(1100)]))
     asyncio.run(put_as(new, "one_name", ["service"]))
 
+    # All writes under one name belong to one run.
     assert version_of(cluster.leader()) == "0.7.0"
     [(run, writes)] = Counter(writers_of(cluster, "one_name")).items()
-    assert (program_of(run), writes) == ("service", 1501)
+    assert program_of(run) == "service"
+    assert writes == 1501
+
+    # A node keeps NAMES_MAX names, of which "service" is one. Further names are not recorded.
     writers = writers_of(cluster, "many_names")
-    assert (len(writers), sum(writer.startswith("job ") for writer in writers)) == (1100, NAMES_MAX - 1)
+    assert len(writers) == 1100
+    assert sum(writer.startswith("job ") for writer in writers) == NAMES_MAX - 1
+
     # The names have not evicted the idle session of another client.
     headers = {"X-Neumann-Session": f"{session}/1"}
     urlopen(Request(f"{new.admin_url}/kv/t/k", b"1", headers, method="PUT")).close()

@@ -1,4 +1,8 @@
-"""Runs the commands of docs/guides/import-and-export.md on one node."""
+"""Runs the commands of docs/guides/import-and-export.md on one node.
+
+`site.section` runs the commands of one section, and collects output that differs from the page in
+`site.problems`.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +22,12 @@ def test_the_commands(tmp_path):
     site.cluster = Cluster(tmp_path, ["n1"])
     try:
         site.cluster.start("--bootstrap")
-        cities = {"berlin": {"country": "DE"}, "rome": {"country": "IT"}}
+
         for block in blocks(PAGE):
             site.section(block.section)
+
         assert not site.problems, "\n".join(site.problems)
+        cities = {"berlin": {"country": "DE"}, "rome": {"country": "IT"}}
         for table in ("towns", "places"):
             rows = site.cluster["n1"].must_request("GET", f"/kv/{table}")["rows"]
             assert {row["key"]: row["value"] for row in rows} == cities

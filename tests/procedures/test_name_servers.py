@@ -1,4 +1,9 @@
-"""Recovery commands and clients beside a serving cluster, while its real name servers have faults."""
+"""Recovery commands and clients find a serving node although its real name servers have faults.
+
+The fixture `site` runs programs as n2, in a cluster whose nodes have DNS names. n1 serves, and n3 is stopped.
+A command that would replace n2's state must be refused if it can resolve n1, and must warn about each peer
+that it cannot resolve. `Dns` describes the faults, and `Program` a command line (named_site.py).
+"""
 
 import pytest
 
@@ -16,6 +21,7 @@ COMMANDS = {
     "new cluster": Program(("neumann-admin", "init-cluster", "--bootstrap"), has_data=False),
 }
 REFUSALS = {"rejoin": RefusedByState, "restore": InUse, "new timeline": InUse, "new cluster": InUse}
+"""The error with which each command fails if it finds n1."""
 CLIENTS = {
     "sync": """
 def read():
@@ -34,24 +40,35 @@ def read():
 PROMPT = "[y/N]"
 
 
-def row(name, dns, unresolved=(), *, has_terminal=False, in_gate=False):
+def condition(name, dns, unresolved=(), *, has_terminal=False, in_gate=False):
+    """Return a test case. `unresolved` lists the peers whose names cannot be resolved.
+
+    Without `in_gate`, the case runs only in the release tier.
+    """
     return pytest.param(dns, unresolved, has_terminal, id=name, marks=() if in_gate else pytest.mark.release)
 
 
 CONDITIONS = [
-    row("lookups are slow, and the first address drops packets", Dns((DROPS, NODES), 2.1), in_gate=True),
-    row("the names are unknown, at a prompt", Dns(ips=()), ["n1", "n3"], has_terminal=True, in_gate=True),
-    row("the names are unknown", Dns(ips=()), ["n1", "n3"]),
-    row("the first name server is down", Dns(servers=(DEAD, LIVE))),
-    row("the first name server is down, at a prompt", Dns(servers=(DEAD, LIVE)), has_terminal=True),
-    row("the first address drops packets", Dns((DROPS, NODES))),
-    row("two lookups hang", Dns(hung=("n2", "n3")), ["n3"]),
-    row("all lookups hang", Dns(hung=tuple(PEERS)), ["n1", "n3"]),
+    condition(
+        "lookups are slow, and the first address drops packets",
+        Dns((DROPS, NODES), delay_s=2.1),
+        in_gate=True,
+    ),
+    condition(
+        "the names are unknown, at a prompt", Dns(ips=()), ["n1", "n3"], has_terminal=True, in_gate=True
+    ),
+    condition("the names are unknown", Dns(ips=()), ["n1", "n3"]),
+    condition("the first name server is down", Dns(servers=(DEAD, LIVE))),
+    condition("the first name server is down, at a prompt", Dns(servers=(DEAD, LIVE)), has_terminal=True),
+    condition("the first address drops packets", Dns((DROPS, NODES))),
+    condition("two lookups hang", Dns(hung=("n2", "n3")), ["n3"]),
+    condition("all lookups hang", Dns(hung=tuple(PEERS)), ["n1", "n3"]),
 ]
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
+    """A function that takes a `Dns` and programs by name, runs them all, and returns their results."""
     if not awkward.allows_namespaces():
         pytest.skip("this machine does not allow new namespaces")
     with named_site(tmp_path_factory.mktemp("site")) as run:
@@ -59,7 +76,11 @@ def site(tmp_path_factory):
 
 
 def client(definition, timeout_s=60, before=""):
-    """A program that prints the result of the function `read`. n1 is the last node in its list."""
+    """Return a program that prints the result of `read()`, which `definition` defines.
+
+    After an error, it prints the error's code and lookups instead. n1 is the last node in its list of
+    addresses.
+    """
     script = f"""{before}
 import asyncio, os, neumann.sync
 ADDRESSES, TIMEOUT_S = {",".join(reversed(PEERS.values()))!r}, {timeout_s}
@@ -80,11 +101,13 @@ def test_a_live_node_is_found_if_its_name_resolves(site, dns, unresolved, has_te
         name: command._replace(words=(*command.words, *flags), has_terminal=has_terminal)
         for name, command in COMMANDS.items()
     }
-    failure_s = 10 if dns.hung else 0.5
-    programs |= {name: client(text, 60 if is_found else failure_s) for name, text in CLIENTS.items()}
+    failing_timeout_s = 10 if dns.hung else 0.5
+    programs |= {name: client(text, 60 if is_found else failing_timeout_s) for name, text in CLIENTS.items()}
     programs["explain"] = Program(("neumann", "--explain-start"), has_data=False)
+
     results = site(dns, programs)
 
+    # Each command is refused exactly if it finds n1, and warns about unresolved peers before its prompt.
     for name, command in COMMANDS.items():
         code, _, errors = results[name]
         assert code == (REFUSALS[name].exit_code if is_found else 0), (name, errors)
@@ -92,21 +115,32 @@ def test_a_live_node_is_found_if_its_name_resolves(site, dns, unresolved, has_te
         assert bool(prompt) == (has_terminal and command.has_data), name
         warnings = [line for line in before.splitlines() if line.startswith("warning:")]
         named = [node_id for node_id, address in PEERS.items() for line in warnings if address in line]
-        assert named == list(unresolved) and "warning:" not in after, (name, errors)
+        assert named == list(unresolved), (name, errors)
+        assert "warning:" not in after, (name, errors)
+
+    # Each client reads the row, or fails with an error that names the hung lookups.
     for name in CLIENTS:
         code, output, errors = results[name]
         assert (code, errors) == (0, ""), name
         outcome, *lookups = output.split()
         assert outcome == ("value" if is_found else "unavailable"), name
-        assert is_found or {f"{node_id}.test" for node_id in dns.hung} <= set(lookups), name
+        if not is_found:
+            assert {f"{node_id}.test" for node_id in dns.hung} <= set(lookups), name
+
+    # An empty node would join the cluster exactly if it finds n1.
     assert ("start: join" in results["explain"].out) == is_found, results["explain"]
 
 
 def test_a_rejoin_without_a_configuration_warns_before_its_prompt(site):
     rejoin = COMMANDS["rejoin"]._replace(has_terminal=True, has_config=False)
+
     code, _, errors = site(Dns(ips=()), {"rejoin": rejoin})["rejoin"]
+
     before, after = errors.split(PROMPT)
-    assert code == 0 and PEERS["n1"] in before and PEERS["n3"] in before and "warning:" not in after, errors
+    assert code == 0, errors
+    assert PEERS["n1"] in before, errors
+    assert PEERS["n3"] in before, errors
+    assert "warning:" not in after, errors
 
 
 @pytest.mark.release
@@ -139,4 +173,7 @@ def read():
             counts.append(len(os.listdir("/proc/self/fd") + os.listdir("/proc/self/task")))
     return counts[-1] - counts[0]
 """
-    assert int(site(Dns(), {"client": client(definition, before=patch)})["client"].out) < 10
+    result = site(Dns(), {"client": client(definition, before=patch)})["client"]
+
+    growth_over_20_connections = int(result.out)
+    assert growth_over_20_connections < 10

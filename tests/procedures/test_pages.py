@@ -1,4 +1,8 @@
-"""Every command and program on a page is executed by some test."""
+"""Every command and program in docs/ is executed by some test.
+
+If this fails, a page has gained or lost blocks of some language. Write a test that runs them, and list it
+here.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,7 @@ from tests.support.pages import DOCS, blocks
 
 pytestmark = pytest.mark.integration
 
+# Each page's executable languages, and the test that runs those blocks.
 EXECUTED = {
     "guides/applications.md": {"python"},  # tests/embedded/test_applications_page.py
     "guides/backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
@@ -37,10 +42,10 @@ EXECUTED = {
 }
 
 
-TYPED = {"bash", "console", "haproxy", "js", "nginx", "python", "sh", "toml"}
+EXECUTABLE_LANGUAGES = {"bash", "console", "haproxy", "js", "nginx", "python", "sh", "toml"}
 
 
 def test_every_block_is_executed_by_a_test() -> None:
     for page in sorted(DOCS.rglob("*.md")):
-        languages = {block.language for block in blocks(page)} & TYPED
+        languages = {block.language for block in blocks(page)} & EXECUTABLE_LANGUAGES
         assert languages == EXECUTED.get(str(page.relative_to(DOCS)), set()), page

@@ -1,4 +1,7 @@
-"""Follows the steps that `restore`, its dry run and `init-cluster` print, on three real nodes."""
+"""The numbered next steps that `restore`, its dry run and `init-cluster` print lead to a SAFE cluster.
+
+`follow` plays the operator, who does exactly what these steps say on three real nodes.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +38,7 @@ def follow(cluster, text):
     """Run the numbered steps in `text` as an operator on n1 would. Returns the last command's output."""
     printed = ""
     for step in re.findall(r"^(?:next)? +\d\. (.*)", text, re.MULTILINE):
+        # A step is prose that names its nodes, and may end with a command.
         prose, _, command = step.partition("neumann-admin ")
         members = [cluster[name] for name in re.findall(r"\bn\d\b", prose) or ["n1"]]
         if "still has its old data" in prose:
@@ -62,6 +66,7 @@ def empty_disks(cluster, node_ids):
 
 
 def assert_safe(cluster, status, keys):
+    """Assert that the printed status is SAFE, and that every member has exactly these keys."""
     assert "SAFE, tolerates the loss of 1 of 3" in status
     for member in cluster.members:
         assert [row["key"] for row in member.must_request("GET", "/kv/t")["rows"]] == keys

@@ -1,4 +1,8 @@
-"""An operator whose restore is refused finds its message and exit code in the runbook's table."""
+"""An operator whose restore is refused finds its message and exit code in the runbook's table.
+
+Each test provokes refusals, and looks them up under "Refused restores" in docs/runbook.md. Most need no
+server: `Cluster` and `Months` only write the files that a cluster would have archived.
+"""
 
 from __future__ import annotations
 
@@ -25,18 +29,27 @@ pytestmark = pytest.mark.integration
 LATEST = ("--until", "latest")
 Restore = Callable[..., Ended]
 
+EXIT_BEYOND_ARCHIVE = 3
+EXIT_GAP = 4
+EXIT_CORRUPT = 5
+EXIT_WRONG_HISTORY = 6
+EXIT_IN_USE = 7
+EXIT_REFUSED = 9
+EXIT_NOT_FOUND = 10
+
 
 def exit_codes() -> dict[str, int]:
-    """Each phrase in the table, with the exit code of its row."""
+    """Return each phrase that the table quotes, with the exit code of its row."""
     section = (DOCS / "runbook.md").read_text().split("\n## Refused restores\n")[1].split("\n## ")[0]
     rows = re.findall(r"^\| (.+) \| (\d+) \| .+ \|$", section, re.MULTILINE)
     return {phrase: int(code) for phrases, code in rows for phrase in re.findall(r"`(.+?)`", phrases)}
 
 
 def assert_listed(ended: Ended | processes.Ended, code: int) -> None:
+    """Assert the exit code, and that the table lists the command's message under only that code."""
     message = ended.err.rpartition("neumann-admin: ")[2]
-    found = {listed for phrase, listed in exit_codes().items() if phrase in message}
-    assert (ended.code, found) == (code, {code}), ended.err
+    listed_codes = {listed for phrase, listed in exit_codes().items() if phrase in message}
+    assert (ended.code, listed_codes) == (code, {code}), ended.err
 
 
 @pytest.fixture
@@ -52,6 +65,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Restore:
+    """A function that runs `neumann-admin restore` into tmp_path/data, with further options."""
     command = ("restore", "--yes", "--node-id", "n1", "--data-dir", tmp_path / "data")
     return lambda *words: run_admin((*command, *words), {}, monkeypatch)
 
@@ -64,12 +78,13 @@ def test_every_phrase_is_in_the_source() -> None:
 
 
 def test_a_target_outside_the_archive(cluster: Cluster, restore: Restore) -> None:
-    assert_listed(restore("--wal-dir", cluster.archive, "--until-index", 1000), 3)
-    assert_listed(restore("--wal-dir", cluster.archive, "--until-name", "unknown"), 3)
-    assert_listed(restore("--wal-dir", cluster.archive, "--timeline", 7, *LATEST), 6)
+    assert_listed(restore("--wal-dir", cluster.archive, "--until-index", 1000), EXIT_BEYOND_ARCHIVE)
+    assert_listed(restore("--wal-dir", cluster.archive, "--until-name", "unknown"), EXIT_BEYOND_ARCHIVE)
+    assert_listed(restore("--wal-dir", cluster.archive, "--timeline", 7, *LATEST), EXIT_WRONG_HISTORY)
 
 
-def with_nightly_backup(tmp_path: Path) -> Path:
+def create_nightly_backup(tmp_path: Path) -> Path:
+    """Create a repository with one backup, named "nightly", and no log. Returns its path."""
     repository = tmp_path / "backups"
     repository.mkdir()
     with neumann.sync.open(tmp_path / "store") as db:
@@ -80,34 +95,40 @@ def with_nightly_backup(tmp_path: Path) -> Path:
 
 def test_a_named_backup_that_lacks_a_file(restore: Restore, tmp_path: Path) -> None:
     """The repository has no log that could replace the backup."""
-    repository = with_nightly_backup(tmp_path)
+    repository = create_nightly_backup(tmp_path)
     min(repository.glob("snapshots/*/*.table")).unlink()
-    assert_listed(restore("--repo", repository, "--until-name", "nightly"), 5)
+
+    assert_listed(restore("--repo", repository, "--until-name", "nightly"), EXIT_CORRUPT)
 
 
 def test_a_named_backup_that_is_corrupt(restore: Restore, tmp_path: Path) -> None:
-    """Without it, only the empty initial state is left, which has no time."""
-    repository = with_nightly_backup(tmp_path)
+    """Without the backup, only the empty initial state is left. It has no time, so the message shows none."""
+    repository = create_nightly_backup(tmp_path)
     flip(min(repository.glob("snapshots/*/*.table")), 20)
+
     ended = restore("--repo", repository, "--until-name", "nightly")
-    assert ended.code == 5
+    assert ended.code == EXIT_CORRUPT
     assert "1970-01-01" not in ended.err
 
 
 def test_a_damaged_log(cluster: Cluster, restore: Restore) -> None:
     middle = sorted(Path(cluster.archive).glob("*.wal"))[1]
     intact = middle.read_bytes()
+
     for offset in (len(intact) - 1, 70, 20):  # a frame's body, a frame's header, the segment's header
         flip(middle, offset)
-        assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 5)
+        assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_CORRUPT)
+
     middle.unlink()
-    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 4)
+    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_GAP)
+
+    # A compressed copy does not replace the segment.
     Path(f"{middle}.gz").write_bytes(gzip.compress(intact))
-    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 10)
+    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_NOT_FOUND)
 
 
 def test_an_interrupted_copy(restore: Restore, tmp_path: Path) -> None:
-    """It has the first timeline, and only a manifest of the second."""
+    """The copy has the first timeline, but of the second only a backup's manifest."""
     months = Months(tmp_path)
     months.pass_days(1)
     copy = shutil.copytree(months.path, tmp_path / "copy", symlinks=True)
@@ -116,19 +137,20 @@ def test_an_interrupted_copy(restore: Restore, tmp_path: Path) -> None:
     backup = Path("snapshots", months.cluster.manifest.snapshot_id)
     (copy / backup).mkdir()
     shutil.copy(months.path / backup / "manifest", copy / backup)
-    assert_listed(restore("--repo", copy, *LATEST), 4)
+
+    assert_listed(restore("--repo", copy, *LATEST), EXIT_GAP)
 
 
 def test_a_repository_that_is_not_mounted(restore: Restore, tmp_path: Path) -> None:
-    assert_listed(restore("--repo", tmp_path / "mount", *LATEST), 10)
+    assert_listed(restore("--repo", tmp_path / "mount", *LATEST), EXIT_NOT_FOUND)
     (tmp_path / "mount").mkdir()
-    assert_listed(restore("--repo", tmp_path / "mount", *LATEST), 10)
+    assert_listed(restore("--repo", tmp_path / "mount", *LATEST), EXIT_NOT_FOUND)
 
 
 def test_a_directory_with_other_files(cluster: Cluster, restore: Restore, tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data/notes.txt").touch()
-    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 9)
+    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_REFUSED)
 
 
 def test_another_cluster(cluster: Cluster, restore: Restore, tmp_path: Path) -> None:
@@ -137,9 +159,12 @@ def test_another_cluster(cluster: Cluster, restore: Restore, tmp_path: Path) -> 
     other.seal()
     other.log.close()
     assert restore("--wal-dir", other.archive, *LATEST).code == 0
-    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 6)
+
+    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_WRONG_HISTORY)
+
+    # An archive with the files of two clusters is refused too.
     shutil.copytree(other.archive, cluster.archive, dirs_exist_ok=True)
-    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), 6)
+    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_WRONG_HISTORY)
 
 
 def test_nodes_that_still_run(tmp_path: Path) -> None:
@@ -151,6 +176,7 @@ def test_nodes_that_still_run(tmp_path: Path) -> None:
         nodes.start("--bootstrap")
         nodes.wait_voters(3)
         nodes["n1"].must_admin("archive-flush")
-        assert_listed(nodes["n3"].admin(*command), 7)
+
+        assert_listed(nodes["n3"].admin(*command), EXIT_IN_USE)  # The node itself runs.
         nodes["n3"].stop()
-        assert_listed(nodes["n3"].admin(*command), 7)
+        assert_listed(nodes["n3"].admin(*command), EXIT_IN_USE)  # Its peers run.

@@ -1,7 +1,8 @@
-"""The runbook on a TLS cluster in which n4 and n5 have replaced n2 and n3, without an update of `peers`.
+"""The runbook's recoveries work on a TLS cluster whose `peers` settings are outdated.
 
-The operator uses only the runbook's commands, and the commands and `peers` lines that neumann prints.
-Bug: a restore overlooked the added members, and both sides granted the same lock.
+n4 and n5 have replaced n2 and n3, but every node's `peers` still names n1, n2 and n3. The operator uses only
+the runbook's commands, and the commands and `peers = [...]` lines that neumann prints. Bug: a restore
+overlooked the added members, and both sides granted the same lock.
 """
 
 from __future__ import annotations
@@ -21,11 +22,16 @@ from tests.support.tiers import in_release
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 PEERS_LINE = re.compile(r"peers = \[.*?\]")
+EXIT_IN_USE = 7
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """n1, n4 and n5, whose `peers` all name n1, n2 and n3. The restore point `good` precedes the change."""
+    """n1, n4 and n5, whose `peers` all name n1, n2 and n3.
+
+    The only row has the value "before" at the restore point `good`, and "after" since the members were
+    replaced.
+    """
     (tmp_path / "repository").mkdir()
     sections = {
         "backup": {"protect": str(tmp_path / "repository")},
@@ -37,29 +43,33 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         cluster.wait_voters(3)
         n1.must_request("PUT", "/kv/t/k", "before")
         n1.must_request("POST", "/admin/restore-points", {"name": "good"})
+
+        # Each change of the members prints the new `peers` line, which the operator ignores.
         for node_id in ("n4", "n5"):
             added = Member(node_id, tmp_path, is_closed=True)
             added.write_config({old.id: old.address for old in (n1, n2, n3)}, sections)
             cluster.members.append(added)
-            assert line_of(cluster) in n1.must_admin("member-add", f"{added.id}={added.address}")
+            assert current_peers_line(cluster) in n1.must_admin("member-add", f"{added.id}={added.address}")
         cluster.start("--bootstrap")
         cluster.wait_voters(5)
         for removed in (n2, n3):
             printed = n1.must_admin("member-remove", removed.id)
             removed.kill()
             cluster.members.remove(removed)
-            assert line_of(cluster) in printed
+            assert current_peers_line(cluster) in printed
+
         n1.must_request("PUT", "/kv/t/k", "after")
-        assert line_of(cluster) in wait_safe(cluster, "after")
+        assert current_peers_line(cluster) in wait_safe(cluster, "after")
         yield cluster
 
 
-def line_of(cluster: Cluster) -> str:
+def current_peers_line(cluster: Cluster) -> str:
+    """Return the `peers` line that names the cluster's current members."""
     return f"peers = {json.dumps([f'{member.id}={member.address}' for member in cluster.members])}"
 
 
 def copy_peers(printed: str, *members: Member) -> None:
-    """Put the printed line into the configuration files."""
+    """Replace the `peers` line in these members' configuration files by the one in a command's output."""
     (line,) = set(PEERS_LINE.findall(printed))
     for member in members:
         member.config.write_text(PEERS_LINE.sub(line, member.config.read_text()))
@@ -82,7 +92,9 @@ def wait_safe(cluster: Cluster, value: str) -> str:
     return printed
 
 
-def wait_noted(cluster: Cluster, *node_ids: str) -> None:
+def wait_for_peers_notes(cluster: Cluster, *node_ids: str) -> None:
+    """Wait until the status is SAFE, and has a note about outdated `peers` for exactly these nodes."""
+
     def holds(status: dict) -> bool:
         noted = re.findall(r"`peers` on (\w+)", json.dumps(status.get("notes")))
         return status["verdict"] == "SAFE" and noted == list(node_ids)
@@ -93,15 +105,21 @@ def wait_noted(cluster: Cluster, *node_ids: str) -> None:
 def test_a_restore(cluster: Cluster) -> None:
     n1, n4, n5 = cluster.members
     restore = "restore", "--until-name", "good"
-    assert line_of(cluster) in n1.must_admin(*restore, "--dry-run")
+    assert current_peers_line(cluster) in n1.must_admin(*restore, "--dry-run")
+
+    # The restore is refused while the added members run.
     n1.stop()
     cluster.wait_serving()
     beside_running = n1.admin(*restore)
-    assert beside_running.code == 7
+    assert beside_running.code == EXIT_IN_USE
     assert f"n4 at {n4.address}" in beside_running.err
+
+    # With all nodes stopped, it is still refused, and prints the line that `peers` needs.
     cluster.stop()
     refused = n1.admin(*restore)
-    assert refused.code == 7
+    assert refused.code == EXIT_IN_USE
+
+    # With that line, the restore succeeds.
     copy_peers(refused.err, n1, n4, n5)
     n1.must_admin(*restore)
     for member in (n4, n5):
@@ -117,6 +135,8 @@ def test_a_restore_fences_the_members_that_return_without_a_rejoin(cluster: Clus
     cluster.stop()
     copy_peers(n1.admin("restore", "--until-name", "good").err, n1)
     n1.must_admin("restore", "--until-name", "good")
+
+    # n4 and n5 start with their old state. They accept no write, and ask for a rejoin.
     for member in cluster.members:
         member.start("--bootstrap")
     for member in (n4, n5):
@@ -124,9 +144,10 @@ def test_a_restore_fences_the_members_that_return_without_a_rejoin(cluster: Clus
         wait_until(lambda member=member: "rejoin" in json.dumps(member.request("GET", "/health").body))
         assert member.request("PUT", "/kv/t/k", "second side").status == 503
     wait_until(n1.serves)
+
     for member in (n4, n5):
         member.must_admin("rejoin", "--yes")
-    assert line_of(cluster) in wait_safe(cluster, "before")
+    assert current_peers_line(cluster) in wait_safe(cluster, "before")
 
 
 @pytest.mark.release("procedures")
@@ -139,21 +160,26 @@ def test_an_added_node_loses_its_disk_under_an_added_leader(cluster: Cluster) ->
 
 def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) -> None:
     n1, n4, n5 = cluster.members
-    wait_noted(cluster, "n1", "n4", "n5")
+    wait_for_peers_notes(cluster, "n1", "n4", "n5")
+
+    # Correct `peers` on n4 and n5 only.
     copy_peers(n4.must_admin("status", "--wait", "100"), n4, n5)
     for member in (n4, n5):
         member.must_request("POST", "/admin/reload")
-    wait_noted(cluster, "n1")
+    wait_for_peers_notes(cluster, "n1")
+
+    # Without its disk, n1 knows none of the current members, and its remedy says to correct `peers`.
     lose_disks(n1)
     n1.start("--bootstrap")
     n1.wait_live()
     cluster.wait_for(lambda status: status["verdict"] == "DEGRADED", "a leader misses n1")
     wait_until(lambda: "`peers`" in n1.request("GET", "/health").body["remedy"])
+
     # Only a leader reports the line, and this goal also waits for the end of an election.
     copy_peers(n4.must_admin("cluster-status", "--wait", "100", "--for", "voters=3"), n1)
     n1.must_admin("reload")
     wait_safe(cluster, "after")
-    wait_noted(cluster)
+    wait_for_peers_notes(cluster)
 
 
 @pytest.mark.parametrize(
@@ -163,13 +189,18 @@ def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) ->
 def test_a_majority_is_lost(cluster: Cluster, node_id: str) -> None:
     survivor = cluster[node_id]
     lose_disks(*(member for member in cluster.members if member is not survivor))
+
+    # Take the restore command from the survivor's status.
     command = re.compile(rf"neumann-admin (restore .*?) on {node_id}")
     cluster.wait_for(lambda status: bool(command.search(status["remedy"])), "the remedy is a restore")
     restore = shlex.split(command.findall(survivor.admin("cluster-status").out)[0])
     survivor.stop()
-    first = survivor.admin(*restore)
-    assert first.code == (7 if node_id == "n1" else 0)  # The `peers` of n4 lacks only one voter.
-    copy_peers(first.err, *cluster.members)
+    first_attempt = survivor.admin(*restore)
+    assert first_attempt.code == (
+        EXIT_IN_USE if node_id == "n1" else 0
+    )  # The `peers` of n4 lacks only one voter.
+
+    copy_peers(first_attempt.err, *cluster.members)
     survivor.must_admin(*restore)
     cluster.start("--bootstrap")
     assert not PEERS_LINE.search(wait_safe(cluster, "after"))

@@ -1,4 +1,7 @@
-"""Runs the blocks of docs/guides/repositories.md against an S3 server on loopback."""
+"""Runs the blocks of docs/guides/repositories.md against an S3 server on loopback.
+
+They cover a versioned bucket, a lifecycle rule, and an encrypted copy of a repository.
+"""
 
 from __future__ import annotations
 
@@ -23,19 +26,24 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 def run_block(tmp_path, monkeypatch):
-    """Returns a function that runs the block with a given word, with its paths below `tmp_path`."""
+    """A function `run(word, replaced)` that runs the page's only block that contains `word`.
+
+    The block's paths lead below `tmp_path`, and `replaced` has further pairs of printed and actual text.
+    A configuration block is written to a file and checked.
+    """
 
     def run(word, replaced=()):
         [text] = [block.text for block in blocks(DOCS / "guides/repositories.md") if word in block.text]
-        own = {
-            "pip install": ": pip install",
+        replacements = {
+            "pip install": ": pip install",  # `:` makes the shell skip it.
             "aws ": f"{shlex.join(remotes.aws_command())} ",
             "deploy/": f"{DOCS.parent}/deploy/",
             "/mnt/": f"{tmp_path}/",
             "/etc/neumann/": f"{tmp_path}/etc/",
         }
-        for printed, actual in (*own.items(), *replaced):
+        for printed, actual in (*replacements.items(), *replaced):
             text = text.replace(printed, actual)
+
         if text.startswith("[backup]"):
             (tmp_path / "config.toml").write_text(f'[node]\nid = "n1"\ndata_dir = "{tmp_path}/n1"\n{text}')
             monkeypatch.setenv("NEUMANN_CONFIG", str(tmp_path / "config.toml"))  # Later commands read it.
@@ -61,11 +69,14 @@ def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp
     programs.require("aws", "jq", "rclone")
     run_block("put-bucket-versioning")
     back_up_one_row(tmp_path / "data", "s3://backups/neumann")
+
+    # Note a time at which the repository is intact, and then delete every object.
     time.sleep(2.01 - time.time() % 1)  # object versions have times in whole seconds
     before = f"{datetime.now(UTC):%FT%TZ}"
     time.sleep(1.01)
     must([*remotes.aws_command(), "s3", "rm", "--recursive", "s3://backups/neumann"])
 
+    # The page's rclone command recovers the objects as they were at that time.
     remote = {
         "TYPE": "s3",
         "PROVIDER": "Other",
@@ -86,24 +97,33 @@ def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp
 def test_the_lifecycle_rule_is_added_to_the_existing_ones(run_block):
     programs.require("aws", "jq")
     client = botocore.session.Session().create_client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL"])
-    other = {"ID": "logs", "Status": "Enabled", "Filter": {"Prefix": "logs/"}, "Expiration": {"Days": 3}}
+    existing_rule = {
+        "ID": "logs",
+        "Status": "Enabled",
+        "Filter": {"Prefix": "logs/"},
+        "Expiration": {"Days": 3},
+    }
     client.put_bucket_lifecycle_configuration(
-        Bucket=remotes.BUCKET, LifecycleConfiguration={"Rules": [other]}
+        Bucket=remotes.BUCKET, LifecycleConfiguration={"Rules": [existing_rule]}
     )
-    [own] = json.loads((DOCS.parent / "deploy/s3/lifecycle.json").read_text())["Rules"]
+    [shipped_rule] = json.loads((DOCS.parent / "deploy/s3/lifecycle.json").read_text())["Rules"]
+
+    # The second run must not add the rule again.
     for _ in range(2):
         run_block("put-bucket-versioning")
         rules = client.get_bucket_lifecycle_configuration(Bucket=remotes.BUCKET)["Rules"]
-        assert sorted(rules, key=lambda rule: rule["ID"]) == [other, own]
+        assert sorted(rules, key=lambda rule: rule["ID"]) == [existing_rule, shipped_rule]
 
 
 def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path):
     (tmp_path / "backup").mkdir()
     back_up_one_row(tmp_path / "data", str(tmp_path / "backup"))
     (tmp_path / "etc").mkdir()
+
     run_block("key-create")
     run_block("encryption_key_file")
     run_block("backup-copy", [("s3://offsite/", "s3://backups/")])
+
     copy = neumann.Repository("s3://backups/neumann", encryption_key_file=tmp_path / "etc/backup.key")
     with copy.open_at(until="latest") as restored:
         assert restored.get("cities", "berlin").value == "DE"

@@ -1,4 +1,10 @@
-"""Runs "Machines were rolled back" of docs/runbook.md on real processes: the comparison, and both choices."""
+"""Runs "Machines were rolled back" of docs/runbook.md on real processes.
+
+All nodes are reset to older disk images and accept new writes, so their rows diverge from the archive's. The
+runbook compares the two, and then either restores from the archive, or keeps the present rows. The tests use
+three keys: "before" is in the images, "later" was written after them and rolled back, and "since" was written
+after the rollback.
+"""
 
 import contextlib
 import json
@@ -17,26 +23,35 @@ from tests.support.tiers import in_release
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 PAGE = DOCS / "runbook.md"
+# The three blocks of commands in that section.
 COMPARE, RESTORE, KEEP = (block for block in blocks(PAGE) if block.section == "Machines were rolled back")
 END_OF_DIFF = "restored.jsonl)"
 CARRY_OVER = re.findall(r"`([^`\n]* rows\.jsonl[^`\n]*)`", PAGE.read_text())
+"""The commands in the section's prose that import chosen differences."""
 
 
 class Rollback(Site):
-    """A cluster that archives with `protect` or with `cp`. The latter fails while `outage` exists."""
+    """The runbook's machines, with a cluster that archives with `protect` or with `cp`.
+
+    `cp` fails while the file `outage` exists.
+    """
 
     def __init__(self, root, archiving, nodes=1):
         super().__init__(root, PAGE, {})
-        self.archiving, self.outage = archiving, root / "outage"
+        self.archiving = archiving
+        self.outage = root / "outage"
         self.cluster = Cluster(root, NODES[:nodes])
         self.differences = []
         self.first = self.cluster["n1"]
         self.archive_to(self.repository)
+
+        # `diff` exits with 1 if it finds differences, which is no failure here.
         self.replaced[END_OF_DIFF] = f"{END_OF_DIFF} || test $? = 1"
         if archiving == "cp":
             self.replaced["--until latest"] = f"--until latest --repo {self.repository}"
 
     def archive_to(self, repository):
+        """Create this repository, and configure every member to archive to it."""
         repository.mkdir(parents=True)
         sections = {"backup": {"protect": str(repository)}}
         if self.archiving == "cp":
@@ -44,32 +59,37 @@ class Rollback(Site):
             command = f"test ! -e {self.outage} && cp %p {repository}/wal/%f"
             sections = {"wal": {"archive_command": command, "archive_timeout": 1}}
         for member in self.cluster.members:
-            member.write_config({one.id: one.address for one in self.cluster.members}, sections)
+            member.write_config({peer.id: peer.address for peer in self.cluster.members}, sections)
 
     def flush(self):
         self.first.must_request("POST", "/admin/archive/flush")
 
     def write_later(self):
-        """The image lacks even the table of this row."""
+        """Write the row "later". The images lack even its table."""
         self.first.must_request("PUT", "/kv/orders/later", 1)
 
     def roll_back_after(self, meanwhile):
-        """The images then run, and take a snapshot beyond the end of the archive. No restore may use it."""
+        """Start the cluster, take images of its disks, call `meanwhile(self)`, and roll back to them."""
         cluster = self.cluster
         cluster.start("--bootstrap")
         cluster.wait_voters(len(cluster.members))
         self.put_expiring("before")
         self.flush()
         cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")
+
         cluster.stop()
         for member in cluster.members:
             shutil.copytree(member.data, self.root / f"image-{member.id}")
+
         cluster.start()
         meanwhile(self)
+
         cluster.stop()
         for member in cluster.members:
             shutil.rmtree(member.data)
             (self.root / f"image-{member.id}").rename(member.data)
+
+        # The images run, and take a snapshot beyond the end of the archive. No restore may use it.
         cluster.start()
         for number in range(50):
             self.put("since", number)
@@ -86,21 +106,26 @@ class Rollback(Site):
         return output
 
     def compare(self):
-        """The key of each row that differs, with its sign."""
+        """Return each differing key with its sign in the diff: "<" for the cluster, ">" for the archive."""
         self.differences = [line for line in self.follow(COMPARE).splitlines() if line[0] in "<>"]
         return {re.search(r'"key": "(.*?)"', line)[1]: line[0] for line in self.differences}
 
     def carry_over(self, sign):
+        """Import the differences that have this sign, as the runbook describes."""
         chosen = [line for line in self.differences if line[0] == sign]
         (self.root / "n1/tmp/chosen.txt").write_text("\n".join(chosen))
         for command in CARRY_OVER:
             self.run(command)
 
     def run(self, command):
+        """Run a command on n1 that must succeed, and return its output."""
         return self.type(Typed(("n1",), command, "...\n"), KEEP.line)
 
     def put_expiring(self, key):
-        """Its value has characters that are special to grep, and a field that looks like a lifetime."""
+        """Write a row that expires in an hour.
+
+        Its value has characters that are special to grep, and a field that looks like a lifetime.
+        """
         with neumann.sync.connect(self.first.address) as db:
             db.put("cities", key, {"name": "Zoë \\ [*]", "expires_in": 60}, expires_in=3600)
 
@@ -108,6 +133,9 @@ class Rollback(Site):
         for member in self.cluster.members:
             pages = [member.must_request("GET", f"/kv/{table}") for table in ("cities", "orders")]
             assert tuple(row["key"] for page in pages for row in page["rows"]) == keys
+
+
+# What may happen between the images and the rollback. Each of these writes the row "later".
 
 
 def one_write(site):
@@ -150,10 +178,13 @@ def test_a_restore_brings_back_what_the_comparison_shows(tmp_path, nodes, archiv
         site.roll_back_after(one_write)
         site.cluster.wait_for(lambda status: COMPARE.section in status["remedy"], "the remedy leads here")
         assert site.compare() == {"since": "<", "later": ">"}
+
         if archiving == "cp":  # as the remedy prints it
             site.replaced["--until latest"] = f"--until latest --wal-dir {site.repository}/wal"
         site.follow(RESTORE)
         site.assert_keys("before", "later")
+
+        # The row that the restore discarded can be carried over, with the rest of its lifetime.
         site.put("since", "is overwritten")
         site.carry_over("<")
         row = json.loads(site.run("neumann-admin export cities --prefix since --quiet"))
@@ -167,16 +198,19 @@ def test_the_present_rows_are_kept_if_a_restore_would_bring_nothing_back(tmp_pat
     with contextlib.closing(Rollback(tmp_path, archiving, nodes)) as site:
         site.roll_back_after(Rollback.flush)
         assert site.compare() == {"since": "<"}
-        old = {path: path.read_bytes() for path in site.repository.rglob("*") if path.is_file()}
-        new = tmp_path / "n1/mnt/new"
-        site.archive_to(new)
+
+        # The cluster continues with a new repository, and leaves the old one unchanged.
+        old_files = {path: path.read_bytes() for path in site.repository.rglob("*") if path.is_file()}
+        new_repository = tmp_path / "n1/mnt/new"
+        site.archive_to(new_repository)
         site.follow(KEEP)
         site.put("then", 1)
         site.flush()
+
         site.assert_keys("before", "since", "then")
-        with neumann.Repository(new).open_at("latest") as latest:
+        with neumann.Repository(new_repository).open_at("latest") as latest:
             assert all(latest.get("cities", key) for key in ("before", "since", "then"))
-        assert {path: path.read_bytes() for path in old} == old
+        assert {path: path.read_bytes() for path in old_files} == old_files
 
 
 @pytest.mark.release("procedures")

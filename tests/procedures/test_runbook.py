@@ -1,4 +1,7 @@
-"""The runbook's commands as an operator types them in a shell, on each node in turn."""
+"""The runbook's routine commands work in a shell on any node of a three-node cluster.
+
+The fixture `node` runs each test once on each node, so on the leader and on both followers.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,13 @@ from tests.support.cluster import BIN, Cluster, Ended, Member, run
 pytestmark = pytest.mark.integration
 
 NODES = ("n1", "n2", "n3")
+EXIT_DEGRADED = 1
+EXIT_REFUSED = 9
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Three voters with twenty rows and no archive, which all tests share."""
     programs.require("curl")
     with Cluster(tmp_path_factory.mktemp("cluster"), ids=NODES) as running:
         running.start("--bootstrap")
@@ -32,44 +38,50 @@ def node(cluster: Cluster, request: pytest.FixtureRequest) -> Member:
     return cluster[request.param]
 
 
-def typed(node: Member, line: str) -> Ended:
-    """Run a line with NODE replaced. `neumann-admin` is on PATH, and points at this node."""
+def run_shell(node: Member, line: str) -> Ended:
+    """Run a shell line in which http://NODE and `neumann-admin` both address this node."""
     environ = {**node.environ, "PATH": f"{BIN}:{os.environ['PATH']}"}
     return run(["bash", "-o", "pipefail", "-c", line.replace("http://NODE", node.admin_url)], environ)
 
 
 def test_snapshot_and_its_metrics(node: Member) -> None:
-    result = typed(node, "curl -X POST http://NODE/admin/snapshot")
+    result = run_shell(node, "curl -X POST http://NODE/admin/snapshot")
     snapshot = json.loads(result.out)
     assert result.code == 0
     assert node.id in snapshot["durable_on"]
     assert len(snapshot["durable_on"]) >= 2
     assert (node.data / "raft/snapshots/latest").resolve().name == snapshot["id"]
-    metrics = typed(node, "curl -s http://NODE/metrics | grep snapshot")
+
+    metrics = run_shell(node, "curl -s http://NODE/metrics | grep snapshot")
     values = dict(line.rsplit(" ", 1) for line in metrics.out.splitlines() if not line.startswith("#"))
     assert float(values["neumann_snapshot_last_index"]) == snapshot["index"]
 
 
 def test_cluster_info_and_status(node: Member) -> None:
-    info = json.loads(typed(node, "neumann-admin cluster-info").out)
+    info = json.loads(run_shell(node, "neumann-admin cluster-info").out)
     assert {member["node_id"] for member in info["members"]} == set(NODES)
-    status = typed(node, "neumann-admin cluster-status")
-    assert status.code in (0, 1)  # DEGRADED is right too: this cluster has no archive
+
+    status = run_shell(node, "neumann-admin cluster-status")
+    assert status.code in (0, EXIT_DEGRADED)  # DEGRADED is right too: this cluster has no archive
     assert all(name in status.out for name in NODES)
 
 
 def test_pause_and_resume(node: Member) -> None:
-    assert typed(node, "neumann-admin pause-writes").code == 0
-    refused = typed(node, "curl -s -o /dev/null -w '%{http_code}' -X PUT -d 1 http://NODE/kv/t/paused")
+    assert run_shell(node, "neumann-admin pause-writes").code == 0
+    refused = run_shell(node, "curl -s -o /dev/null -w '%{http_code}' -X PUT -d 1 http://NODE/kv/t/paused")
     assert refused.out == "503"
-    assert typed(node, "neumann-admin resume-writes").code == 0
-    assert typed(node, "neumann-admin resume-writes").code == 9
-    accepted = typed(node, "curl -s -o /dev/null -w '%{http_code}' -X PUT -d 1 http://NODE/kv/t/paused")
+
+    assert run_shell(node, "neumann-admin resume-writes").code == 0
+    assert (
+        run_shell(node, "neumann-admin resume-writes").code == EXIT_REFUSED
+    )  # Writes are not paused any more.
+    accepted = run_shell(node, "curl -s -o /dev/null -w '%{http_code}' -X PUT -d 1 http://NODE/kv/t/paused")
     assert accepted.out == "200"
 
 
 def test_verification(node: Member) -> None:
-    assert typed(node, "neumann-admin verify-checksums").code == 0
-    counted = typed(node, "neumann-admin stats | grep total_entries")
-    listed = typed(node, "curl -s http://NODE/kv/t")
+    assert run_shell(node, "neumann-admin verify-checksums").code == 0
+
+    counted = run_shell(node, "neumann-admin stats | grep total_entries")
+    listed = run_shell(node, "curl -s http://NODE/kv/t")
     assert counted.out.split() == ["total_entries", str(len(json.loads(listed.out)["rows"]))]

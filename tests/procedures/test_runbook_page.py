@@ -1,6 +1,8 @@
 """Runs docs/runbook.md, and the guides' sections that need the same three nodes, on real processes.
 
-The sections share one cluster (site.py), because each of them ends with a cluster that serves.
+A `Site` simulates the page's machines. `site.section` runs the commands of one section, and collects output
+that differs from the page in `site.problems`. `site.replaced` maps the page's example values to those of this
+run. Most sections share one cluster, because each of them ends with a cluster that serves.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ pytestmark = pytest.mark.integration
 
 PAGE = DOCS / "runbook.md"
 DEPLOY, UPGRADE, TOOLS = (DOCS / f"guides/{name}.md" for name in ("deploy", "upgrade", "standard-tools"))
+# The runbook's sections that have commands.
 SECTIONS = {
     "Look first",
     "The archive fails",
@@ -47,6 +50,7 @@ COMMANDS_MAX = 5
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
+    """The runbook's machines, with three protected nodes that have not started."""
     programs.require("curl")
     site = Site(tmp_path, PAGE, {"backup": {"protect": str(tmp_path / "backup/backups/neumann")}})
     try:
@@ -55,28 +59,28 @@ def site(tmp_path: Path) -> Iterator[Site]:
         site.close()
 
 
-def accident(site: Site) -> None:
-    """Let a second begin, so that the page's time is before all that follows."""
+def set_recovery_target(site: Site) -> None:
+    """Wait for the next whole second, and make it the page's recovery target. Later writes are after it."""
     time.sleep(1.01 - time.time() % 1)
     site.replaced["2024-01-15T10:30:00Z"] = f"{datetime.now(UTC):%FT%TZ}"
     time.sleep(0.01)
 
 
 def wait_backed_up(site: Site) -> None:
-    """Until this timeline has a verified backup."""
+    """Wait until the current timeline has a verified backup."""
     node = site.cluster["n1"]
     timeline = node.must_request("GET", "/admin/cluster")["timeline"]
 
-    def is_there(_: object) -> bool:
+    def has_verified_backup(_: object) -> bool:
         backups = node.must_request("GET", "/admin/backups")["backups"]
         return any(backup["timeline"] == timeline and backup["verified"] for backup in backups)
 
-    site.cluster.wait_for(is_there, "a backup", timeout_s=200)
+    site.cluster.wait_for(has_verified_backup, "a backup", timeout_s=200)
 
 
 @pytest.mark.timeout(600)
 def test_the_page(site: Site) -> None:
-    """One test, because one operator goes through the page."""
+    """One operator goes through the page, so each section starts where the previous one ended."""
     site.repository.mkdir(parents=True)
     site.cluster.start("--bootstrap")
     site.cluster.wait_voters(3)
@@ -85,19 +89,24 @@ def test_the_page(site: Site) -> None:
         site.put(f"k{number:02}", number)
     wait_backed_up(site)
     site.cluster["n1"].must_admin("cluster-status", "--wait", "60")
+
+    # These sections need no incident.
     site.section("Look first")
     site.section("The archive fails")
     site.section("Rolling upgrade", UPGRADE)
     site.section("Feature levels", UPGRADE)
 
+    # Delete all rows by mistake, and write a new one. The page's revisions and writer become this delete's.
     before = site.rows(site.cluster)
-    accident(site)
+    set_recovery_target(site)
     deletes = [{"delete": {"table": "cities", "key": key}} for key in before]
     deleted = site.cluster["n1"].must_request("POST", "/kv", {"ops": deletes})
     site.replaced["1254378"] = str(deleted["revision"])
     site.replaced["1254377"] = str(deleted["revision"] - 1)
     writer = site.replaced["http/curl@10.0.0.7"] = "http/unknown@127.0.0.1"  # The test sends no User-Agent.
     site.put("new", "written since")
+
+    # The undo keeps the new row, and the restore does not.
     bounds = f"--from {deleted['revision'] - 1} --to {deleted['revision']}"
     offered = f"    neumann-admin revert {bounds} --table cities --writer {writer} --only deleted"
     assert offered in site.section("Undo a mistake").splitlines()
@@ -105,6 +114,7 @@ def test_the_page(site: Site) -> None:
     site.section("Restore to a point in time")
     assert site.rows(site.cluster) == before
 
+    # Replace and add single nodes.
     site.lose_disks("n3")
     site.section("One disk is lost")
     site.cluster.wait_serving()
@@ -114,11 +124,13 @@ def test_the_page(site: Site) -> None:
     site.section("Add and remove nodes", DEPLOY)
     assert site.rows(site.cluster) == before
 
+    # Lose the quorum.
     site.lose_disks("n2", "n3")
     site.cluster.wait_for(lambda status: "if n2, n3 " in status["remedy"], "n1 has noticed both")
     site.section("A majority is lost")
     assert site.rows(site.cluster) == before
 
+    # Lose all nodes, and restore on new machines.
     wait_backed_up(site)
     site.put("last", 1)
     site.cluster["n1"].must_admin("archive-flush")
@@ -138,11 +150,15 @@ def test_the_repository_is_corrupt(site: Site) -> None:
     site.put("berlin", 0)
     for _ in range(2):
         site.cluster["n1"].must_admin("backup")
+
+    # Corrupt a table file that the backups share.
     shared = next(site.repository.rglob("*.table"))
-    intact, before = shared.read_bytes(), shared.stat()
+    intact, old_stat = shared.read_bytes(), shared.stat()
     corrupt(shared)
-    os.utime(shared, ns=(before.st_atime_ns, before.st_mtime_ns))  # or the leader would notice it first
+    os.utime(shared, ns=(old_stat.st_atime_ns, old_stat.st_mtime_ns))  # or the leader would notice it first
+
     site.section("The repository is corrupt")
+
     assert not site.problems, "\n\n".join(site.problems)
     assert {path.read_bytes() for path in site.repository.rglob(shared.name)} == {intact}
     assert not any(backup.problem for backup in neumann.Repository(site.repository).list().backups)
@@ -150,7 +166,7 @@ def test_the_repository_is_corrupt(site: Site) -> None:
 
 
 def test_two_timelines_conflict(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
-    """Two instances overlap. The procedure ends with the rows of both."""
+    """Two instances of an application write to one repository. The procedure ends with the rows of both."""
 
     def start(directory: Path) -> neumann.sync.Store:
         return neumann.sync.open(directory, protect=site.repository, restore_if_missing=True)
@@ -160,6 +176,8 @@ def test_two_timelines_conflict(site: Site, capsys: pytest.CaptureFixture[str]) 
     for key in ("shared", "updated", "deleted", "contested"):
         old.put("t", key, "before")
     old.wait_protected()
+
+    # A new instance restores while the old one still runs, and both write.
     with start(Path(site.adapted("/var/lib/app/data", "admin"))) as new:
         for key in ("new", "contested"):
             new.put("t", key, "new")
@@ -167,21 +185,28 @@ def test_two_timelines_conflict(site: Site, capsys: pytest.CaptureFixture[str]) 
         for key in ("old", "updated", "contested"):
             old.put("t", key, "old")
         old.delete("t", "deleted")
+
+        # The old one cannot archive its writes, and a third instance refuses to choose a side.
         with pytest.raises(Unavailable):
             old.close()
         with pytest.raises(WrongHistory) as conflict:
             start(site.root / "next")
+
+        # Run the section with the two timelines that the error names.
         (discarded, index), (kept, _) = conflict.value.detail["forks"].items()
         site.replaced |= {"1207@": f"{index}@", "2-51d0": discarded, "3-9c4e": kept}
-
-        for block in (one for one in blocks(PAGE) if one.section == "Two timelines conflict"):
+        section_blocks = [block for block in blocks(PAGE) if block.section == "Two timelines conflict"]
+        for block in section_blocks:
             if block.language == "python":
                 exec(site.adapted(block.text, "admin"), {})
             else:
                 for typed in dialogue(block):
                     site.type(typed, block.line)
+
     assert not site.problems, "\n\n".join(site.problems)
-    assert [line.split()[5] for line in capsys.readouterr().out.splitlines()] == ["contested"]
+    # The section's program prints a line for each conflict, whose sixth word is the key.
+    conflicting_keys = [line.split()[5] for line in capsys.readouterr().out.splitlines()]
+    assert conflicting_keys == ["contested"]
     with start(site.root / "next") as db:
         rows = {row.key: row.value for row in db.scan("t")}
     assert rows == {"shared": "before", "updated": "old", "old": "old", "new": "new", "contested": "new"}
@@ -190,7 +215,11 @@ def test_two_timelines_conflict(site: Site, capsys: pytest.CaptureFixture[str]) 
 @pytest.mark.parametrize("page", [PAGE, DEPLOY, UPGRADE, TOOLS])
 def test_no_command_reaches_this_machine(site: Site, page: Path) -> None:
     """Bug: after some words, `-C / ` was not adapted, and a backup was unpacked into this machine's /var."""
-    for typed in (one for block in blocks(page) if block.language == "console" for one in dialogue(block)):
+    consoles = [block for block in blocks(page) if block.language == "console"]
+    commands = [typed for block in consoles for typed in dialogue(block)]
+    assert commands
+
+    for typed in commands:
         words = re.split(r"[\s'\"=:]+", site.adapted(typed.command, typed.machines[0]))
         paths = [word for word in words if word.startswith("/") and not word.startswith("//")]
         assert [path for path in paths if not path.startswith(f"{site.root}/")] == []
@@ -201,7 +230,7 @@ def test_every_section_with_commands_is_typed() -> None:
 
 
 def test_each_block_of_commands_is_short() -> None:
-    """At three in the morning nobody reads more."""
+    """An operator in an emergency does not read long blocks."""
     for block in blocks(PAGE):
         if block.language == "console":
             assert len(dialogue(block)) <= COMMANDS_MAX, block.line
@@ -209,4 +238,6 @@ def test_each_block_of_commands_is_short() -> None:
 
 @pytest.mark.parametrize("page", [PAGE, DEPLOY, UPGRADE, TOOLS])
 def test_the_commands_it_names_exist(page: Path) -> None:
-    assert set(re.findall(r"neumann-admin\s+([a-z-]+)", page.read_text())) <= set(group.commands)
+    named = set(re.findall(r"neumann-admin\s+([a-z-]+)", page.read_text()))
+    assert named
+    assert named <= set(group.commands)

@@ -1,6 +1,9 @@
-"""Runs docs/guides/standard-tools.md, and the original lines that its last table says to change.
+"""Runs docs/guides/standard-tools.md, and the original runbook's lines that its last table says to change.
 
-ssh, scp and aws are the real ones, with an sshd and an S3 server on loopback.
+The `site` simulates the page's machines. `section` runs the commands of one of the page's sections,
+`must_run_recipe` its script, and `run` a block of original lines. Output that differs from the expected one
+is collected in `site.problems`. ssh, scp and aws are the real programs, with an sshd and an S3 server on
+loopback.
 """
 
 from __future__ import annotations
@@ -76,12 +79,14 @@ adopted ...
 
 @pytest.fixture
 def site(tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
+    """The page's machines, with its configuration and `cp` as the archive command. No node has started."""
     programs.require("curl", "jq", "rsync", "aws")
     repository = tmp_path / "backup/backups/neumann"
     [config] = [block for block in blocks(PAGE) if block.language == "toml"]
     sections = tomllib.loads(config.text)
-    [copy] = re.findall(r"`(cp %p .*?)`", PAGE.read_text())  # test_destinations.py runs wal-push.
-    sections["wal"]["archive_command"] = copy.replace("/mnt/backup", str(repository))
+    [cp_command] = re.findall(r"`(cp %p .*?)`", PAGE.read_text())  # test_destinations.py runs wal-push.
+    sections["wal"]["archive_command"] = cp_command.replace("/mnt/backup", str(repository))
+
     site = ByHand(tmp_path, PAGE, sections)
     (repository / "wal").mkdir(parents=True)  # as the page says
     (tmp_path / "sshd").mkdir()
@@ -105,6 +110,7 @@ def test_a_compressed_archive(tmp_path: Path) -> None:
     site.cluster = Cluster(tmp_path, ["n1"], sections)
     for name in ("wal", "snapshots"):
         (repository / name).mkdir(parents=True)
+
     try:
         site.cluster.start("--bootstrap")
         site.put("k", 1)
@@ -121,6 +127,8 @@ def test_the_page(site: ByHand) -> None:
     site.cluster.wait_voters(3)
     for number in range(20):
         site.put(f"k{number:02}", number)
+
+    # Take each kind of backup, check them, and run the expiry.
     site.run(SNAPSHOT)
     site.section("Copy a snapshot")
     site.must_run_recipe("Copy a snapshot", "n1")
@@ -132,20 +140,23 @@ def test_the_page(site: ByHand) -> None:
     site.run(CHECKS)
     site.must_run_recipe("Delete old backups", "backup")
 
-    wanted = site.rows(site.cluster)
+    # Restore to a whole second just before an accident: as the page does it, and with the original lines.
+    before_accident = site.rows(site.cluster)
     time.sleep(1.01 - time.time() % 1)
     site.replaced["2024-01-15T10:30:00Z"] = f"{datetime.now(UTC):%FT%TZ}"
     time.sleep(0.01)
     site.put("accident", 1)
     site.section("Restore to a point in time")
     site.cluster.wait_voters(3)
-    assert site.rows(site.cluster) == wanted
+    assert site.rows(site.cluster) == before_accident
+
     site.put("accident", 2)
     site.cluster["n1"].must_admin("archive-flush")
     site.run(POINT_IN_TIME)
     site.cluster.wait_voters(3)
-    assert site.rows(site.cluster) == wanted
+    assert site.rows(site.cluster) == before_accident
 
+    # Restore the full backup, which lacks the row "later".
     site.run(FULL_RESTORE)
     site.replaced["20240115"] = TODAY
     site.section("Restore a full backup")
@@ -153,6 +164,7 @@ def test_the_page(site: ByHand) -> None:
     assert site.rows(site.cluster) == backed_up
     site.cluster.stop()
 
+    # Restore it on new machines too.
     site.run(NEW_SITE)
     site.lose_disks("m2")
     site.section("Recover at a new site")

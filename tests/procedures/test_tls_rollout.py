@@ -1,6 +1,7 @@
-"""docs/guides/security.md, "Roll out TLS": typed on three nodes while programs write, and taken back.
+"""Follows "Roll out TLS" of docs/guides/security.md on three nodes, and reverses it, without a failed write.
 
-Then everything that works on an open cluster works on the closed one, and its secrets are nowhere.
+While the cluster is "closed", that is, requires TLS and tokens, its backups and admin commands still work,
+and no secret appears in any file or output.
 """
 
 from __future__ import annotations
@@ -28,38 +29,45 @@ PAGE = (DOCS / "guides/security.md").read_text()
 
 
 class Operator:
-    """Types the steps. `files` is where certificates and tokens are made."""
+    """Performs the page's steps. `files` is the directory in which it creates certificates and tokens."""
 
     def __init__(self, cluster: Cluster, files: Path) -> None:
         self.cluster = cluster
         self.files = files
         self.keys: dict[str, str] = {}
+        """The current settings of [security]."""
 
-    def typed(self, command: str, **words: str) -> str:
-        """Type the command that the page has for this verb, with these words in place of its own."""
+    def run_command(self, command: str, **placeholders: str) -> str:
+        """Run the page's line for this neumann-admin command, with these values for its placeholders."""
         [line] = re.findall(rf"`(neumann-admin {command} [^`]*)`", PAGE)
         line = re.sub(r"10\.0\.0\.\d", "127.0.0.1", line)
-        for printed, own in words.items():
-            line = line.replace(printed, own)
+        for printed, actual in placeholders.items():
+            line = line.replace(printed, actual)
         return must(["sh", "-c", f'cd "{self.files}" && "{BIN}"/{line}'])
 
     async def set(self, **keys: str | None) -> None:
-        """Change keys of [security] on all nodes, and reload each."""
+        """Change settings of [security] on all nodes, and reload each. None removes a setting."""
         for key, value in keys.items():
             self.keys.pop(key, None)
             if value is not None:
                 self.keys[key] = value
-        await asyncio.gather(*(asyncio.to_thread(self._set, member) for member in self.cluster.members))
+        await asyncio.gather(
+            *(asyncio.to_thread(self._reconfigure, member) for member in self.cluster.members)
+        )
 
-    def _set(self, member: Member) -> None:
+    def _reconfigure(self, member: Member) -> None:
+        """Copy the member's secrets to it, rewrite its [security] section, and reload it."""
         etc = member.config.parent
         for path in self.files.rglob("*"):
             if path.is_file() and path.name != "ca.key" and path.stem in (member.id, "ca", "tokens"):
                 shutil.copy(path, etc / path.name)
-        text = re.sub(r"\[security\][^\[]*", "", member.config.read_text())
-        lines = [f'{key} = "{value}"' for key, value in self.keys.items()]
-        own = "\n".join(lines).replace("/etc/neumann/n1", f"/etc/neumann/{member.id}")
-        member.config.write_text(f"{text}[security]\n{own.replace('/etc/neumann', str(etc))}\n")
+
+        without_security = re.sub(r"\[security\][^\[]*", "", member.config.read_text())
+        settings = "\n".join(f'{key} = "{value}"' for key, value in self.keys.items())
+        settings = settings.replace("/etc/neumann/n1", f"/etc/neumann/{member.id}")
+        settings = settings.replace("/etc/neumann", str(etc))
+        member.config.write_text(f"{without_security}[security]\n{settings}\n")
+
         output = must([BIN / "neumann-admin", "reload"], {"NEUMANN_CONFIG": str(member.config)})
         assert "changed" in output
         assert "restart" not in output
@@ -67,7 +75,7 @@ class Operator:
 
 @asynccontextmanager
 async def writing(contact: str, **access: str) -> AsyncIterator[None]:
-    """A program that writes all the time; the first failure is raised."""
+    """Write continuously during the `with`, and raise the first failure at its end."""
     ending = asyncio.Event()
     written = 0
 
@@ -89,7 +97,7 @@ async def writing(contact: str, **access: str) -> AsyncIterator[None]:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """An open cluster that protects itself."""
+    """Three voters with `protect`, and without TLS or tokens."""
     sections = {"backup": {"protect": str(tmp_path / "backups")}, "security": {"insecure": True}}
     (tmp_path / "files").mkdir()
     with Cluster(tmp_path / "cluster", sections=sections, is_closed=False) as running:
@@ -101,23 +109,29 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 @pytest.mark.timeout(180)
 async def test_three_nodes_are_closed_and_opened_again(cluster: Cluster, tmp_path: Path) -> None:
     operator = Operator(cluster, tmp_path / "files")
-    printed = operator.typed("cert-create")
-    files = dict(re.findall(r'^(tls_\w+) = "(.*)"', printed, re.MULTILINE))
+    printed = operator.run_command("cert-create")
+    tls_settings = dict(re.findall(r'^(tls_\w+) = "(.*)"', printed, re.MULTILINE))
     access = {"ca_file": str(tmp_path / "files/certs/ca.pem")}
+
+    # Introduce certificates and tokens, while a client without either writes.
     async with writing(cluster.contact):
-        await operator.set(tls="accept", **files)
+        await operator.set(tls="accept", **tls_settings)
         await operator.set(tls="prefer")
-        created = operator.typed("token-create", NAME="program", ROLE="write")
+        created = operator.run_command("token-create", NAME="program", ROLE="write")
         access["token"] = created.split()[1]
-        nightly = operator.typed("token-create", NAME="nightly", ROLE="backup").split()[1]
+        backup_token = operator.run_command("token-create", NAME="nightly", ROLE="backup").split()[1]
         await operator.set(tokens_file="/etc/neumann/tokens")
+
+    # Require them, while a client with both writes.
     async with writing(cluster.contact, **access):
         await operator.set(tls="require")
         with pytest.raises(Unavailable, match='if it has tls = "require", connect with ca_file='):
             await neumann.connect(cluster.contact, timeout_s=1).__aenter__()
-        await asyncio.to_thread(check_closed, cluster, tmp_path, nightly)
-        check_secrets(cluster, tmp_path, [access["token"], nightly])
+        await asyncio.to_thread(check_closed, cluster, tmp_path, backup_token)
+        check_secrets(cluster, tmp_path, [access["token"], backup_token])
         await operator.set(tls="prefer")
+
+    # Remove them again.
     async with writing(cluster.contact):
         await operator.set(tokens_file=None)
         await operator.set(tls="accept")
@@ -125,46 +139,61 @@ async def test_three_nodes_are_closed_and_opened_again(cluster: Cluster, tmp_pat
 
 
 def check_closed(cluster: Cluster, root: Path, token: str) -> None:
-    """From another machine: a backup and the log. On a node: neumann-admin, and what `protect` runs."""
+    """Check the admin commands and automatic backups of the closed cluster. `token` has the role backup."""
     (root / "nightly").touch(0o600)
     (root / "nightly").write_text(token)
+
+    # Another machine can receive the log and take a backup with that token, but not move the leader.
     url = cluster["n2"].admin_url.replace("http:", "https:")
-    away = ("--admin", url, "--ca-file", root / "files/certs/ca.pem", "--token-file", root / "nightly")
+    remote_options = (
+        "--admin",
+        url,
+        "--ca-file",
+        root / "files/certs/ca.pem",
+        "--token-file",
+        root / "nightly",
+    )
     (root / "away/wal").mkdir(parents=True)
-    must([BIN / "neumann-admin", *away, "wal-receive", root / "away/wal", "--once"])
-    must([BIN / "neumann-admin", *away, "backup-create", "--repo", root / "backups"])
-    refused = run([BIN / "neumann-admin", *away, "leader-transfer", "--to", "n1"])
+    must([BIN / "neumann-admin", *remote_options, "wal-receive", root / "away/wal", "--once"])
+    must([BIN / "neumann-admin", *remote_options, "backup-create", "--repo", root / "backups"])
+    refused = run([BIN / "neumann-admin", *remote_options, "leader-transfer", "--to", "n1"])
     assert refused.code != 0
     assert "needs a token with the role operate" in refused.err
-    here = {"NEUMANN_CONFIG": str(cluster["n3"].config)}
-    deadline, protect = time.monotonic() + 60, {}
+
+    # On a node, neumann-admin needs only the configuration, and `protect` verifies its backups.
+    environ = {"NEUMANN_CONFIG": str(cluster["n3"].config)}
+    deadline = time.monotonic() + 60
+    protect = {}
     while not protect.get("last_verified"):
         assert time.monotonic() < deadline, protect
-        status = json.loads(run([BIN / "neumann-admin", "cluster-status", "--format", "json"], here).out)
+        status = json.loads(run([BIN / "neumann-admin", "cluster-status", "--format", "json"], environ).out)
         protect = status["archive"]["protect"]
     assert status["certificate_expires"]
     assert not protect["last_error"]
 
 
 def check_secrets(cluster: Cluster, root: Path, tokens: list[str]) -> None:
-    """No token and no key is in a backup, a log, an answer, a data directory, or a command line."""
+    """Assert that no token or private key is in a backup, log, output, data directory or command line."""
+    # One line of each private key stands for the key.
     keys = [path.read_text().splitlines()[2] for path in (root / "files/certs").glob("*.key")]
     secrets = [*tokens, *keys]
-    assert len(secrets) == 6
+    assert len(secrets) == 6  # two tokens, and the keys of three nodes and of the authority
+
     directories = [root / "backups", root / "away", *(member.data for member in cluster.members)]
     files = [path for directory in directories for path in directory.rglob("*") if path.is_file()]
     files += [member.log for member in cluster.members] + list(Path("/proc").glob("[0-9]*/cmdline"))
     for path in files:
-        data = read(path)
+        data = read_if_present(path)
         assert not [path for secret in secrets if secret.encode() in data]
-    here: dict[str, Any] = {"NEUMANN_CONFIG": str(cluster["n1"].config)}
+
+    environ: dict[str, Any] = {"NEUMANN_CONFIG": str(cluster["n1"].config)}
     for command in ("cluster-info", "reload", "stats"):
-        output = must([BIN / "neumann-admin", command], here)
+        output = must([BIN / "neumann-admin", command], environ)
         assert not [secret for secret in secrets if secret in output]
 
 
-def read(path: Path) -> bytes:
-    """Its bytes; b"" if it has gone meanwhile."""
+def read_if_present(path: Path) -> bytes:
+    """Return the file's content, or b"" if it cannot be read any more."""
     try:
         return path.read_bytes()
     except OSError:

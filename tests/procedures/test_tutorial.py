@@ -1,4 +1,4 @@
-"""Runs docs/start.md as a reader would."""
+"""Runs the tutorial, docs/start.md, as a reader would, and compares the output with the page."""
 
 from __future__ import annotations
 
@@ -17,10 +17,13 @@ from tests.support.site import pattern
 pytestmark = pytest.mark.integration
 
 SEPARATOR = "=== next command ==="
+"""Printed after each command, so that the output of one script can be split by command."""
 
 
 def test_the_programs_print_what_their_comments_say(tmp_path):
     programs = [block.text for block in blocks(DOCS / "start.md") if block.language == "python"]
+    assert programs
+
     for program in programs:
         expected = re.findall(r"print\(.+\)  # (.+)", program)
         ended = run(["env", "-C", tmp_path, sys.executable, "-c", program])
@@ -28,7 +31,9 @@ def test_the_programs_print_what_their_comments_say(tmp_path):
 
 
 def test_the_commands_in_one_shell(tmp_path):
-    script, steps = ["set -e", "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"], []
+    # Turn the page into one script, which stops its background jobs when it ends.
+    script = ["set -e", "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"]
+    steps = []
     for block in blocks(DOCS / "start.md"):
         if block.language == "python":
             continue
@@ -40,6 +45,7 @@ def test_the_commands_in_one_shell(tmp_path):
             steps.append(step)
             script.append(step.command)
             script.append(f"echo '{SEPARATOR}'")
+
     rpc_port, http_port = free_ports(2)
     environ = {
         "PATH": f"{BIN}:{os.environ['PATH']}",
@@ -47,6 +53,8 @@ def test_the_commands_in_one_shell(tmp_path):
         "NEUMANN_NODE__ADMIN_LISTEN": f"127.0.0.1:{http_port}",
     }
     ended = run(["bash", "-c", "\n".join(script)], environ, timeout_s=200)
+
     assert ended.code == 0, ended.out + ended.err
-    for step, output in zip(steps, ended.out.split(f"{SEPARATOR}\n")[:-1], strict=True):
+    *outputs, _after_last_command = ended.out.split(f"{SEPARATOR}\n")
+    for step, output in zip(steps, outputs, strict=True):
         assert pattern(step.output).fullmatch(output), f"$ {step.command}\n{output}"

@@ -4,12 +4,23 @@ from __future__ import annotations
 
 import itertools
 import threading
+from http import HTTPStatus
 
 from tests.support.cluster import Member
 
+RETRYABLE_STATUSES = (
+    HTTPStatus.TOO_MANY_REQUESTS,
+    HTTPStatus.SERVICE_UNAVAILABLE,
+    HTTPStatus.GATEWAY_TIMEOUT,
+)
+
 
 class Writer(threading.Thread):
-    """Puts its own rows, one after the other, through changing nodes; keeps what was acknowledged."""
+    """A thread that puts new rows into the table `load` until `ending` is set.
+
+    It moves on to the next member whenever a request fails. `acknowledged` maps each written key to its
+    revision.
+    """
 
     def __init__(self, name: str, members: list[Member]) -> None:
         super().__init__(name=name, daemon=True)
@@ -28,15 +39,16 @@ class Writer(threading.Thread):
             except OSError:
                 member = next(self._members)
                 continue
+
             if response.status == 200:
                 self.acknowledged[key] = response.body["revision"]
             else:
-                assert response.status in (429, 503, 504), response
+                assert response.status in RETRYABLE_STATUSES, response
                 member = next(self._members)
 
 
 def scan(member: Member, table: str) -> list[dict[str, object]]:
-    """All rows of a table over HTTP, page by page."""
+    """Read all rows of a table over HTTP, page by page."""
     rows: list[dict[str, object]] = []
     cursor = ""
     while True:

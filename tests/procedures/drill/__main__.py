@@ -1,4 +1,10 @@
-"""`scripts/drill [--only NAME] [--rows N] [--keep] [--json FILE]`: run procedures, print the table."""
+"""Runs the drill's recovery procedures on one cluster, and prints a table of their results.
+
+    scripts/drill [--only NAME] [--rows N] [--keep] [--json FILE]
+
+Each procedure gets the shared `Stage` (the cluster and its clients), and fills in its own `Row` of the table.
+The exit code is 1 if any procedure failed.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +54,10 @@ PROCEDURES: dict[str, Callable[[Stage, Row], None]] = {
     "offsite": offsite.run,
 }
 FAILURES = (DrillFailed, CommandFailed, StartFailed, NeumannError, OSError, subprocess.TimeoutExpired)
-"""The errors with which a procedure may end; any other is a mistake of the drill itself."""
+"""The errors that mean that a procedure failed. Any other error is a bug in the drill itself."""
 
 
-def arguments() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/drill",
         description="Back up a real three-node cluster, destroy it, restore it, and compare every row.",
@@ -60,6 +66,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--rows", type=int, default=1_000_000, metavar="N", help="at most N cities")
     parser.add_argument("--keep", action="store_true", help="leave the directory behind, and say where it is")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the table there as well")
+
     options = parser.parse_args()
     if options.rows < 1:
         parser.error("--rows: one row at least")
@@ -67,9 +74,10 @@ def arguments() -> argparse.Namespace:
 
 
 def main() -> int:
-    options = arguments()
-    # SIGTERM ends the servers too.
+    options = parse_arguments()
+    # Turn SIGTERM into an exception, so that the `finally` below stops the servers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+
     root = Path(tempfile.mkdtemp(prefix="neumann-drill-"))
     stage = Stage(root, options.rows)
     try:
@@ -80,6 +88,7 @@ def main() -> int:
             print(f"kept: {root}", file=sys.stderr)
         else:
             shutil.rmtree(root)
+
     print(file=sys.stderr)
     print_table(table)
     if options.json:
@@ -88,8 +97,12 @@ def main() -> int:
 
 
 def execute(stage: Stage, names: list[str]) -> list[Row]:
-    """Run the procedures in order. Those that can't run because the cluster is gone say so."""
+    """Start the cluster, run these procedures in order, and return their rows of the table.
+
+    A procedure that cannot run because the cluster is down gets the problem "not run".
+    """
     table = [Row(name) for name in names]
+
     try:
         stage.begin()
     except FAILURES as error:
@@ -97,19 +110,24 @@ def execute(stage: Stage, names: list[str]) -> list[Row]:
             row.problem = f"not run: {error}"
         stage.report_crashes()
         return table
+
     for row in table:
         if not all(member.serves() for member in stage.cluster.members):
             row.problem = "not run: the cluster did not come back"
             continue
+
         print(file=sys.stderr)
-        stage.terminal.say(f"{row.procedure}: {first_line(row.procedure)}")
+        stage.terminal.say(f"{row.procedure}: {title_of(row.procedure)}")
         try:
             PROCEDURES[row.procedure](stage, row)
         except FAILURES as error:
             row.problem = str(error) or repr(error)
             stage.report_crashes()
+
         outcome = f"FAILED: {row.problem}" if row.problem else f"passed, all {row.rows_found:,} rows match"
         stage.terminal.say(f"{row.procedure}: {outcome}")
+
+    # A problem with the final archive is reported in the last row.
     try:
         archive.check_end(stage)
     except FAILURES as error:
@@ -119,8 +137,8 @@ def execute(stage: Stage, names: list[str]) -> list[Row]:
     return table
 
 
-def first_line(procedure: str) -> str:
-    """The first line of the procedure's file."""
+def title_of(procedure: str) -> str:
+    """Return the first line of the docstring of the procedure's module, which the drill prints as a title."""
     module = sys.modules[PROCEDURES[procedure].__module__]
     return (module.__doc__ or "").splitlines()[0]
 

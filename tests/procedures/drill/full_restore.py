@@ -1,4 +1,7 @@
-"""Full cluster restore: lose all nodes, and unpack one node's tarball on all three."""
+"""Full cluster restore: lose all nodes, and unpack one node's tarball on all three.
+
+`run` is a procedure of the drill (see __init__.py).
+"""
 
 from __future__ import annotations
 
@@ -7,18 +10,19 @@ from tests.procedures.drill.stage import Row, Stage
 
 
 def run(stage: Stage, row: Row) -> None:
-    backup = stage.cold_backup or cold.make(stage)
+    backup = stage.cold_backup or cold.create_backup(stage)
     stage.write_more()
-    lost = stage.destroy()
+    last_write = stage.destroy()
 
-    restore = stage.root / "restore"
+    unpacked = stage.root / "restore"
     with stage.restoring(row):
-        stage.terminal.run("mkdir", "-p", restore)
-        stage.terminal.run("tar", "-xzf", backup.path, "-C", restore)
+        stage.terminal.run("mkdir", "-p", unpacked)
+        stage.terminal.run("tar", "-xzf", backup.path, "-C", unpacked)
         for member in stage.cluster.members:
             for part in ("raft", "store"):
-                stage.terminal.copy(restore / "var/lib/neumann" / part, member.data / part)
+                stage.terminal.copy(unpacked / "var/lib/neumann" / part, member.data / part)
         stage.start(stage.cluster, "--bootstrap")
+
     stage.cluster.wait_voters(3)
-    stage.came_back(backup.state)
-    stage.check(row, backup.state, stage.cluster.members, lost)
+    stage.continue_from(backup.state)
+    stage.check(row, backup.state, stage.cluster.members, last_write)

@@ -1,4 +1,8 @@
-"""Two incidents in a busy shop, repaired by an operator who knows only what `history` prints."""
+"""Two incidents in a busy shop, repaired by an operator who knows only what `history` prints.
+
+The drill's procedure `undo` calls `run`. A `Shop` keeps writing to two tables while each mistake happens and
+is reverted with `neumann-admin revert`. At the end, the rows must be as if neither mistake had happened.
+"""
 
 from __future__ import annotations
 
@@ -22,49 +26,58 @@ _ZEROED_ROWS = 600
 _BATCH_ROWS = 150
 _STEP_PAUSE_S = 0.1
 _BATCH_LINE = re.compile(r"--to \d+ +(.+) \(in \w+ batch(?:es)?\)\n +neumann-admin revert (.+ --changed \w+)")
+"""Matches a change that `history TABLE` attributes to batches, and the options of the revert below it."""
 
 
 def run(stage: Stage, db: neumann.sync.Store) -> None:
+    """Cause and repair both incidents, compare the rows, and empty the shop's tables."""
     shop = Shop(db)
     with shop.trading():
         stage.say("a deployment sets the total of orders to 0")
         shop.zero_totals()
-        _repair(stage, "orders", [*_line_of(stage, "orders", "updated total=0"), "--where", "total=0"])
+        options = _options_from_history(stage, "orders", "updated total=0")
+        _repair(stage, "orders", [*options, "--where", "total=0"])
+
         stage.say("a job deletes all customers")
         with neumann.sync.connect(stage.cluster.contact, writer="cleanup.py", **stage.cluster.access) as job:
             shop.delete_customers(job)
-        _repair(stage, "customers", _writer_of_deletes(stage, "customers"))
+        _repair(stage, "customers", _options_for_deleting_writer(stage, "customers"))
+
     for table, expected in shop.expected.items():
-        found = {row.key: row.value for row in db.scan(table)}
-        if wrong := [key for key in expected | found if expected.get(key) != found.get(key)]:
+        actual = {row.key: row.value for row in db.scan(table)}
+        if wrong_keys := [key for key in expected | actual if expected.get(key) != actual.get(key)]:
             shown = "; ".join(
-                f"{key}: expected {expected.get(key)}, found {found.get(key)}" for key in wrong[:3]
+                f"{key}: expected {expected.get(key)}, found {actual.get(key)}" for key in wrong_keys[:3]
             )
-            raise DrillFailed(f"{len(wrong)} {table} are wrong after the repair, such as {shown}")
+            raise DrillFailed(f"{len(wrong_keys)} {table} are wrong after the repair, such as {shown}")
         db.delete_all(table)  # The record knows only the cities.
 
 
-def _line_of(stage: Stage, table: str, symptom: str) -> list[str]:
-    """A bug inside the application has no writer of its own, so take the command of its line."""
+def _options_from_history(stage: Stage, table: str, symptom: str) -> list[str]:
+    """Return the options of the revert that `history TABLE` suggests for the change `symptom`.
+
+    A bug inside the application has no writer name of its own, so `--writer` cannot select it.
+    """
     summary = stage.terminal.admin(stage.cluster.members[0], "history", table)
-    # A machine that stalls splits an incident into several lines.
+    # A machine that stalls splits an incident into several lines: revert from the first to the last.
     lines = [shlex.split(options) for change, options in _BATCH_LINE.findall(summary) if change == symptom]
     if not lines:
         raise DrillFailed(f"the history of {table} does not show the incident:\n{summary}")
-    start, end_and_selection = lines[0][:2], lines[-1][2:]
+    start = lines[0][:2]  # the first option and its value
+    end_and_selection = lines[-1][2:]
     return start + end_and_selection
 
 
-def _writer_of_deletes(stage: Stage, table: str) -> list[str]:
-    """Find the run that only deleted from this table."""
+def _options_for_deleting_writer(stage: Stage, table: str) -> list[str]:
+    """Return the `--writer` option for the program run that only deleted from this table."""
     writers = stage.terminal.admin(stage.cluster.members[0], "history")
-    if found := re.search(rf"^(\S+:\d+) .* {table} +0 +[\d,]+$", writers, re.MULTILINE):
-        return ["--writer", found[1]]
+    if match := re.search(rf"^(\S+:\d+) .* {table} +0 +[\d,]+$", writers, re.MULTILINE):
+        return ["--writer", match[1]]
     raise DrillFailed(f"the list of writers does not show the incident:\n{writers}")
 
 
 def _repair(stage: Stage, table: str, options: list[str]) -> None:
-    """Run the preview, and then the revert."""
+    """Preview the revert, and then run it, with `--skip-conflicts` if the preview suggests that."""
     member = stage.cluster.members[0]
     revert = ["revert", *options]
     if "--skip-conflicts" in stage.terminal.admin(member, *revert):
@@ -73,16 +86,19 @@ def _repair(stage: Stage, table: str, options: list[str]) -> None:
 
 
 class Shop:
-    """Writes to the tables. `expected` has the rows as they would be without the incidents."""
+    """An application that writes orders and customers.
+
+    `expected` has the rows as they would be without the incidents, by table and key.
+    """
 
     def __init__(self, db: neumann.sync.Store) -> None:
         self.expected: dict[str, dict[str, dict[str, Any]]] = {table: {} for table in _TABLES}
         self._db = db
         self._numbers = itertools.count(1)
-        self._lock = (
-            threading.Lock()
-        )  # It keeps `expected` in the order of the writes. The repair ignores it.
+        self._lock = threading.Lock()
+        """Keeps `expected` in the order of the writes. The repair does not take it."""
         self._present = {table: self._insert(table, _ROWS) for table in _TABLES}
+        """The keys that each table really has, oldest first."""
 
     @contextlib.contextmanager
     def trading(self) -> Iterator[None]:
@@ -102,22 +118,27 @@ class Shop:
             trader.result()
 
     def zero_totals(self) -> None:
-        """Good writes change the same rows, and set some totals to 0 before and after the incident."""
+        """Set the newest orders' totals to 0 by mistake, in batches.
+
+        Good writes change the same rows, and set some other totals to 0 before and after the incident.
+        """
         self._trade(random.randint(5, 20))
         self._correct_totals()
+
         keys = self._present["orders"][-_ZEROED_ROWS:]
-        for at in range(0, len(keys), _BATCH_ROWS):
+        for start in range(0, len(keys), _BATCH_ROWS):
             with self._lock:
-                rows = (self._db.get("orders", key) for key in keys[at : at + _BATCH_ROWS])
+                rows = (self._db.get("orders", key) for key in keys[start : start + _BATCH_ROWS])
                 self._db.batch(
                     [neumann.Put("orders", row.key, row.value | {"total": 0}) for row in rows if row]
                 )
             self._trade(2)
+
         self._correct_totals()
         self._trade(random.randint(5, 20))
 
     def delete_customers(self, job: neumann.sync.Store) -> None:
-        """Ordinary deletes come just before and just after the incident."""
+        """Let `job` delete all customers by mistake. Ordinary deletes come just before and after that."""
         self._trade(random.randint(5, 20))
         with self._lock:
             job.delete_all("customers")
@@ -125,6 +146,7 @@ class Shop:
         self._trade(random.randint(5, 20))
 
     def _trade(self, steps: int) -> None:
+        """In each step and table, insert one row, update one and delete one."""
         for _, table in itertools.product(range(steps), _TABLES):
             with self._lock:
                 keys = self._present[table]
@@ -135,7 +157,10 @@ class Shop:
                 del self.expected[table][key]
 
     def _correct_totals(self) -> None:
-        """The oldest orders, which the incident does not touch, become free. Others get a new total."""
+        """Make good writes that resemble the incident.
+
+        Some of the oldest orders, which the incident does not touch, become free. Others get a new total.
+        """
         with self._lock:
             keys = self._present["orders"]
             for key in random.sample(keys[:20], 3):

@@ -1,4 +1,7 @@
-"""Loss of quorum: lose two nodes, and recover from the third node's log and the archive."""
+"""Loss of quorum: lose two nodes, and recover from the third node's log and the archive.
+
+`run` is a procedure of the drill (see __init__.py).
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,16 @@ from tests.procedures.drill.stage import Row, Stage
 
 
 def run(stage: Stage, row: Row) -> None:
-    protect.change_over(stage)
-    left = stage.follower()
-    lost = stage.destroy(keep=left)
-    left.stop()
-    reached = protect.begin_again(stage, row, left, "--include-tail", str(left.data / "raft/wal"))
-    expected = stage.record.state(through=reached)
-    stage.came_back(expected)
-    stage.check(row, expected, stage.cluster.members, lost)
+    protect.switch_to_protect(stage)
+    survivor = stage.follower()
+    last_write = stage.destroy(keep=survivor)
+    survivor.stop()
+
+    # `--include-tail` adds the survivor's log entries that were not archived yet.
+    restored_index = protect.restore_latest(
+        stage, row, survivor, "--include-tail", str(survivor.data / "raft/wal")
+    )
+
+    expected = stage.record.state(through=restored_index)
+    stage.continue_from(expected)
+    stage.check(row, expected, stage.cluster.members, last_write)

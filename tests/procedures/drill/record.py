@@ -1,10 +1,9 @@
-"""What was acknowledged and when, and the state that must follow from it; independent of the product.
+"""The drill's own record of acknowledged writes, from which it derives the rows that a restore must have.
 
-Each acknowledged write is a line in the record's file and an item in memory, numbered by the index that the
-cluster answered. The state at an index comes from replaying these writes into a dictionary. Its content
-digest is computed here from the definition, and not by the product's code: BLAKE2b-256 over a MessagePack
-array [table NUL key, value as bin, revision] for each row, in the order of the first. If an operator loses
-writes on purpose, by restoring an older state, they are forgotten in memory and marked in the file.
+The record is independent of the product. Each acknowledged write is a line in the record's file and an item
+in memory, with the log index that the cluster returned. Replaying these writes into a dictionary gives the
+state at an index. If a restore of an older state discards writes on purpose, they are forgotten in memory,
+and the file gets a line that says so.
 """
 
 from __future__ import annotations
@@ -40,12 +39,16 @@ class State:
     last: Write
 
     def digest(self) -> str:
-        """Its content digest in hex."""
+        """Return the content digest of the rows, in hex."""
         return content_digest(self.rows)
 
 
 def content_digest(rows: Rows) -> str:
-    """The digest in hex, as the module's docstring defines it."""
+    """Return the content digest in hex, computed from its definition and not by the product's code.
+
+    It is BLAKE2b-256 over a MessagePack array [table NUL key, value as bin, revision] for each row, sorted by
+    the array's first element.
+    """
     digest = hashlib.blake2b(digest_size=32)
     for (table, key), (packed, revision) in sorted(rows.items(), key=lambda row: "\0".join(row[0])):
         digest.update(msgpack.packb(["\0".join((table, key)), packed, revision], use_bin_type=True))
@@ -53,44 +56,50 @@ def content_digest(rows: Rows) -> str:
 
 
 def pack(value: object) -> bytes:
-    """A value's MessagePack bytes, as a client must send them."""
+    """Encode a value as MessagePack, as a client must send it."""
     packed: bytes = msgpack.packb(value, use_bin_type=True)
     return packed
 
 
 class Record:
-    """The clients' thread fills it, and the procedures' thread reads it."""
+    """The acknowledged writes. The clients' thread adds to them, and the procedures' thread reads them."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("a", buffering=1, encoding="utf-8")  # each line is written at once
         self._base: Rows = {}
+        """The rows at the last restore, to which `_writes` are applied."""
         self._writes: list[Write] = []
 
     def acknowledged(self, index: int, sent_ns: int, rows: Iterable[tuple[str, str, bytes | None]]) -> Write:
-        """Note a write at the moment when its acknowledgement arrives."""
+        """Record a write. Call this as soon as its acknowledgement arrives."""
         write = Write(index, sent_ns, time.time_ns(), tuple(rows))
         self._writes.append(write)
-        plain = [
+
+        unpacked_rows = [
             [table, key, None if packed is None else msgpack.unpackb(packed)]
             for table, key, packed in write.rows
         ]
-        line = {"index": index, "sent_ns": sent_ns, "acked_ns": write.acked_ns, "rows": plain}
+        line = {"index": index, "sent_ns": sent_ns, "acked_ns": write.acked_ns, "rows": unpacked_rows}
         self._file.write(json.dumps(line, ensure_ascii=False) + "\n")
         return write
 
     def last(self) -> Write:
-        """The write that was acknowledged last."""
+        """Return the write that was acknowledged last."""
         return self._writes[-1]
 
     def since(self, acked_ns: int) -> list[Write]:
-        """Writes acknowledged at that moment or later."""
+        """Return the writes that were acknowledged at that time or later."""
         return [write for write in list(self._writes) if write.acked_ns >= acked_ns]
 
     def state(self, through: int | None = None) -> State:
-        """The state at that index, or now. Call it when nothing at or below that index is in flight."""
-        known = [write for write in list(self._writes) if through is None or write.index <= through]
-        writes = sorted(known, key=lambda write: write.index)
+        """Return the state at the index `through`, or the newest one.
+
+        No write at or below that index may still be in flight.
+        """
+        included = [write for write in list(self._writes) if through is None or write.index <= through]
+        writes = sorted(included, key=lambda write: write.index)
         assert writes, f"nothing was acknowledged at or below index {through}"
+
         rows = dict(self._base)
         for write in writes:
             for table, key, packed in write.rows:
@@ -101,8 +110,9 @@ class Record:
         return State(rows, writes[-1])
 
     def restored(self, state: State) -> None:
-        """The cluster was brought back to `state`: later writes are gone, and were meant to be."""
-        self._base, self._writes = dict(state.rows), [replace(state.last, rows=())]
+        """Record that the cluster was restored to `state`, which discards all later writes on purpose."""
+        self._base = dict(state.rows)
+        self._writes = [replace(state.last, rows=())]
         self._file.write(json.dumps({"restored_to": state.last.index}) + "\n")
 
     def close(self) -> None:

@@ -1,4 +1,9 @@
-"""What the procedures share: the cluster, its users, the record, the backup host; and the check."""
+"""The `Stage` on which the drill's procedures run, and the check of a restored cluster.
+
+A stage holds a real three-node cluster, its clients (`users`), the record of their acknowledged writes, the
+directories of a backup host, and the terminal that prints the operator's commands. The runbook campaign also
+uses it.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +28,12 @@ _DIFFERENCES_SHOWN = 3
 
 
 class DrillFailed(Exception):
-    """The product said or did something else than the record allows; the text says what."""
+    """The product's output or state disagrees with the record. The message says how."""
 
 
 @dataclass(slots=True)
 class Row:
-    """A procedure's line in the table. `problem` is empty if all of it is right."""
+    """A procedure's line in the result table. `problem` is empty if the procedure passed."""
 
     procedure: str
     recovered_to: str = ""
@@ -42,27 +47,31 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """A full backup: where it is, what it must bring back, and what the product said it holds."""
+    """A full backup: where it is stored, and the state that its restore must have."""
 
     path: Path
     state: State
 
 
 class Stage:
-    """One run of the drill. Directories: site-a/ (the cluster), backup/ (the other host), and others."""
+    """One run of the drill. Below `root`, site-a/ has the cluster, and backup/ stands for the backup host."""
 
     def __init__(self, root: Path, row_count: int) -> None:
         self.root = root
         self.backup = root / "backup"
-        self.archive = self.current_archive = self.backup / "wal"
+        self.archive = self.backup / "wal"
+        self.current_archive = self.archive
+        """Where the cluster archives now. A procedure that switches to another repository changes it."""
         self.snapshots = self.backup / "snapshots"
         for directory in (self.archive, self.snapshots):
             directory.mkdir(parents=True)
+
         self.record = Record(root / "record.jsonl")
         self.cold_backup: Backup | None = None
         self.hot_backup: Backup | None = None
         self._row_count = row_count
         self.terminal = Terminal(root)
+
         wal = {
             "archive_command": f"cp %p {shlex.quote(str(self.archive))}/%f",
             "archive_timeout": _ARCHIVE_TIMEOUT_S,
@@ -76,13 +85,15 @@ class Stage:
         self.terminal.say(f"  # {text}")
 
     def begin(self) -> None:
-        """Three nodes, formed by --bootstrap, and the cities in them."""
+        """Start three nodes with --bootstrap, and load the cities into them."""
         self.terminal.say(f"Start three nodes on loopback. The paths below are relative to {self.root}.")
         self.terminal.start(self.cluster.members, "--bootstrap")
+
         rows = cities(self._row_count)
         self.cluster.wait_serving()
         self.cluster.wait_voters(3)
         self.connect()
+
         began = time.monotonic()
         with output.progress("loading", quiet=False) as advance:
             self.users.load(rows, advance)
@@ -111,12 +122,12 @@ class Stage:
         return self.traffic
 
     def connect(self) -> None:
-        """Users of the cluster as it is now."""
+        """Connect new clients to the current cluster."""
         self.disconnect()
         self.traffic = Traffic(self.cluster.contact, self.cluster.access, self.record)
 
-    def came_back(self, state: State) -> None:
-        """The cluster was restored to `state`; its users go on from there."""
+    def continue_from(self, state: State) -> None:
+        """Record that the cluster was restored to `state`, and reconnect the clients."""
         self.record.restored(state)
         self.connect()
 
@@ -126,7 +137,7 @@ class Stage:
             self.traffic = None
 
     def end(self) -> None:
-        """Stop what we started."""
+        """Stop the clients and the cluster, and close the record."""
         self.disconnect()
         self.cluster.stop()
         self.record.close()
@@ -140,57 +151,67 @@ class Stage:
                 )
 
     def follower(self) -> Member:
-        """A member that does not lead: what works there works on any node."""
+        """Return a member that does not lead. A command that works on a follower works on any node."""
         leader = self.cluster.leader()
         return next(member for member in self.cluster.members if member is not leader)
 
     def destroy(self, keep: Member | None = None) -> Write:
-        """All nodes but `keep` die at once, with their data directories. The last acknowledged write."""
+        """Kill all nodes except `keep`, and empty their disks. Returns the last acknowledged write."""
         self.disconnect()
-        going = [member for member in self.cluster.members if member is not keep]
-        self.say(f"{', '.join(member.id for member in going)} are killed, and their data directories deleted")
-        for member in going:
+        victims = [member for member in self.cluster.members if member is not keep]
+        self.say(
+            f"{', '.join(member.id for member in victims)} are killed, and their data directories deleted"
+        )
+        for member in victims:
             if member.is_running():
                 member.kill()
-        for member in going:
+        for member in victims:
             must(["rm", "-rf", member.data])
             must(["mkdir", member.data])
         return self.record.last()
 
     @contextlib.contextmanager
     def restoring(self, row: Row) -> Iterator[None]:
-        """The commands inside bring a lost state back; their time is the procedure's RTO."""
+        """Measure the time of the `with` block as the procedure's RTO."""
         began = time.monotonic()
         yield
         row.rto_seconds = time.monotonic() - began
 
     @contextlib.contextmanager
-    def alone(self, name: str) -> Iterator[Cluster]:
-        """A machine beside the cluster, where a backup is brought back to be looked at."""
+    def spare_machine(self, name: str) -> Iterator[Cluster]:
+        """Yield a cluster of one node, not yet started, on which a backup can be restored and checked."""
         with Cluster(self.root / name, ids=("spare",)) as cluster:
             yield cluster
 
     def check(self, row: Row, expected: State, members: Sequence[Member], lost: Write) -> None:
-        """Compare every row on the running cluster of `members` with `expected`; fills `row`.
+        """Compare every row of the running `members` with `expected`, and fill in `row`.
 
-        Then the runbook's own verification, on every member.
+        `lost` is the last write that was acknowledged before the loss, from which the RPO is measured.
+        Raises DrillFailed if the rows, the content digests or the row counts differ.
         """
         contact = ",".join(member.address for member in members)
         reader = Traffic(contact, members[0].access, self.record)
         try:
-            found = reader.rows()
+            actual = reader.rows()
         finally:
             reader.close()
+
         digest = expected.digest()
         stats = [member.must_request("GET", "/admin/stats") for member in members]
+
         row.recovered_to = f"{expected.last.index} {_time_text(expected.last.acked_ns)}"
-        row.rows_expected, row.rows_found = len(expected.rows), len(found)
-        row.digest_match = all(one["content_digest"] == digest for one in stats)
+        row.rows_expected = len(expected.rows)
+        row.rows_found = len(actual)
+        row.digest_match = all(member_stats["content_digest"] == digest for member_stats in stats)
         row.rpo_seconds = (lost.acked_ns - expected.last.acked_ns) / 1e9
-        if differing := differences(expected.rows, found):
-            raise DrillFailed(f"{differing[0]} rows differ, such as {'; '.join(differing[1])}")
+
+        if difference := differences(expected.rows, actual):
+            count, examples = difference
+            raise DrillFailed(f"{count} rows differ, such as {'; '.join(examples)}")
         if not row.digest_match:
             raise DrillFailed(f"content digest {digest} expected, the nodes say {stats}")
+
+        # Run the runbook's own verification on every member.
         self.terminal.admin_on_each(members, "verify-checksums")
         counts = self.terminal.admin_on_each(members, "stats | grep total_entries")
         for member, counted in zip(members, counts, strict=True):
@@ -209,17 +230,18 @@ def wait_until(holds: Callable[[], bool], problem: str) -> None:
         time.sleep(_POLL_S)
 
 
-def differences(expected: Rows, found: Rows) -> tuple[int, list[str]] | None:
-    """How many rows differ, and the first of them in words; None if none."""
-    differing = sorted(row for row in expected.keys() | found.keys() if expected.get(row) != found.get(row))
+def differences(expected: Rows, actual: Rows) -> tuple[int, list[str]] | None:
+    """Return how many rows differ and descriptions of the first few, or None if all are equal."""
+    differing = sorted(row for row in expected.keys() | actual.keys() if expected.get(row) != actual.get(row))
     if not differing:
         return None
     shown = [
-        f"{'/'.join(row)}: expected {expected.get(row)}, found {found.get(row)}"
+        f"{'/'.join(row)}: expected {expected.get(row)}, found {actual.get(row)}"
         for row in differing[:_DIFFERENCES_SHOWN]
     ]
     return len(differing), shown
 
 
 def _time_text(ns: int) -> str:
+    """Format a Unix time in nanoseconds as HH:MM:SS.mmmZ."""
     return time.strftime("%H:%M:%S", time.gmtime(ns // 10**9)) + f".{ns // 10**6 % 1000:03d}Z"

@@ -69,9 +69,10 @@ class Terminal:
             member.start(*flags)
 
     def _show(self, members: Sequence[Member], line: str) -> None:
+        """Print a command after a prompt that names the nodes which run it, such as `n1,n2$`."""
         self.say(f"  {','.join(member.id for member in members)}$ {line}")
 
     def _shortened(self, words: Sequence[str | Path]) -> str:
-        """Make the paths relative, and omit the option that only lets the drill parse the result."""
+        """Format a command with relative paths, and without the option that only lets the drill parse it."""
         line = shlex.join(str(word).removeprefix(f"{self._root}/") for word in words)
         return line.removesuffix(" --format json")

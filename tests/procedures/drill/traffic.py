@@ -1,7 +1,8 @@
-"""The users of the cluster: they load the cities, and continue to write while an operator works.
+"""The drill's clients: they load the table of cities, and keep writing while an operator works.
 
-Everything goes through the public client, and each acknowledgement into the record. The client runs on its
-own event loop in a thread, so that procedures stay plain sequences of commands.
+They use only the public client, and add each acknowledged write to the `Record`, against which restores are
+checked. The client runs on its own event loop in a thread, so that procedures stay plain sequences of
+commands.
 """
 
 from __future__ import annotations
@@ -32,9 +33,10 @@ class Traffic:
 
     def __init__(self, contact: str, access: dict[str, Any], record: Record) -> None:
         self.refused = 0
-        """The writes that were refused because an operator had paused writing."""
+        """How many writes were refused because an operator had paused writing."""
         self._record = record
         self._visitors = itertools.count(time.time_ns())
+
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="traffic", daemon=True)
         self._thread.start()
@@ -51,16 +53,16 @@ class Traffic:
         self._run(self._load(cities, advance))
 
     def put(self, key: str, value: object) -> Write:
-        """One acknowledged put."""
-        return self._run(self._acknowledge([(key, value)]))
+        """Write one row, and wait for the acknowledgement."""
+        return self._run(self._write_and_record([(key, value)]))
 
     def rows(self) -> Rows:
-        """Every row of every table, read linearizably."""
+        """Read every row of every table, linearizably."""
         return self._run(self._rows())
 
     @contextlib.contextmanager
     def trickle(self) -> Iterator[None]:
-        """Inside the `with`, somebody writes all the time. At its end, everything is acknowledged."""
+        """Write continuously in the background during the `with`. At its end, every write is acknowledged."""
         ending = asyncio.Event()
         writing = asyncio.run_coroutine_threadsafe(self._trickle(ending), self._loop)
         try:
@@ -77,28 +79,30 @@ class Traffic:
 
     async def _load(self, cities: Sequence[tuple[str, dict[str, Any]]], advance: Advance | None) -> None:
         acknowledged = 0
+        # The workers share this iterator, so each batch is written by one of them.
         batches = iter([cities[at : at + _BATCH_ROWS] for at in range(0, len(cities), _BATCH_ROWS)])
 
         async def worker() -> None:
             nonlocal acknowledged
             for batch in batches:
-                await self._acknowledge(batch)
+                await self._write_and_record(batch)
                 acknowledged += len(batch)
                 if advance is not None:
                     advance(acknowledged, len(cities))
 
         await asyncio.gather(*(worker() for _ in range(_BATCHES_IN_FLIGHT)))
 
-    async def _acknowledge(self, rows: Sequence[tuple[str, Any]]) -> Write:
-        """Write (key, value) pairs at one index, and repeat that until it is acknowledged; None deletes.
+    async def _write_and_record(self, rows: Sequence[tuple[str, Any]]) -> Write:
+        """Write (key, value) pairs in one batch, record it, and return it. The value None deletes a row.
 
-        After an unknown outcome the write is repeated. Whether the first attempt took effect or not, after
-        the second one the rows are those that are recorded here.
+        After an unknown outcome the batch is repeated. Whether or not the first attempt took effect, the rows
+        are then those that are recorded here.
         """
         ops = [
             neumann.Put(TABLE, key, value) if value is not None else neumann.Delete(TABLE, key)
             for key, value in rows
         ]
+
         while True:
             sent_ns = time.time_ns()
             try:
@@ -109,23 +113,31 @@ class Traffic:
             return self._record.acknowledged(index, sent_ns, packed)
 
     async def _trickle(self, ending: asyncio.Event) -> None:
-        """Visitors arrive, are changed, and two of three leave again."""
+        """Insert and update one visitor after another until `ending` is set. Delete two of every three."""
         for number in self._visitors:
-            for value in ({"seen": 1}, {"seen": 2}, *([None] if number % 3 else [])):
-                while not ending.is_set():
-                    try:
-                        await self._acknowledge([(f"visitor-{number}", value)])
-                        break
-                    except Paused:
-                        self.refused += 1
-                        await asyncio.sleep(_RETRY_PAUSED_S)
+            key = f"visitor-{number}"
+            await self._write_despite_pause(key, {"seen": 1}, ending)
+            await self._write_despite_pause(key, {"seen": 2}, ending)
+            if number % 3:
+                await self._write_despite_pause(key, None, ending)
+
             if ending.is_set():
                 return
             await asyncio.sleep(_TRICKLE_INTERVAL_S)
 
+    async def _write_despite_pause(self, key: str, value: object, ending: asyncio.Event) -> None:
+        """Write one row, and retry while writes are paused. Give up once `ending` is set."""
+        while not ending.is_set():
+            try:
+                await self._write_and_record([(key, value)])
+                return
+            except Paused:
+                self.refused += 1
+                await asyncio.sleep(_RETRY_PAUSED_S)
+
     async def _rows(self) -> Rows:
-        found: Rows = {}
+        rows: Rows = {}
         for table in await self._store.tables():
             async for row in self._store.scan(table):
-                found[table, row.key] = (pack(row.value), row.revision)
-        return found
+                rows[table, row.key] = (pack(row.value), row.revision)
+        return rows
