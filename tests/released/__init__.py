@@ -1,17 +1,25 @@
-"""What each release promised: its stored data opens, and its public surface is still there.
+"""Tests that the stored data of each release still opens, and that its public surface still exists.
 
-vN.tar.gz has the data of three nodes and their archive, vN-surface.json the facts of the surface.
-`python -m tests.released vN` writes both with the code of this checkout. repositories-vN.tar.gz has what
-`protect` wrote over two timelines, in a directory and as the objects of a bucket. embedded-vN.tar.gz has the
-stores of test_embedded.py. v3.1 is release 0.4.0, which added typed rows, tuple keys and jobs within version
-3: application-v3.1.tar.gz has them. v3.2 is release 0.5.0, which added reverts, unique jobs and copies with
-backups only: repairs-v3.2.tar.gz has them. v3.3 is release 0.6.0, which added reverts by field and cursors
-of `find`: undone-v3.3.tar.gz has them. v3.4 is release 0.7.0, which added the names of writers:
-writers-v3.4.tar.gz has them. v4 is release 0.8.0, which added full merges at feature level 4:
-merged-v4.tar.gz has them. v4.1 is release 0.9.0, which follows the retention limits that a repository has
-recorded: replaced-v4.1.tar.gz has them, and a cluster with a replaced member. v4.2 is release 0.10.0, which
-added no format: replaced-v4.2.tar.gz has the same cluster as that release stored it. v4.3 is release 0.11.0,
-whose check records have no colons in their names: replaced-v4.3.tar.gz has them, in the same cluster. v4.4 to
-v4.6 are the releases 0.12.0 to 0.14.0, which added no format: replaced-v4.4.tar.gz to replaced-v4.6.tar.gz
-have that cluster again.
+The data files are named after a version of the formats, such as v3.1, and not after the release number.
+
+- vN.tar.gz has the data of three nodes and their archive, and vN-surface.json lists the public surface.
+  `python -m tests.released vN` writes both with the code of this checkout.
+- repositories-vN.tar.gz has what `protect` wrote over two timelines, in a directory and as the objects of a
+  bucket.
+- embedded-vN.tar.gz has the stores of test_embedded.py.
+
+Each of the other archives has what one release added:
+
+    archive                  release   contents
+    application-v3.1.tar.gz  0.4.0     typed rows, tuple keys and jobs, added within version 3
+    repairs-v3.2.tar.gz      0.5.0     reverts, unique jobs, and copies with backups only
+    undone-v3.3.tar.gz       0.6.0     reverts by field, and cursors of `find`
+    writers-v3.4.tar.gz      0.7.0     the names of writers
+    merged-v4.tar.gz         0.8.0     full merges at feature level 4
+    replaced-v4.1.tar.gz     0.9.0     recorded retention limits, and a cluster with a replaced member
+    replaced-v4.2.tar.gz     0.10.0    the same cluster; no new format
+    replaced-v4.3.tar.gz     0.11.0    the same cluster; check records without colons in their names
+    replaced-v4.4.tar.gz     0.12.0    the same cluster; no new format
+    replaced-v4.5.tar.gz     0.13.0    the same cluster; no new format
+    replaced-v4.6.tar.gz     0.14.0    the same cluster; no new format
 """

@@ -20,12 +20,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.released")
     parser.add_argument("name", help="of the release, such as v2")
     parser.add_argument("--surface-only", action="store_true", help="its stored formats are not new")
-    given = parser.parse_args()
+    options = parser.parse_args()
+
     with tempfile.TemporaryDirectory() as directory, Cluster(Path(directory), ids=("n1",)) as cluster:
         cluster.start("--bootstrap")
-        (HERE / f"{given.name}-surface.json").write_text(surface.encode(surface.facts(cluster["n1"])))
-    if not given.surface_only:
-        data.write(HERE / f"{given.name}.tar.gz")
+        (HERE / f"{options.name}-surface.json").write_text(surface.encode(surface.facts(cluster["n1"])))
+    if not options.surface_only:
+        data.write(HERE / f"{options.name}.tar.gz")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
-"""A cluster whose data a release leaves behind, and the same cluster again, with today's code.
+"""Writes a release's stored data (vN.tar.gz), and provides the cluster that opens such data again.
 
+`python -m tests.released` calls `write` when a release is made, and test_released.py calls `cluster`.
 Members' addresses are part of the stored data. So they are the same in each run, on a loopback network that
 nothing else uses.
 """
@@ -19,12 +20,16 @@ from tests.support.cluster import ONE_LEADER, Cluster, Member, copy, must
 
 HOSTS = {f"n{number}": f"127.78.1.{number}:27878" for number in (1, 2, 3)}
 POINT = "half-way"
-_BATCH = 50
+"""The name of the restore point in the middle of the stored log."""
+_BATCH_ROWS = 50
 
 
 @contextlib.contextmanager
 def cluster(root: Path) -> Iterator[Cluster]:
-    """Three members below `root`, with an archive in root/repo/wal. One cluster at a time on a machine."""
+    """Yield three members below `root`, not yet started, that archive to root/repo/wal.
+
+    Their addresses are fixed, so this waits while another such cluster exists on the machine.
+    """
     (root / "repo/wal").mkdir(parents=True, exist_ok=True)
     archiving = {"archive_command": f"cp %p {root}/repo/wal/%f", "archive_timeout": 1}
     sections = {
@@ -32,8 +37,8 @@ def cluster(root: Path) -> Iterator[Cluster]:
         "snapshot": {"interval_entries": 500, "publish_interval_s": 0},
         **ONE_LEADER,
     }
-    with fixed_addresses(), Cluster(root, sections=sections, hosts=HOSTS) as made:
-        yield made
+    with fixed_addresses(), Cluster(root, sections=sections, hosts=HOSTS) as members_with_archive:
+        yield members_with_archive
 
 
 @contextlib.contextmanager
@@ -48,39 +53,48 @@ def fixed_addresses() -> Iterator[None]:
 
 
 def write(tarball: Path) -> None:
-    """Store rows with this checkout's code. One node is killed, the others stop in order; the restore point
-    and the published snapshots lie in the middle of the log."""
+    """Fill a cluster with this checkout's code, and pack its data directories and repository.
+
+    The tarball's expected.json has the `content` at the restore point and at the end.
+    """
     with tempfile.TemporaryDirectory() as directory, cluster(Path(directory)) as running:
-        root, (first, second, third) = Path(directory), running.members
+        root = Path(directory)
+        first, second, third = running.members
         running.start("--bootstrap")
         running.wait_voters(3)
+
+        # The restore point and the published snapshots are in the middle of the log.
         _fill(running, range(1200))
         expected = {POINT: content(first)}
         first.must_admin("restore-point", POINT)
         first.must_request("POST", "/admin/snapshot")
         copy(first.data / "raft/snapshots", root / "repo/snapshots")
+
         _fill(running, range(1200, 2000))
         expected["latest"] = content(first)
         first.must_admin("archive-flush")
+
+        # One node is killed, and the others stop cleanly.
         third.kill()
         second.stop()
         first.stop()
+
         (root / "expected.json").write_text(json.dumps(expected, indent=1))
         stored = [*(f"{member.id}/var" for member in running.members), "repo", "expected.json"]
         must(["tar", "-czf", tarball, "--owner=0", "--group=0", "-C", root, *stored])
 
 
 def _fill(running: Cluster, numbers: range) -> None:
-    """Batches through one node, deletes through another, large values under odd names through the third."""
+    """Write batches through one node, deletes through another, and large, odd rows through the third."""
     first, second, third = running.members
-    for begin in numbers[::_BATCH]:
+    for begin in numbers[::_BATCH_ROWS]:
         rows = [
             {
                 "table": "cities",
                 "key": f"city-{n:05}",
                 "value": {"n": n, "name": "Zürich ☃", "tags": [n % 7, None, 1.5]},
             }
-            for n in range(begin, begin + _BATCH)
+            for n in range(begin, begin + _BATCH_ROWS)
         ]
         first.must_request("POST", "/kv", {"ops": [{"put": row} for row in rows]})
     for n in numbers[::9]:
@@ -90,6 +104,6 @@ def _fill(running: Cluster, numbers: range) -> None:
 
 
 def content(member: Member) -> dict[str, Any]:
-    """Number and digest of all rows, the same on every node whatever its files are."""
-    said = member.must_request("GET", "/admin/stats")
-    return {key: said[key] for key in ("total_entries", "content_digest")}
+    """Return the number and digest of all rows, which do not depend on the layout of the node's files."""
+    stats = member.must_request("GET", "/admin/stats")
+    return {key: stats[key] for key in ("total_entries", "content_digest")}

@@ -1,4 +1,4 @@
-"""What the tests do with an unpacked store of an earlier release."""
+"""Helpers for the tests that open an unpacked store of an earlier release."""
 
 from tests.support.cluster import BIN, must
 
@@ -8,4 +8,5 @@ def rows(db, table):
 
 
 def revert(file, *flags):
+    """Revert the changes in `file` with neumann-admin, in the store ./data."""
     must([BIN / "neumann-admin", "revert", "--input", file, *flags, "--confirm", "--data-dir", "data"])

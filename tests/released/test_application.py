@@ -1,7 +1,8 @@
-"""What an application stored with 0.4.0.
+"""The typed rows, tuple keys, counter and jobs that an application stored with 0.4.0 are still usable.
 
-`data/` is a protected store on its second timeline, and `repo/` is its repository. They have typed rows,
-tuple keys, a counter, and jobs that are waiting, delayed, failed, and leased by a dead worker.
+In application-v3.1.tar.gz, `data/` is a protected store on its second timeline, and `repo/` is its
+repository. The jobs are waiting, delayed, failed, and leased by a dead worker. The expected values below
+repeat what the application wrote.
 """
 
 import dataclasses
@@ -49,11 +50,22 @@ class User(pydantic.BaseModel):
 def assert_rows(db):
     orders = db.table("orders", Order)
     for n, row in zip(range(-50, 50), orders.scan(), strict=True):
-        parts = ("ü ☃", n, AT, UUID(int=7))
+        key_parts = ("ü ☃", n, AT, UUID(int=7))
         total = Decimal("1.10") * n
-        assert row.value == Order(UUID(int=n + 50), total, AT, State.PAID, {"a"}, b"\0\xff", timedelta(1, 2))
-        assert neumann.split_key(row.key) == parts
-        assert neumann.key(*parts) == row.key
+
+        expected = Order(
+            id=UUID(int=n + 50),
+            total=total,
+            at=AT,
+            state=State.PAID,
+            tags={"a"},
+            scan=b"\0\xff",
+            within=timedelta(days=1, seconds=2),
+        )
+        assert row.value == expected
+        assert neumann.split_key(row.key) == key_parts
+        assert neumann.key(*key_parts) == row.key
+
     user = User(mail="a@example.org", born=date(1990, 2, 3), seen=AT, credit=Decimal("0.30"), token="t")
     assert db.table("users", User).get("a").value == user
     assert db.increment("counters", "a") == 42
@@ -64,6 +76,8 @@ def assert_jobs(db):
     [failed] = mail.failed()
     assert failed.value == "failed"
     assert "no such address" in failed.error
+
+    # After a retry of the failed job, four jobs can be taken.
     mail.retry(failed.id)
     taken = []
     for _ in range(4):
@@ -79,6 +93,7 @@ def assert_jobs(db):
 def test_typed_rows_keys_counters_and_jobs_are_intact(tmp_path, is_restored):
     must(["tar", "-xzf", Path(__file__).with_name("application-v3.1.tar.gz"), "-C", tmp_path])
     directory = tmp_path / ("new" if is_restored else "data")
+
     with neumann.sync.open(directory, protect=tmp_path / "repo", restore_if_missing=is_restored) as db:
         assert_rows(db)
         assert_jobs(db)

@@ -1,4 +1,4 @@
-"""`scripts/bench --against` runs some of this tree's modules on an earlier release."""
+"""`scripts/bench --against` runs some benchmark modules on an earlier release, so they must import there."""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""This client with nodes of release 0.6.0, which announce no extension of the protocol."""
+"""Today's client works with nodes of release 0.6.0, which announce no extension of the protocol.
+
+An extension is a request parameter that a client sends only to nodes that announce it. Calls that need one
+are refused by an old node, and the others must work. `Driver` lets a synchronous test use the async client.
+"""
 
 from contextlib import closing
 from dataclasses import dataclass
@@ -23,6 +27,7 @@ class User:
 
 
 def use_what_every_node_serves(db):
+    """Run typed-table calls, a transaction and a query, which work without any extension."""
     users = db.table("users", User, keep_unknown=True)
     db.put("users", "a", {"team": 1, "plan": "paid"})
     runs = []
@@ -31,7 +36,7 @@ def use_what_every_node_serves(db):
         table = tx.table("users", User)
         runs.append(tx.get_many("t", ["runs", "absent"]))
         assert len(list(table.find(order_by="team"))) == table.count() == table.count({"team": 1}) == 1
-        if len(runs) == 1:  # The next run is on a pinned view.
+        if len(runs) == 1:  # Cause a conflict, so that the transaction runs again, on a pinned view.
             db.increment("t", "runs", expires_in=600)
         else:
             tx.increment("t", "runs")
@@ -50,7 +55,8 @@ def test_one_client_follows_an_upgrade_and_a_downgrade(tmp_path, tmp_path_factor
         store = (neumann.sync if api == "sync" else neumann).connect(cluster.contact, timeout_s=60)
         with closing(store if api == "sync" else driver.call(store.__aenter__)) as db:
             db.table("empty", User)
-            calls = [
+            # Each call with the error that an old node causes. On a new node, each returns 1.
+            calls_with_extensions = [
                 (RefusedByState, lambda: db.count("users", TEAMS)),
                 (RefusedByState, lambda: len(list(db.find("users", TEAMS)))),
                 (RefusedByState, lambda: db.transact(lambda tx: tx.count("users", TEAMS))),
@@ -58,14 +64,16 @@ def test_one_client_follows_an_upgrade_and_a_downgrade(tmp_path, tmp_path_factor
             ]
             use_what_every_node_serves(db)
 
+            # After an upgrade of the node, the same client uses the extensions.
             cluster["n1"].stop()
             cluster.start()
-            assert [call() for _, call in calls] == [1, 1, 1, 1]
+            assert [call() for _, call in calls_with_extensions] == [1, 1, 1, 1]
 
+            # After a downgrade, it does without them again.
             cluster["n1"].stop()
             cluster.start(launcher=old.launcher)
             use_what_every_node_serves(db)
-            for refusal, call in calls:
+            for refusal, call in calls_with_extensions:
                 with pytest.raises(refusal):
                     call()
 
@@ -77,6 +85,9 @@ def test_an_import_into_an_old_node_says_that_it_has_no_name(tmp_path, tmp_path_
         cluster.start("--bootstrap", launcher=old.launcher)
         with neumann.sync.connect(cluster.contact, timeout_s=60) as db:
             db.put("t", "a", {"n": 1})
+
             ended = cluster["n1"].admin("import", tmp_path / "rows.csv", "--table=t")
-            assert ended.code == 0 and ended.err.count("unnamed") == 1, ended.err
+
+            assert ended.code == 0, ended.err
+            assert ended.err.count("unnamed") == 1, ended.err
             assert db.count("t") == 2

@@ -1,4 +1,7 @@
-"""Nodes of release 0.6.0 and of this one elect each other, and fetch each other's snapshots."""
+"""Nodes of release 0.6.0 and of this one elect each other, and fetch each other's snapshots.
+
+`compare_disks` asserts that the members' data directories end up byte-identical.
+"""
 
 import os
 import shutil
@@ -12,6 +15,7 @@ from tests.support.releases import check_out, copy_this, version_of
 pytestmark = pytest.mark.integration
 
 SECTIONS = {"wal": {"retain_entries": 0}, "snapshot": {"publish_interval_s": 0}}
+"""Keep no log before a snapshot, so that a member that lags has to install the snapshot."""
 
 
 def wait_until_safe(cluster):
@@ -20,7 +24,7 @@ def wait_until_safe(cluster):
 
 
 def write_and_take_snapshot(leader):
-    """The table file takes several rounds of chunks."""
+    """Write enough data that sending its table file takes several rounds of chunks, and take a snapshot."""
     rows = [{"table": "t", "key": str(key), "value": os.urandom(5000).hex()} for key in range(50)]
     leader.must_request("POST", "/kv", {"ops": [{"put": row} for row in rows]})
     leader.must_request("POST", "/admin/snapshot")
@@ -31,6 +35,7 @@ def test_one_release_votes_for_the_other_and_fetches_its_snapshots(tmp_path, tmp
     old = check_out(tmp_path_factory.mktemp("old"), "0.6.0")
     new = copy_this(tmp_path_factory.mktemp("new"), "90.0")
     winning, voting = (old, new) if winner_is_old else (new, old)
+
     with Cluster(tmp_path, sections=SECTIONS) as cluster:
         first, winner, voter = cluster.members
         for member, release in ((first, voting), (winner, winning), (voter, voting)):
@@ -50,6 +55,7 @@ def test_one_release_votes_for_the_other_and_fetches_its_snapshots(tmp_path, tmp
         assert (version_of(winner), version_of(voter)) == (winning.version, voting.version)
         assert "installed snapshot" in voter.log.read_text()
 
+        # The third member returns with an empty disk, and also catches up from the other release.
         shutil.rmtree(first.data)
         first.data.mkdir()
         first.start(launcher=voting.launcher)

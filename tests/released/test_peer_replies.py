@@ -1,4 +1,7 @@
-"""Nodes of different releases read each other's replies, so the keys stay, and a new one is optional."""
+"""The keys of replies between nodes stay as they are, because nodes of different releases read them.
+
+Each reply is a TypedDict, and KEYS states its keys a second time. A new key must be optional.
+"""
 
 from pathlib import Path
 from typing import is_typeddict
@@ -40,16 +43,19 @@ def test_a_reply_keeps_its_keys(reply: type) -> None:
 
 
 async def test_a_probe_looks_for_exactly_the_optional_keys_of_who(tmp_path: Path) -> None:
-    """mypy accepts `.get` with a misspelled key, and the probe would silently use the default."""
-    wanted = set()
+    """A node probes a peer with the request `who`, and `parse_report` reads the reply.
+
+    mypy accepts `.get` with a misspelled key, and the probe would silently use the default.
+    """
+    looked_up = set()
 
     class RecordingReply(dict):
         def get(self, key, default=None):
-            wanted.add(key)
+            looked_up.add(key)
             return super().get(key, default)
 
         def __contains__(self, key):
-            wanted.add(key)
+            looked_up.add(key)
             return super().__contains__(key)
 
     running = await start(configs_of(tmp_path, 1)[0])
@@ -58,4 +64,4 @@ async def test_a_probe_looks_for_exactly_the_optional_keys_of_who(tmp_path: Path
     finally:
         await running.stop()
 
-    assert wanted == WhoReply.__optional_keys__
+    assert looked_up == WhoReply.__optional_keys__

@@ -1,8 +1,8 @@
-"""What a cluster with a replaced member stored with each release from 0.9.0 to 0.14.0.
+"""Today's code continues a cluster with a replaced member, as each release from 0.9.0 to 0.14.0 stored it.
 
-`n1/` to `n4/` are data directories, and n4 has replaced n3. All nodes stopped cleanly, so each has recorded
-its last commit. The replacement and the newest rows are only in the log, after the backup "before". `repo/`
-and its copy `offsite/` record retention limits above the defaults.
+In each archive, `n1/` to `n4/` are data directories, and n4 has replaced n3. All nodes stopped cleanly, so
+each has recorded its last commit. The replacement and the newest rows are only in the log, after the backup
+"before". `repo/` and its copy `offsite/` record retention limits above the defaults.
 """
 
 import json
@@ -21,8 +21,12 @@ from tests.support.ports import RESERVED_PORTS
 pytestmark = pytest.mark.integration
 
 HOSTS = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(RESERVED_PORTS, 1)}
-OLD_MEMBERS, MEMBERS = ("n1", "n2", "n3"), ("n1", "n2", "n4")
+"""The addresses are part of the stored data."""
+OLD_MEMBERS = ("n1", "n2", "n3")
+MEMBERS = ("n1", "n2", "n4")
 LIMITS = {"keep_full_days": 180, "keep_snapshot_days": 14, "keep_weekly_days": 3650, "keep_min": 3}
+
+# The table `settings` in the backup "before", and at the end of the log.
 BEFORE = {f"s{n:02}": {"on": False, "limit": n, "share": 1.0} for n in range(20)}
 AFTER = {key: value | {"on": True} for key, value in BEFORE.items() if key >= "s05"} | {"ü ☃": None}
 
@@ -31,6 +35,7 @@ AFTER = {key: value | {"on": True} for key, value in BEFORE.items() if key >= "s
     params=[f"replaced-{name}.tar.gz" for name in ("v4.1", "v4.2", "v4.3", "v4.4", "v4.5", "v4.6")]
 )
 def stored(request, tmp_path):
+    """The directory of one release's unpacked archive."""
     root = tmp_path / "stored"
     root.mkdir()
     must(["tar", "-xzf", Path(__file__).with_name(request.param), "--no-same-owner", "-C", root])
@@ -62,11 +67,13 @@ def start(member, peers, stored):
 
 
 def as_json(settings):
-    """Unlike ==, this distinguishes 1, 1.0 and True."""
+    """Encode rows for a comparison that, unlike ==, distinguishes 1, 1.0 and True."""
     return json.dumps(settings, sort_keys=True)
 
 
 def wait_for_rows(member, expected):
+    """Wait until the member's own copy of the table, read without a leader, has these rows."""
+
     def local_rows():
         response = member.request("GET", "/kv/settings?stale=true")
         return {row["key"]: row["value"] for row in response.body["rows"]} if response.status == 200 else {}
@@ -75,13 +82,17 @@ def wait_for_rows(member, expected):
 
 
 def has_current_voters(status):
-    is_voter = {one["node_id"]: one["role"] in ("leader", "voter") for one in status.get("members", ())}
+    is_voter = {
+        member["node_id"]: member["role"] in ("leader", "voter") for member in status.get("members", ())
+    }
     return is_voter == dict.fromkeys(MEMBERS, True)
 
 
 def check_repository(path, latest):
+    """Assert that the repository has LIMITS, restores BEFORE and the rows `latest`, and verifies."""
     limits = json.loads(must([BIN / "neumann-admin", "expire", "--repo", path, "--format", "json"]))["limits"]
     assert {key: limits[key]["value"] for key in LIMITS} == LIMITS
+
     repository = neumann.Repository(path)
     for target, expected in (("before", BEFORE), ("latest", latest)):
         with repository.open_at(target) as past:
@@ -123,6 +134,7 @@ def test_the_cluster_continues_with_the_new_member_and_without_the_old_one(clust
     n4.must_admin("archive-flush")
     wait_until(lambda: has_current_voters(n1.status()), f"the members are the voters {MEMBERS}")
 
+    # All nodes stop cleanly, and leave intact files.
     for member in cluster.members:
         member.process.send_stop()
     assert [member.stop() for member in cluster.members] == [0] * 4

@@ -1,7 +1,10 @@
 """An upgrade in place: pip replaces the files of a running release, which is restarted only later.
 
 Until then, the old process starts helpers and node processes of the new release, and finds the new modules
-when it imports one for the first time. Every release since 0.4.0 is replaced by this tree. This tree is
+when it imports one for the first time (a "late import"). It must keep working, or fail with the advice to
+restart, and must not mix the code of two releases.
+
+The fixture `upgrade` provides the pairs. Every release since 0.4.0 is replaced by this tree. This tree is
 replaced by a copy with a higher version, in which private modules have other names.
 """
 
@@ -34,16 +37,22 @@ from tests.support.tiers import in_release
 pytestmark = pytest.mark.integration
 
 LEGACY = ["0.4.0", "0.5.0"]
-"""The releases that have no check of their own, and whose backups wait for the restart."""
+"""The releases that do not check for replaced files themselves. Their backups wait for the restart."""
 *BETWEEN, LAST = list(RELEASED)[list(RELEASED).index(LEGACY[-1]) + 1 :]
+"""The later releases. Only the last one is tested outside the release tier."""
 THIS = [neumann.__version__]
 RENAMED = {
     "storage.store.helper_jobs": "storage.store.table_jobs",
     "backends.encrypted": "backends.encryption",
 }
+"""The modules that have new names in the made-up next release."""
 BACKENDS = ["backends.ssh", "backends.s3", "backends.encrypted", "backends.keys"]
+
+# Log messages: a backup job has run to its end, or was refused with this remedy.
 EXPIRED = "expire: 0 files deleted"
 RESTART = "restart the server or the application"
+
+# Expressions with which an application requests a backup.
 _BACK_UP = "db.transport.wait(db.transport.runner.store.transport.request('op.backup_now', ({},)))"
 _BACK_UP_IN_0_4_0 = "db._run(db._store._operation('backup_now', {}))"
 """`neumann-admin backup` can't do it, because the node process can no longer load its HTTP server."""
@@ -60,7 +69,11 @@ class Upgrade(NamedTuple):
         shutil.copytree(self.new.directory / "neumann", self.old.directory / "neumann")
 
     def late_imports(self, loaded, modules):
-        """(module, its error or "", the modules that it loaded), in a process that had imported `loaded`."""
+        """Import `loaded` on the old release, replace the files, and then import each of `modules`.
+
+        `modules` is a list, or the source of an expression for one. Returns a triple for each: the module,
+        its error or "", and the modules that its import loaded.
+        """
         package = str(self.new.directory / "neumann")
         output = run_in(self.old, f"import {loaded}; old_process.print_late_imports({package!r}, {modules})")
         return [json.loads(line) for line in output.splitlines()]
@@ -78,7 +91,10 @@ def next_release(tmp_path_factory):
 
 @pytest.fixture(params=[*LEGACY, *in_release("upgrades", BETWEEN), LAST, *THIS])
 def upgrade(request, tmp_path, this_release, next_release):
-    """The tests share the new release, because they replace only the files of the old one."""
+    """An installed old release and its replacement.
+
+    The tests share the new release, because they replace only the files of the old one.
+    """
     installed = tmp_path / "site-packages"
     installed.mkdir()
     if request.param not in THIS:
@@ -93,13 +109,13 @@ def restored_rows(repository, data, **options):
 
 
 def wait_for_backup(upgrade, log):
-    """Until a backup was taken, verified and expired, or was refused with the remedy."""
+    """Wait until a backup was taken, verified and expired, or a legacy release has refused it."""
     expected = RESTART if upgrade.old.version in LEGACY else EXPIRED
     wait_until(lambda: expected in log.read_text(), f"the log has {expected!r}")
 
 
 def test_a_server_takes_snapshots_and_uploads_its_encrypted_log(tmp_path, upgrade):
-    """It becomes protected only afterwards, so it loads the encryption late, as a new leader does."""
+    """It becomes protected only after the upgrade, so it loads the encryption late, like a new leader."""
     repository, key_file = tmp_path / "repository", tmp_path / "key"
     repository.mkdir()
     must([BIN / "neumann-admin", "key-create", key_file])
@@ -109,10 +125,13 @@ def test_a_server_takes_snapshots_and_uploads_its_encrypted_log(tmp_path, upgrad
         node.must_request("PUT", "/kv/t/before", 0)
         upgrade.replace_files()
 
+        # The old process still takes snapshots, and merges their table files.
         for number in range(9):  # enough table files for a merge
             node.must_request("PUT", f"/kv/t/{number}", number)
             node.must_request("POST", "/admin/snapshot")
         wait_until(lambda: float(metric(node, r"neumann_compaction_seconds_count (.*)")), "a merge")
+
+        # It archives its log, and takes a backup unless it is a legacy release.
         backup = {"protect": str(repository), "encryption_key_file": str(key_file)}
         node.write_config({node.id: node.address}, {"backup": backup})
         node.must_request("POST", "/admin/reload")
@@ -128,6 +147,7 @@ def test_a_server_takes_snapshots_and_uploads_its_encrypted_log(tmp_path, upgrad
         assert version_of(node) == upgrade.old.version
         assert "Traceback" not in node.log.read_text()
 
+        # After a restart, the new release runs, and the repository has every row.
         node.stop()
         cluster.start(launcher=upgrade.old.launcher)
         assert version_of(node) == upgrade.new.version
@@ -138,20 +158,23 @@ def test_a_server_takes_snapshots_and_uploads_its_encrypted_log(tmp_path, upgrad
 
 
 def test_an_application_keeps_its_protected_store(tmp_path, upgrade):
+    """`App` is an application in another process, which evaluates the expressions that the test sends it."""
     data, repository, log = tmp_path / "data", tmp_path / "repository", tmp_path / "log"
     repository.mkdir()
-    before = f"""
+    preamble = f"""
 import logging, sys
 sys.path.insert(0, {str(upgrade.old.directory)!r})
 logging.basicConfig(filename={str(log)!r}, level=logging.INFO)
 """
-    with App(data, before=before, protect=repository, backup_every=0).opened() as app:
+
+    with App(data, before=preamble, protect=repository, backup_every=0).opened() as app:
         app("db.put('t', 'before', 0)")
         wait_until(lambda: app("db.status().verdict") == "SAFE", "SAFE")
         old_pid = node_pid(data)
         assert EXPIRED not in log.read_text()
         upgrade.replace_files()
 
+        # The old node process keeps serving and archiving. Today's neumann-admin asks for a restart.
         app("db.put('t', 'replaced', 1)")
         app("db.wait_protected()")
         assert restored_rows(repository, tmp_path / "uploaded") == {"before": 0, "replaced": 1}
@@ -163,6 +186,7 @@ logging.basicConfig(filename={str(log)!r}, level=logging.INFO)
         assert app("db.get('t', 'replaced').value") == 1
         assert node_pid(data) == old_pid
 
+        # If that process dies, the old application continues with a node process of the new release.
         os.kill(old_pid, signal.SIGKILL)
         app("db.put('t', 'restarted', 2)")
         assert node_pid(data) != old_pid
@@ -205,11 +229,15 @@ with neumann.sync.open({str(tmp_path / "data")!r}) as db:
     except neumann.errors.NeumannError as error:
         print(error)
 """
+
     assert "restart" in run_in(running, script)
+
+    # After a restart, the older release has the row.
     script = f"import neumann.sync\nwith neumann.sync.open({str(tmp_path / 'data')!r}) as db:\n"
     assert run_in(running, script + "    print(neumann.__version__, db.get('t', 'k').value)") == "0.5.0 1\n"
 
 
+# What a process may have imported before the upgrade.
 _LOADED = ["neumann", "neumann.client", "neumann.embedded", "neumann.sync", "neumann.cli.server"]
 _LATE_IN_LEGACY = """
     backup.restoring changes.compare client client.backup client.revert contrib.apscheduler contrib.django
@@ -217,6 +245,7 @@ _LATE_IN_LEGACY = """
     env.io_thread env.jobs env.local env.lock env.net env.threads env.tls errors node.startup past repository
     restore.execute restore.plan server.admin sync
 """
+"""The modules that the legacy releases import late."""
 _FOR_THE_BACKENDS = {
     "format.system_files",
     "env",
@@ -228,7 +257,7 @@ _FOR_THE_BACKENDS = {
     "errors",
     "format",
 }
-"""The backends may load these, so they can't have the guard."""
+"""The backends may load these modules, so they cannot have the guard that refuses a late import."""
 
 
 @pytest.mark.parametrize("upgrade", LEGACY, indirect=True)
@@ -238,37 +267,51 @@ def test_a_late_import_of_a_legacy_release_is_refused_unless_the_backends_need_i
     late = f"{_LATE_IN_LEGACY.split()} + list(neumann._EXPORTS)"
     if loaded in ("neumann.repository", "neumann.cli.server"):
         late += f" + {BACKENDS}"
+    results = upgrade.late_imports(loaded, late)
+    assert results
+
     problems = {}
-    for module, error, new_modules in upgrade.late_imports(loaded, late):
-        path = upgrade.new.directory / "neumann" / module.replace(".", "/")
-        has_moved = not (path.is_dir() or path.with_suffix(".py").exists())
-        is_refused = error.startswith("ModuleNotFoundError") and ("restart" in error or has_moved)
-        names = {name.removeprefix("neumann.") for name in new_modules}
-        mixed = {name for name in names - _FOR_THE_BACKENDS if not name.startswith("backends.")}
-        if error and (module in BACKENDS or not is_refused):
-            problems[module] = error
-        elif mixed and not error:
-            problems[module] = mixed
+    for module, error, new_modules in results:
+        if error:
+            # A backend must load. Any other module may be refused, or be missing from the new release.
+            path = upgrade.new.directory / "neumann" / module.replace(".", "/")
+            has_moved = not (path.is_dir() or path.with_suffix(".py").exists())
+            is_refused = error.startswith("ModuleNotFoundError") and ("restart" in error or has_moved)
+            if module in BACKENDS or not is_refused:
+                problems[module] = error
+        else:
+            # An import that succeeds may load only the backends and what they need.
+            names = {name.removeprefix("neumann.") for name in new_modules}
+            forbidden = {name for name in names - _FOR_THE_BACKENDS if not name.startswith("backends.")}
+            if forbidden:
+                problems[module] = forbidden
     assert not problems
 
 
 @pytest.mark.parametrize("upgrade", THIS, indirect=True)
 @pytest.mark.parametrize("loaded", [*_LOADED, "neumann.offline.repository"])
 def test_this_release_loads_no_file_of_another(upgrade, loaded):
-    """The backends come from memory: the new files have no `backends.encrypted`."""
+    """A late import is refused, or loads only backends.
+
+    Those come from memory, which the renaming proves: the new files have no `backends.encrypted`.
+    """
     package = upgrade.old.directory / "neumann"
     paths = [
         path.parent if path.stem == "__init__" else path.with_suffix("") for path in package.glob("*/*.py")
     ]
     modules = sorted(".".join(path.relative_to(package).parts) for path in paths)
     has_backends = loaded in ("neumann.offline.repository", "neumann.cli.server")
+
     results = upgrade.late_imports(loaded, modules)
+
     assert len(results) == len(modules) > 100
     for module, error, new_modules in results:
         assert all(name.startswith("neumann.backends.") for name in new_modules), module
         if has_backends and module in BACKENDS:
             assert not error
-        assert not error or (error.startswith("Upgraded: ") and "restart" in error)
+        if error:
+            assert error.startswith("Upgraded: "), module
+            assert "restart" in error, module
 
 
 @pytest.mark.parametrize("upgrade", THIS, indirect=True)

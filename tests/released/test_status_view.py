@@ -1,4 +1,4 @@
-"""The commands read the status of every release, with a leader and without one."""
+"""Today's status commands can read the status of a cluster of any release, with a leader and without one."""
 
 import pytest
 
@@ -10,12 +10,15 @@ from tests.support.releases import RELEASED, check_out
 
 pytestmark = pytest.mark.integration
 _IN_CI = ("0.1.0", "0.3.0")
-"""The first has the fewest keys, and the second the oldest form of `protection`."""
+"""The status of 0.1.0 has the fewest keys, and that of 0.3.0 the oldest form of `protection`."""
 
 
 @pytest.mark.parametrize(
     "version",
-    [one if one in _IN_CI else pytest.param(one, marks=pytest.mark.release("upgrades")) for one in RELEASED],
+    [
+        name if name in _IN_CI else pytest.param(name, marks=pytest.mark.release("upgrades"))
+        for name in RELEASED
+    ],
 )
 def test_the_status_of_a_release_is_read(tmp_path, monkeypatch, version):
     release = check_out(tmp_path, version)
@@ -33,9 +36,12 @@ def test_the_status_of_a_release_is_read(tmp_path, monkeypatch, version):
             return run_admin((command, "--admin", survivor.admin_url), {}, monkeypatch).out
 
         wait_until(lambda: view().leader is not None, "the leader reports")
-        assert all("n3" in printed(command) for command in ("status", "cluster-status", "member-list"))
+        for command in ("status", "cluster-status", "member-list"):
+            assert "n3" in printed(command), command
+
         for member in others:
             member.kill()
         wait_until(lambda: view().leader is None, "the quorum is lost")
         assert len(view().members) == 3
-        assert all("DOWN" in printed(command) for command in ("status", "cluster-status"))
+        for command in ("status", "cluster-status"):
+            assert "DOWN" in printed(command), command

@@ -1,5 +1,9 @@
-"""A cluster under load is upgraded node by node. While two releases run side by side, each of them leads in
-turn and all replicas keep identical files. After a new feature level, no node can be downgraded.
+"""A cluster under load is upgraded node by node, from each earlier release to this one and to the next.
+
+While two releases run side by side, each of them leads in turn, and all replicas keep identical files
+(`compare_disks`). The feature level says which formats a cluster may write. It rises only when all nodes
+support the new level: automatically up to AUTOMATIC_LEVEL_MAX, and beyond that with `compact --upgrade`.
+After that, no node can be downgraded.
 
 Earlier releases come from the Git history. This one is a wheel built from this tree, and the next one is the
 same with a higher FEATURE_LEVEL, to which it rises automatically.
@@ -37,7 +41,7 @@ from tests.support.releases import (
 )
 
 BUILT = {"90.0": FEATURE_LEVEL, "91.0": FEATURE_LEVEL + 1}
-"""This release and the next one: a made-up version, which /metrics shows -> its feature level."""
+"""The feature levels of this release and the next one, by the made-up versions that /metrics shows."""
 THIS, NEXT = BUILT
 WRITERS = 3
 *EARLIER, LAST = RELEASED
@@ -53,7 +57,9 @@ pytestmark = pytest.mark.integration
 def build(root: Path, version: str) -> Release:
     """Build a wheel of this tree as that version, and install it below `root`."""
     level = BUILT[version]
-    source, release = root / "source", Release(version, level, root / "installed")
+    source = root / "source"
+    release = Release(version, level, root / "installed")
+
     shutil.copytree(ROOT / "neumann", source / "neumann", ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
@@ -61,6 +67,7 @@ def build(root: Path, version: str) -> Release:
     change(source / "neumann/format/limits.py", r"(?m)^FEATURE_LEVEL = \d+$", f"FEATURE_LEVEL = {level}")
     if version == NEXT:
         change(source / "neumann/format/limits.py", r"(?m)(?<=^AUTOMATIC_LEVEL_MAX = )\d+$", str(level))
+
     must(
         [sys.executable, "-m", "build", "--wheel", "--outdir", root, source],
         download_settings(),
@@ -74,7 +81,7 @@ def build(root: Path, version: str) -> Release:
 
 @pytest.fixture(scope="module")
 def release_of(tmp_path_factory):
-    """Returns the release with a version, installed once."""
+    """A function that returns the release with a version, and installs each only once."""
 
     @functools.cache
     def install(version):
@@ -84,7 +91,7 @@ def release_of(tmp_path_factory):
 
 
 def level_of(member: Member) -> int:
-    """The feature level in its newest marker."""
+    """Return the feature level in the member's newest marker."""
     return int(metric(member, r"neumann_feature_level (\d+)\.0"))
 
 
@@ -98,6 +105,7 @@ def add_and_delete_rows(member: Member) -> None:
 
 
 def restart(cluster: Cluster, member: Member, release: Release) -> None:
+    """Restart one member with this release, and wait until the cluster serves."""
     member.stop()
     member.start("--bootstrap", launcher=release.launcher)
     cluster.wait_serving()
@@ -110,11 +118,12 @@ def test_upgrade_node_by_node_under_load(tmp_path, release_of, old, new):
     with Cluster(tmp_path, sections={"snapshot": {"interval_entries": 60}}) as cluster:
         cluster.start("--bootstrap", launcher=release_of(old).launcher)
         cluster.wait_voters(3)
+
         upgrade(cluster, release_of(old), release_of(new))
         if release_of(old).level == release_of(new).level:
             upgrade(cluster, release_of(new), release_of(old))  # The same steps lead back.
         else:
-            refuses_downgrade(cluster, release_of(old), release_of(new))
+            assert_downgrade_is_refused(cluster, release_of(old), release_of(new))
 
 
 def test_an_older_node_refuses_find_and_still_runs_transactions(tmp_path, release_of):
@@ -138,93 +147,107 @@ def test_find_works_beside_a_leader_of_release_0_5(tmp_path, release_of):
     def find_and_put(db, runs, tx):
         runs.append([tx.get("t", key) for key in "ab"])
         users = tx.table("users", User)
-        found = [row.key for row in users.find({"team": 7})]
-        if len(runs) == 1:  # The next run is on a pinned view.
+        found_keys = [row.key for row in users.find({"team": 7})]
+        if len(runs) == 1:  # Cause a conflict, so that the transaction runs again, on a pinned view.
             db.increment("t", "a")
         else:
             users.put("new", User(team=1))
-        return found
+        return found_keys
 
     with Cluster(tmp_path) as cluster:
         cluster.start("--bootstrap", launcher=release_of("0.5.0").launcher)
         cluster.wait_voters(3)
         leader = cluster.leader()
         with neumann.sync.connect(leader.address, timeout_s=60) as db:
-            db.batch(
-                [
-                    neumann.Put("users", key, {"team": team})
-                    for key, team in zip("abc", (7, "7", 8), strict=True)
-                ]
-            )
+            teams = {"a": 7, "b": "7", "c": 8}
+            db.batch([neumann.Put("users", key, {"team": team}) for key, team in teams.items()])
+
+            # The old node compares stored values: "7" is not 7, and no row has the default of `joined`.
             users = db.table("users", User)
             assert users.count({"team": 7}) == 1
             assert list(users.find(order_by="joined", stop=datetime(2027, 1, 1))) == []
+
+            # Numbers sort before text, and nothing follows the last row.
             page = users.find(order_by="team")
             rows = list(page)
             assert [row.key for row in rows] == ["a", "c", "b"]
-            assert [
-                *users.find(order_by="team", after=page.cursor),
-                *users.find(order_by="team", after=rows[-1]),
-            ] == []
+            assert list(users.find(order_by="team", after=page.cursor)) == []
+            assert list(users.find(order_by="team", after=rows[-1])) == []
+
             assert db.transact(functools.partial(find_and_put, db, [])) == ["a"]
 
 
 def test_http_pages_of_find_alternate_between_release_0_5_and_this_one(tmp_path, release_of):
+    """Each release accepts the other's cursors: two nodes with the same rows serve the pages in turn."""
     keys = ["a", "a\1", "aa", "b", "é"]
     with Cluster(tmp_path / "old", ids=["n1"]) as old, Cluster(tmp_path / "new", ids=["n1"]) as new:
         old.start("--bootstrap", launcher=release_of("0.5.0").launcher)
         new.start("--bootstrap")
-        for cluster in old, new:
+        for cluster in (old, new):
             with neumann.sync.connect(cluster.contact, timeout_s=60) as db:
                 db.batch([neumann.Put("t", key, {"paid": True, "at": 1}) for key in keys])
-        for query in {}, {"where": {"paid": True}}, {"where": {"paid": True}, "order_by": "at"}:
+
+        for query in ({}, {"where": {"paid": True}}, {"where": {"paid": True}, "order_by": "at"}):
             for reverse, clusters in product((False, True), ((old, new), (new, old))):
-                found = []
+                found_keys = []
                 body = {**query, "reverse": reverse, "limit": 1}
                 for cluster in islice(cycle(clusters), len(keys)):
                     page = cluster["n1"].must_request("POST", "/find/t", body)
-                    found += [row["key"] for row in page["rows"]]
+                    found_keys += [row["key"] for row in page["rows"]]
                     body["cursor"] = page["cursor"]
-                assert found == sorted(keys, reverse=reverse)
+                assert found_keys == sorted(keys, reverse=reverse)
 
 
 def upgrade(cluster: Cluster, old: Release, new: Release) -> None:
+    """Move every node from `old` to `new` under load, and assert that no acknowledged write is lost."""
     rises_on_request = new.version == THIS and old.level < new.level
     writers = [Writer(f"{new.version}-w{number}", cluster.members) for number in range(WRITERS)]
     for writer in writers:
         writer.start()
+
     last = cluster.leader()
     assert version_of(last) == old.version
     with neumann.sync.connect(last.address) as db, pytest.raises(RefusedByState):
         db.wait_protected()  # an earlier release does not know it, and nothing protects this cluster
     first, second = (member for member in cluster.members if member is not last)
+
+    # One follower is upgraded, and an old node leads.
     restart(cluster, first, new)
-    run_side_by_side(cluster, first, old.level)  # an old node leads
+    run_side_by_side(cluster, first, old.level)
+
+    # Both are upgraded. The last old node is restarted until a new node leads.
     restart(cluster, second, new)
     while cluster.leader() is last:
         restart(cluster, last, old)
-    run_side_by_side(cluster, last, old.level)  # a new node leads
+    run_side_by_side(cluster, last, old.level)
+
+    # The level can rise only once the last node is upgraded too.
     if rises_on_request:
         refused = first.admin("compact", "--upgrade")
         assert refused.code == RefusedByState.exit_code, refused
     restart(cluster, last, new)
     if rises_on_request:
         request_the_new_level(cluster, old, new)
-    cluster.wait_for(lambda _: {level_of(one) for one in cluster.members} == {new.level}, "the new level")
+    cluster.wait_for(lambda _: {level_of(node) for node in cluster.members} == {new.level}, "the new level")
     add_and_delete_rows(first)
+
+    # Every member has each acknowledged row, with the acknowledged revision.
     for writer in writers:
         writer.ending.set()
         writer.join()
     acknowledged = {key: index for writer in writers for key, index in writer.acknowledged.items()}
     assert len(acknowledged) > 100
     for member in cluster.members:
-        found = {row["key"]: row["revision"] for row in scan(member, "load")}
-        assert acknowledged.items() <= found.items()
+        revisions = {row["key"]: row["revision"] for row in scan(member, "load")}
+        assert acknowledged.items() <= revisions.items()
     compare_disks(cluster)
 
 
 def request_the_new_level(cluster: Cluster, old: Release, new: Release) -> None:
-    """Until then, a node can return to any release that supports the automatic level."""
+    """Raise the level with `compact --upgrade`.
+
+    Until then, a node can return to any release that supports the automatic level.
+    """
     member = cluster.leader()
     run_side_by_side(cluster, member, AUTOMATIC_LEVEL_MAX)
     if old.level == AUTOMATIC_LEVEL_MAX:
@@ -235,17 +258,18 @@ def request_the_new_level(cluster: Cluster, old: Release, new: Release) -> None:
 
 
 def run_side_by_side(cluster: Cluster, follower: Member, level: int) -> None:
-    """A follower of the other release forwards the requests. The cluster stays at the lower level."""
+    """Write through this member, and assert that the disks are identical and all nodes are at `level`."""
     add_and_delete_rows(follower)
     compare_disks(cluster)
-    assert {level_of(one) for one in cluster.members} == {level}
+    assert {level_of(node) for node in cluster.members} == {level}
 
 
-def refuses_downgrade(cluster: Cluster, old: Release, new: Release) -> None:
-    """The earlier release reads nothing of the later level, reports that, and leaves the disk as it is."""
-    member = next(one for one in cluster.members if one is not cluster.leader())
+def assert_downgrade_is_refused(cluster: Cluster, old: Release, new: Release) -> None:
+    """Assert that the earlier release refuses a member's newer files, and leaves them as they are."""
+    member = next(node for node in cluster.members if node is not cluster.leader())
     member.stop()
-    before = sorted(path.name for path in (member.data / "store").iterdir())
+    files_before = sorted(path.name for path in (member.data / "store").iterdir())
+
     member.start("--bootstrap", launcher=old.launcher)
     refusal = f"feature level {new.level}; this release knows levels up to {old.level}"
     deadline = time.monotonic() + 30
@@ -254,7 +278,9 @@ def refuses_downgrade(cluster: Cluster, old: Release, new: Release) -> None:
         time.sleep(0.1)
     assert not member.serves()
     member.stop()
-    assert sorted(path.name for path in (member.data / "store").iterdir()) == before
+    assert sorted(path.name for path in (member.data / "store").iterdir()) == files_before
+
+    # The new release continues with them.
     member.start("--bootstrap", launcher=new.launcher)
     cluster.wait_serving()
     compare_disks(cluster)

@@ -1,8 +1,9 @@
-"""What named writers stored with 0.7.0.
+"""The writer names, files of changes and undo files that 0.7.0 stored are still usable.
 
-`data/` is a protected store in which a run of `reprice.py` is still to be reverted, and `repo/` its
-repository. `reprice.jsonl` and `changes.pickle` have the changes of that run. `undo.jsonl` is the undo file
-of a merged revert. `damaged/` is a copy of the repository in which a check has recorded a corrupt table file.
+In writers-v3.4.tar.gz, `data/` is a protected store in which a run of `reprice.py` is still to be reverted,
+and `repo/` its repository. "whole" is the restore point before that run, and `reprice.jsonl` and
+`changes.pickle` have its changes. `undo.jsonl` is the undo file of a merged revert. `damaged/` is a copy of
+the repository in which a check has recorded a corrupt table file.
 """
 
 import pickle
@@ -14,6 +15,7 @@ import neumann.sync
 from tests.released.stores import revert, rows
 from tests.support.cluster import BIN, must
 
+# The table `orders` without that run, and with it.
 GOOD = {f"o{n}": {"price": {"net": n, "tax": 1.0}, "status": "paid", "by": n % 3} for n in range(1, 7)}
 REPRICED = {key: order | {"price": {"net": 0, "tax": 1.0}} for key, order in GOOD.items()}
 
@@ -27,16 +29,19 @@ def stored(tmp_path, monkeypatch):
 
 def test_the_log_has_the_names_of_its_writers(stored):
     changes = neumann.Repository("repo").history("orders", since="whole")
+    # A writer is recorded as NAME:RUN.
     assert {change.writer.partition(":")[0] for change in changes} == {"reprice.py", "shop ☃"}
 
 
 def test_the_pickled_changes_of_a_run_revert_in_a_restored_store(stored):
-    pickled, repository = pickle.loads((stored / "changes.pickle").read_bytes()), neumann.Repository("repo")
+    pickled = pickle.loads((stored / "changes.pickle").read_bytes())
+    repository = neumann.Repository("repo")
     assert list(repository.history(writer=pickled[0].writer, since="whole")) == pickled
+
     repository.restore("restored", until="latest")
     with neumann.sync.open("restored") as db:
         assert rows(db, "orders") == REPRICED
-        assert db.revert(pickled, merge=True).reverted == 6
+        assert db.revert(pickled, merge=True).reverted == len(GOOD)
         assert rows(db, "orders") == GOOD
 
 
@@ -46,6 +51,7 @@ def test_the_cursor_the_file_of_changes_and_the_undo_file_work(stored):
         cursor = (stored / "cursor").read_text()
         page = db.find("orders", {"by": neumann.one_of([1, 2])}, order_by="status", limit=3, after=cursor)
         assert [row.key for row in page] == ["o5"]
+
         revert("reprice.jsonl", "--merge")
         revert("undo.jsonl", "--merge")
         assert rows(db, "orders") == GOOD
