@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.support.pages import DOCS, blocks
 from tests.support.ports import free_ports
 
-_APP = """
+_APP_SOURCE = """
 import json, sys
 import neumann.sync
 from neumann.errors import NeumannError
@@ -50,7 +50,7 @@ class App:
     """
 
     def __init__(self, data, *, before="", **settings):
-        command = [sys.executable, "-c", before + _APP, str(data), json.dumps(settings, default=str)]
+        command = [sys.executable, "-c", before + _APP_SOURCE, str(data), json.dumps(settings, default=str)]
         self.data = Path(data)
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
@@ -108,14 +108,17 @@ def run_example_cluster(python, root, repository):
         for name in "abc":
             (root / name).mkdir()
             command = [python, "-I", "-c", program.replace('ME = "a"', f'ME = "{name}"')]
-            options = {"cwd": root / name, "stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-            processes.append(stack.enter_context(subprocess.Popen(command, text=True, **options)))
+            process = subprocess.Popen(
+                command, cwd=root / name, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            )
+            processes.append(stack.enter_context(process))
 
-        printed = [process.stdout.readline() for process in processes]
+        first_lines = [process.stdout.readline() for process in processes]
+        # Each member runs until it reads a line.
         for process in processes:
             process.communicate("\n")
             assert process.returncode == 0
-    return printed
+    return first_lines
 
 
 def node_pid(data):

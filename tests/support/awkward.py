@@ -28,7 +28,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 DEFAULT_PORTS = (7878, 9090)
-_VARIABLES = {
+_AWKWARD_VARIABLES = {
     **dict.fromkeys(["http_proxy", "https_proxy", "HTTP_PROXY", "ALL_PROXY"], "http://127.0.0.1:1"),
     "no_proxy": "",
     "NO_PROXY": "",
@@ -40,9 +40,16 @@ _VARIABLES = {
 }
 
 # From the headers of Linux. Direct calls work for an ordinary user, whose capabilities would end at an exec.
-_CLONE_NEWNS, _CLONE_NEWUSER, _CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
-_MS_NOEXEC, _MS_BIND, _MS_REC, _MS_PRIVATE, _MNT_DETACH = 0x8, 0x1000, 0x4000, 0x40000, 0x2
-_SIOCSIFFLAGS, _IFF_UP = 0x8914, 0x1
+_CLONE_NEWNS = 0x20000
+_CLONE_NEWUSER = 0x10000000
+_CLONE_NEWNET = 0x40000000
+_MS_NOEXEC = 0x8
+_MS_BIND = 0x1000
+_MS_REC = 0x4000
+_MS_PRIVATE = 0x40000
+_MNT_DETACH = 0x2
+_SIOCSIFFLAGS = 0x8914
+_IFF_UP = 0x1
 
 
 def allows_namespaces() -> bool:
@@ -51,27 +58,26 @@ def allows_namespaces() -> bool:
     A child process tries them, because a process cannot return from a half-finished attempt.
     """
     as_user = "--map-root-user" if os.geteuid() else ""
-    return (
-        subprocess.run(f"unshare {as_user} --net --mount true", shell=True, capture_output=True).returncode
-        == 0
-    )
+    attempt = subprocess.run(f"unshare {as_user} --net --mount true", shell=True, capture_output=True)
+    return attempt.returncode == 0
 
 
-def _libc(function: str, *arguments: object) -> None:
+def _call_libc(function: str, *arguments: object) -> None:
     """Call a function of the C library, and raise OSError unless it returns 0."""
     if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
         raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
 
 
-def _namespaces() -> set[str]:
+def _current_namespaces() -> set[str]:
     return {os.readlink(f"/proc/self/ns/{kind}") for kind in ("net", "mnt")}
 
 
 def enter_namespaces() -> None:
     """Give this process its own network and mounts. It remains the same user."""
-    outer, user, group = _namespaces(), os.geteuid(), os.getegid()
-    _libc("unshare", _CLONE_NEWNET | _CLONE_NEWNS | (_CLONE_NEWUSER if user else 0))
-    if outer & _namespaces():
+    outer = _current_namespaces()
+    user, group = os.geteuid(), os.getegid()
+    _call_libc("unshare", _CLONE_NEWNET | _CLONE_NEWNS | (_CLONE_NEWUSER if user else 0))
+    if outer & _current_namespaces():
         sys.exit("awkward: this process still shares the machine's network or mounts; nothing was changed")
 
     # A user other than root is in a new user namespace too, and maps its ids to themselves.
@@ -79,12 +85,14 @@ def enter_namespaces() -> None:
         Path("/proc/self/setgroups").write_text("deny")
         Path("/proc/self/uid_map").write_text(f"{user} {user} 1")
         Path("/proc/self/gid_map").write_text(f"{group} {group} 1")
-    _libc("mount", None, b"/", None, _MS_REC | _MS_PRIVATE, None)  # New mounts must not reach the machine.
+    _call_libc(
+        "mount", None, b"/", None, _MS_REC | _MS_PRIVATE, None
+    )  # New mounts must not reach the machine.
 
 
 def bind_mount(source: Path, target: Path) -> None:
     """Mount `source` over `target`. The process must have called `enter_namespaces`."""
-    _libc("mount", bytes(source), bytes(target), None, _MS_BIND, None)
+    _call_libc("mount", bytes(source), bytes(target), None, _MS_BIND, None)
 
 
 def _disable_ipv6() -> None:
@@ -101,7 +109,7 @@ def start_loopback() -> None:
         fcntl.ioctl(control, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
 
 
-def _occupy(port: int, problems: list[str]) -> None:
+def _occupy_port(port: int, problems: list[str]) -> None:
     """Listen on the port until this process ends, and record each call as a problem."""
     listener = socket.create_server(("127.0.0.1", port))
 
@@ -125,13 +133,13 @@ def _private_machine(temporary: Path, problems: list[str]) -> Iterator[None]:
     _disable_ipv6()
     start_loopback()
     for port in DEFAULT_PORTS:
-        _occupy(port, problems)
+        _occupy_port(port, problems)
 
-    _libc("mount", b"awkward", bytes(temporary), b"tmpfs", _MS_NOEXEC, None)
+    _call_libc("mount", b"awkward", bytes(temporary), b"tmpfs", _MS_NOEXEC, None)
     try:
         yield
     finally:
-        _libc("umount2", bytes(temporary), _MNT_DETACH)
+        _call_libc("umount2", bytes(temporary), _MNT_DETACH)
 
 
 def _run(command: list[str], temporary: Path) -> int:
@@ -139,7 +147,7 @@ def _run(command: list[str], temporary: Path) -> int:
 
     Wait for the command even after a signal, so that it can stop its servers and print its summary.
     """
-    environ = os.environ | _VARIABLES | {"TMPDIR": str(temporary)}
+    environ = os.environ | _AWKWARD_VARIABLES | {"TMPDIR": str(temporary)}
     with subprocess.Popen(command, env=environ, umask=0o077) as process:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # The terminal sends it to the command too.
         signal.signal(signal.SIGTERM, lambda *_: process.terminate())
@@ -148,8 +156,9 @@ def _run(command: list[str], temporary: Path) -> int:
 
 def _leftovers(temporary: Path) -> list[Path]:
     """Return what the command left behind, apart from the empty directory that pytest keeps per user."""
-    others = [path for path in temporary.iterdir() if not path.match("pytest-of-*")]
-    return sorted([*others, *(path for path in temporary.glob("pytest-of-*/*") if not path.is_symlink())])
+    outside_pytest = [path for path in temporary.iterdir() if not path.match("pytest-of-*")]
+    of_pytest = [path for path in temporary.glob("pytest-of-*/*") if not path.is_symlink()]
+    return sorted(outside_pytest + of_pytest)
 
 
 def main(command: list[str]) -> int:

@@ -25,8 +25,11 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from tests.support.remotes import BUCKET, Store
 
 LOCATION = f"s3://{BUCKET}"
-_PAGE = 1000
+_KEYS_PER_PAGE = 1000
 _PACKET_BYTES = 64 * 1024
+
+_Response = tuple[int, dict[str, str], bytes]
+"""The HTTP status, the headers and the body."""
 
 
 class Bucket(ThreadingHTTPServer):
@@ -34,38 +37,44 @@ class Bucket(ThreadingHTTPServer):
 
     Attributes:
         cold: The keys that are in the storage class `cold_class`, and cannot be downloaded.
+        is_failing: Decides for each request whether it gets status 503.
         bytes_per_s: The bandwidth of the link that all response bodies share, or 0 for no limit.
+        methods: The requests by their HTTP method. A listing is a GET.
         downloads: The number of GET requests for each key.
+        listed: How many listings have shown each key.
+        arrivals_s: When each request arrived, by `time.monotonic`.
         pages: How many of the `requests` were listings.
         peak: The most requests that were `open` at once.
         sent_bytes: The size of all response bodies.
         table_bytes: The size of the response bodies for table files.
     """
 
-    daemon_threads, request_queue_size = True, 64
+    daemon_threads = True
+    request_queue_size = 64
 
     def __init__(self, root: Path, latency_s: float) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
-        self.root, self.latency_s = root, latency_s
+        self.root = root
+        self.latency_s = latency_s
         self.environ = Store(self.server_port).environ
+        self.lock = threading.Lock()
 
+        # The faults.
         self.cold: set[str] = set()
         self.cold_class = "GLACIER"
         self.is_failing: Callable[[], bool] = lambda: False
-        """Decides for each request whether it gets status 503."""
-        self.lock = threading.Lock()
+        self.bytes_per_s = 0.0
+        self._link_free_s = 0.0  # When the link will have sent all that is queued.
+
+        # The counters.
         self.downloads: Counter[str] = Counter()
         self.listed: Counter[str] = Counter()
-        """How many listings have shown each key."""
         self.methods: Counter[str] = Counter()
-        """The requests by their HTTP method. A listing is a GET."""
         self.arrivals_s: list[float] = []
-        """When each request arrived, by `time.monotonic`."""
         self.requests = self.pages = self.open = self.peak = self.sent_bytes = self.table_bytes = 0
-        self.bytes_per_s = self._link_free_s = 0.0
 
         # By directory: its modification time, and its sorted keys at that time.
-        self._listed: dict[str, tuple[int, list[str]]] = {}
+        self._key_cache: dict[str, tuple[int, list[str]]] = {}
 
     def reset(self) -> None:
         """Reset the counters, and keep the objects and the faults."""
@@ -86,42 +95,46 @@ class Bucket(ThreadingHTTPServer):
             self.sent_bytes += size
             if not self.bytes_per_s:
                 return
-            self._link_free_s = due_s = max(self._link_free_s, time.monotonic()) + size / self.bytes_per_s
+            due_s = max(self._link_free_s, time.monotonic()) + size / self.bytes_per_s
+            self._link_free_s = due_s
         time.sleep(max(0.0, due_s - time.monotonic()))
 
     def listing(self, query: dict[str, str]) -> bytes:
         """Return the response to ListObjectsV2: one page of keys, as XML."""
-        prefix, limit = query.get("prefix", ""), min(_PAGE, int(query.get("max-keys", _PAGE)))
+        prefix = query.get("prefix", "")
+        limit = min(_KEYS_PER_PAGE, int(query.get("max-keys", _KEYS_PER_PAGE)))
         after = query.get("continuation-token") or query.get("start-after", "")
-        matching = self._matching(prefix, after, is_recursive="delimiter" not in query)
+        matching = self._matching_keys(prefix, after, is_recursive="delimiter" not in query)
 
         # One more key than fits shows whether another page follows.
         keys = list(islice((key for key in matching if key > after), limit + 1))
-        self.listed.update(keys[:limit])
+        page = keys[:limit]
+        is_truncated = len(keys) > limit
+        self.listed.update(page)
 
-        parts = [self._describe(key) for key in keys[:limit]]
-        parts.append(
-            f"<KeyCount>{len(parts)}</KeyCount><IsTruncated>{str(len(keys) > limit).lower()}</IsTruncated>"
-        )
-        if len(keys) > limit:
+        parts = [self._listing_entry(key) for key in page]
+        parts.append(f"<KeyCount>{len(page)}</KeyCount>")
+        parts.append(f"<IsTruncated>{str(is_truncated).lower()}</IsTruncated>")
+        if is_truncated:
             parts.append(f"<NextContinuationToken>{keys[limit - 1]}</NextContinuationToken>")
         return f"<ListBucketResult>{''.join(parts)}</ListBucketResult>".encode()
 
-    def _matching(self, prefix: str, after: str, *, is_recursive: bool) -> Iterator[str]:
+    def _matching_keys(self, prefix: str, after: str, *, is_recursive: bool) -> Iterator[str]:
         """Yield the keys with this prefix in order.
 
         They begin one key before `after`, because that may be the directory which contains it.
         """
-        keys = self._keys(prefix[: prefix.rfind("/") + 1])
-        for key in keys[max(0, bisect.bisect(keys, after) - 1) :]:
-            if key.startswith(prefix):
-                yield from (
-                    self._matching(key, after, is_recursive=True)
-                    if is_recursive and key[-1] == "/"
-                    else [key]
-                )
+        keys = self._keys_in(prefix[: prefix.rfind("/") + 1])
+        start = max(0, bisect.bisect(keys, after) - 1)
+        for key in keys[start:]:
+            if not key.startswith(prefix):
+                continue
+            if is_recursive and key.endswith("/"):
+                yield from self._matching_keys(key, after, is_recursive=True)
+            else:
+                yield key
 
-    def _keys(self, directory: str) -> list[str]:
+    def _keys_in(self, directory: str) -> list[str]:
         """Return the sorted keys directly in a directory. Those of subdirectories end with a slash."""
         path = self.root / directory
         if not path.is_dir():
@@ -129,26 +142,31 @@ class Bucket(ThreadingHTTPServer):
 
         # File times are coarse, so the cache is not trusted within a second of a change.
         changed_ns = path.stat().st_mtime_ns
-        if self._listed.get(directory, (0,))[0] != changed_ns or time.time_ns() - changed_ns < 10**9:
-            names = (entry.name + "/" * entry.is_dir() for entry in os.scandir(path))
-            self._listed[directory] = changed_ns, sorted(directory + name for name in names)
-        return self._listed[directory][1]
+        is_recent = time.time_ns() - changed_ns < 10**9
+        cached_ns, keys = self._key_cache.get(directory, (None, []))
+        if cached_ns != changed_ns or is_recent:
+            names = (f"{entry.name}/" if entry.is_dir() else entry.name for entry in os.scandir(path))
+            keys = sorted(directory + name for name in names)
+            self._key_cache[directory] = changed_ns, keys
+        return keys
 
-    def _describe(self, key: str) -> str:
+    def _listing_entry(self, key: str) -> str:
         """Return the XML element for one key of a listing."""
         if key.endswith("/"):
             return f"<CommonPrefixes><Prefix>{key}</Prefix></CommonPrefixes>"
+
         stat = os.stat(f"{self.root}/{key}")
         tier = self.cold_class if key in self.cold else "STANDARD"
         modified = time.strftime("%Y-%m-%dT%H:%M:%S.000Z", time.gmtime(stat.st_mtime))
         return (
-            f"<Contents><Key>{key}</Key><LastModified>{modified}</LastModified><ETag>{_tag(stat)}</ETag>"
+            f"<Contents><Key>{key}</Key><LastModified>{modified}</LastModified><ETag>{_etag(stat)}</ETag>"
             f"<Size>{stat.st_size}</Size><StorageClass>{tier}</StorageClass></Contents>"
         )
 
 
 class _Handler(BaseHTTPRequestHandler):
-    protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
     server: Bucket
 
     def log_message(self, format: str, *args: object) -> None:
@@ -156,11 +174,15 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _handle(self) -> None:
         """Delay, count and execute one request, and send its response at the speed of the link."""
-        bucket, url = self.server, urlsplit(self.path)
+        bucket = self.server
+        url = urlsplit(self.path)
+        key = unquote(url.path).removeprefix(f"/{BUCKET}").lstrip("/")
+        query = dict(parse_qsl(url.query, keep_blank_values=True))
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
 
         with bucket.lock:
-            bucket.requests, bucket.open = bucket.requests + 1, bucket.open + 1
+            bucket.requests += 1
+            bucket.open += 1
             bucket.arrivals_s.append(time.monotonic())
             bucket.peak = max(bucket.peak, bucket.open)
         time.sleep(bucket.latency_s)
@@ -168,10 +190,7 @@ class _Handler(BaseHTTPRequestHandler):
         with bucket.lock:
             bucket.open -= 1
             bucket.methods[self.command] += 1
-            key = unquote(url.path).removeprefix(f"/{BUCKET}").lstrip("/")
-            status, headers, data = self._respond(
-                key, dict(parse_qsl(url.query, keep_blank_values=True)), body
-            )
+            status, headers, data = self._respond(key, query, body)
             if key.endswith(".table"):
                 bucket.table_bytes += len(data)
 
@@ -179,57 +198,73 @@ class _Handler(BaseHTTPRequestHandler):
         for name, value in {"Content-Length": str(len(data)), **headers}.items():
             self.send_header(name, value)
         self.end_headers()
-        for offset in range(0, len(data) if self.command != "HEAD" else 0, _PACKET_BYTES):
+        if self.command == "HEAD":
+            return
+        for offset in range(0, len(data), _PACKET_BYTES):
             packet = data[offset : offset + _PACKET_BYTES]
             bucket.wait_for_link(len(packet))
             self.wfile.write(packet)
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _handle
 
-    def _respond(self, key: str, query: dict[str, str], body: bytes) -> tuple[int, dict[str, str], bytes]:
-        """Execute a request, and return the status, the headers and the body. The caller holds the lock."""
-        bucket, path = self.server, self.server.root / key
-        if bucket.is_failing():
+    def _respond(self, key: str, query: dict[str, str], body: bytes) -> _Response:
+        """Execute a request. The caller holds the lock."""
+        if self.server.is_failing():
             return _error(503, "SlowDown")
+        if not key or "uploads" in query or "delete" in query:
+            return self._respond_for_bucket(query, body)
+        if self.command in ("PUT", "DELETE"):
+            return self._change_object(self.server.root / key, body)
+        return self._read_object(key)
 
-        # Requests to the bucket: list multipart uploads, delete several objects, or list objects.
+    def _respond_for_bucket(self, query: dict[str, str], body: bytes) -> _Response:
+        """List multipart uploads, delete several objects, or list objects."""
+        bucket = self.server
         if "uploads" in query:
             return 200, {}, b"<ListMultipartUploadsResult/>"
+
         if "delete" in query:
             deleted = ""
             for name in re.findall("<Key>(.*?)</Key>", body.decode()):
                 (bucket.root / name).unlink(missing_ok=True)
                 deleted += f"<Deleted><Key>{name}</Key></Deleted>"
             return 200, {}, f"<DeleteResult>{deleted}</DeleteResult>".encode()
-        if not key:
-            bucket.pages += 1
-            return 200, {}, bucket.listing(query)
 
-        # Changes to one object.
+        bucket.pages += 1
+        return 200, {}, bucket.listing(query)
+
+    def _change_object(self, path: Path, body: bytes) -> _Response:
+        """Execute a DELETE, or a PUT with its conditions."""
         if self.command == "DELETE":
             path.unlink(missing_ok=True)
             return 204, {}, b""
-        if self.command == "PUT":
-            if "If-None-Match" in self.headers and path.exists():
-                return _error(412, "PreconditionFailed")
-            if "If-Match" in self.headers and not path.exists():
-                return _error(404, "NoSuchKey")
-            if "If-Match" in self.headers and self.headers["If-Match"] != _tag(path.stat()):
-                return _error(412, "PreconditionFailed")
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(body)
-            return 200, {"ETag": _tag(path.stat())}, b""
 
-        # Reads of one object: HEAD or GET.
+        if "If-None-Match" in self.headers and path.exists():
+            return _error(412, "PreconditionFailed")
+        if "If-Match" in self.headers and not path.exists():
+            return _error(404, "NoSuchKey")
+        if "If-Match" in self.headers and self.headers["If-Match"] != _etag(path.stat()):
+            return _error(412, "PreconditionFailed")
+
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(body)
+        return 200, {"ETag": _etag(path.stat())}, b""
+
+    def _read_object(self, key: str) -> _Response:
+        """Execute a HEAD, or a GET of the whole object or of a range."""
+        bucket = self.server
+        path = bucket.root / key
         if not path.is_file():
             return _error(404, "NoSuchKey")
-        headers = {"ETag": _tag(path.stat()), "Last-Modified": self.date_time_string(path.stat().st_mtime)}
+        headers = {"ETag": _etag(path.stat()), "Last-Modified": self.date_time_string(path.stat().st_mtime)}
+
         if self.command == "HEAD":
-            cold = {"x-amz-storage-class": bucket.cold_class}
-            if bucket.cold_class == "INTELLIGENT_TIERING":
-                cold["x-amz-archive-status"] = "ARCHIVE_ACCESS"
             headers["Content-Length"] = str(path.stat().st_size)
-            return 200, headers | (cold if key in bucket.cold else {}), b""
+            if key in bucket.cold:
+                headers["x-amz-storage-class"] = bucket.cold_class
+                if bucket.cold_class == "INTELLIGENT_TIERING":
+                    headers["x-amz-archive-status"] = "ARCHIVE_ACCESS"
+            return 200, headers, b""
 
         bucket.downloads[key] += 1
         if key in bucket.cold:
@@ -241,12 +276,12 @@ class _Handler(BaseHTTPRequestHandler):
             return 206, headers, os.pread(file.fileno(), last + 1 - first, first)
 
 
-def _tag(stat: os.stat_result) -> str:
+def _etag(stat: os.stat_result) -> str:
     """Return an ETag made of a file's modification time and size."""
     return f'"{stat.st_mtime_ns:016x}{stat.st_size:016x}"'
 
 
-def _error(status: int, code: str) -> tuple[int, dict[str, str], bytes]:
+def _error(status: int, code: str) -> _Response:
     return status, {}, f"<Error><Code>{code}</Code></Error>".encode()
 
 

@@ -30,9 +30,12 @@ class Server(Member):
     def __init__(self, root: Path) -> None:
         super().__init__("n1", root, is_closed=False)
         self.directory = root
-        self.data, self.config, self.log = root / "data", root / "config.toml", root / "log"
+        self.data = root / "data"
+        self.config = root / "config.toml"
+        self.log = root / "log"
         self.archive = root / "archive"
         self.archive.mkdir(parents=True)
+
         self.config.write_text(
             f"""
             [node]
@@ -93,7 +96,7 @@ def run_admin(
 
     code = ended.value.code
     assert isinstance(code, int)
-    assert 0 <= code <= 125
+    assert 0 <= code <= 125  # A shell gives higher codes its own meanings.
     return Ended(code, out.getvalue(), err.getvalue())
 
 
@@ -121,14 +124,17 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Server:
     """Provide a stopped server with ten rows, two snapshots, a restore point and an archived log."""
     server = Server(tmp_path_factory.mktemp("stopped"))
     with server.running("--bootstrap"), pytest.MonkeyPatch.context() as patch:
-        environ = {"NEUMANN_ADMIN": server.admin_url}
+
+        def must_run(*words: object) -> None:
+            assert run_admin(words, {"NEUMANN_ADMIN": server.admin_url}, patch).code == 0
+
         for number in range(10):
-            assert run_admin(("put", "t", f"k{number}", number), environ, patch).code == 0
+            must_run("put", "t", f"k{number}", number)
             if number == 4:
-                assert run_admin(("restore-point", "half"), environ, patch).code == 0
+                must_run("restore-point", "half")
             if number in (2, 6):
-                assert run_admin(("snapshot",), environ, patch).code == 0
-        assert run_admin(("archive-flush",), environ, patch).code == 0
+                must_run("snapshot")
+        must_run("archive-flush")
     return server
 
 

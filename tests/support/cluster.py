@@ -34,7 +34,7 @@ BIN = Path(sys.executable).parent
 Command = Sequence[str | Path]
 Environ = Mapping[str, str]
 Holds = Callable[[dict[str, Any]], bool]
-"""A condition on the answer to GET /admin/status."""
+"""A condition on the response to GET /admin/status."""
 
 Sections = Mapping[str, Mapping[str, object]]
 """Config sections -> keys -> values, as in the config file."""
@@ -77,7 +77,7 @@ class CommandFailed(Exception):
 
 def run(command: Command, environ: Environ | None = None, timeout_s: float = 120) -> Ended:
     """Run a command to its end, and capture its output."""
-    done = subprocess.run(
+    completed = subprocess.run(
         [str(word) for word in command],
         env={**os.environ, **(environ or {})},
         stdin=subprocess.DEVNULL,
@@ -85,7 +85,7 @@ def run(command: Command, environ: Environ | None = None, timeout_s: float = 120
         text=True,
         timeout=timeout_s,
     )
-    return Ended(done.returncode, done.stdout, done.stderr)
+    return Ended(completed.returncode, completed.stdout, completed.stderr)
 
 
 def must(command: Command, environ: Environ | None = None, timeout_s: float = 120) -> str:
@@ -154,9 +154,10 @@ class Member:
         if self.credentials:
             security = {"tls": "require", **self.credentials.install(self.id, self.host, self.config.parent)}
             sections = {**sections, "security": {**security, **sections.get("security", {})}}
+        sections = {**sections, "node": {**sections.get("node", {}), **node}}
 
         lines = []
-        for section, keys in {**sections, "node": {**sections.get("node", {}), **node}}.items():
+        for section, keys in sections.items():
             # JSON strings, numbers, booleans and lists of strings look the same in TOML.
             lines += [f"[{section}]", *(f"{key} = {json.dumps(value)}" for key, value in keys.items()), ""]
         self.config.write_text("\n".join(lines))
@@ -174,7 +175,8 @@ class Member:
                 self.request("GET", "/health/live")
                 return
             except OSError:
-                assert self.is_running() and time.monotonic() < deadline, f"{self.id} does not respond"
+                assert self.is_running(), f"{self.id} does not respond"
+                assert time.monotonic() < deadline, f"{self.id} does not respond"
                 time.sleep(0.02)
 
     def is_running(self) -> bool:
@@ -194,18 +196,23 @@ class Member:
 
     def request(self, method: str, path: str, body: object = None, timeout_s: float = 70.0) -> Answer:
         """Send one HTTP request, with `body` as JSON. Raises OSError if there is no response."""
-        connection, headers = http.client.HTTPConnection(self.host, self.admin_port, timeout=timeout_s), {}
-        if credentials := self.credentials:
+        headers = {}
+        connection: http.client.HTTPConnection
+        if self.credentials:
             connection = http.client.HTTPSConnection(
-                self.host, self.admin_port, timeout=timeout_s, context=credentials.context
+                self.host, self.admin_port, timeout=timeout_s, context=self.credentials.context
             )
-            headers["Authorization"] = f"Bearer {credentials.token}"
+            headers["Authorization"] = f"Bearer {self.credentials.token}"
+        else:
+            connection = http.client.HTTPConnection(self.host, self.admin_port, timeout=timeout_s)
+
+        data = None
+        if body is not None:
+            data = json.dumps(body).encode()
+            headers["Content-Type"] = "application/json"
 
         try:
-            data = None if body is None else json.dumps(body).encode()
-            connection.request(
-                method, path, data, {**headers, **({"Content-Type": "application/json"} if data else {})}
-            )
+            connection.request(method, path, data, headers)
             response = connection.getresponse()
             raw = response.read()
         except http.client.HTTPException as error:  # The node went away in the middle of a response.
@@ -270,9 +277,9 @@ class Cluster:
         is_closed: bool = CLOSED,
     ) -> None:
         self.root = root
-        self.members = [
-            Member(node_id, root, (hosts or {}).get(node_id, "127.0.0.1"), is_closed) for node_id in ids
-        ]
+        hosts = hosts or {}
+        self.members = [Member(node_id, root, hosts.get(node_id, "127.0.0.1"), is_closed) for node_id in ids]
+
         peers = {member.id: member.address for member in self.members}
         for member in self.members:
             member.write_config(peers, sections or {})
@@ -315,9 +322,11 @@ class Cluster:
         while not all(member.serves() for member in started):
             ended = [member.id for member in started if not member.is_running()]
             if ended or time.monotonic() > deadline:
-                what = f"{', '.join(ended)} ended" if ended else f"not all serve within {timeout_s:g} s"
-                logs = [f"--- {one.id}\n{one.process.log_tail()}" for one in started if one.process]
-                raise StartFailed("\n".join([what, *logs]))
+                problem = f"{', '.join(ended)} ended" if ended else f"not all serve within {timeout_s:g} s"
+                logs = [
+                    f"--- {member.id}\n{member.process.log_tail()}" for member in started if member.process
+                ]
+                raise StartFailed("\n".join([problem, *logs]))
             time.sleep(_POLL_S)
 
     def wait_for(self, holds: Holds, what: str, timeout_s: float = READY_TIMEOUT_S) -> None:
@@ -335,20 +344,20 @@ class Cluster:
     def wait_voters(self, count: int, timeout_s: float = READY_TIMEOUT_S) -> None:
         """Wait until that many members are voters; the leader counts."""
 
-        def holds(status: dict[str, Any]) -> bool:
+        def has_enough_voters(status: dict[str, Any]) -> bool:
             return sum(member["role"] in ("leader", "voter") for member in status.get("members", ())) >= count
 
-        self.wait_for(holds, f"{count} voters", timeout_s)
+        self.wait_for(has_enough_voters, f"{count} voters", timeout_s)
 
     def leader(self, timeout_s: float = READY_TIMEOUT_S) -> Member:
         """Wait until any running member names a running member as the leader, and return that leader."""
         leaders: list[Member] = []
 
-        def holds(status: dict[str, Any]) -> bool:
+        def names_a_running_leader(status: dict[str, Any]) -> bool:
             leaders[:] = [member for member in self.running() if member.id == status.get("leader")]
             return bool(leaders)
 
-        self.wait_for(holds, "a leader", timeout_s)
+        self.wait_for(names_a_running_leader, "a leader", timeout_s)
         return leaders[0]
 
     def running(self) -> list[Member]:

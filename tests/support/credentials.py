@@ -41,16 +41,22 @@ class Credentials:
 
     def create_token(self, name: str, role: str) -> str:
         """Add a token to the tokens file, and return it."""
-        output = _run("token-create", name, role, "--tokens-file", str(self.tokens_file), "--format", "json")
+        output = _run_admin(
+            "token-create", name, role, "--tokens-file", str(self.tokens_file), "--format", "json"
+        )
         return str(json.loads(output)["token"])
 
     def install(self, node_id: str, host: str, etc: Path) -> Mapping[str, str]:
         """Copy a node's certificates, key and tokens file to `etc`. Return the paths by configuration key."""
         if not (self.directory / f"{node_id}.pem").exists():
-            _run("cert-create", "--dir", str(self.directory), f"{node_id}={host}")
+            _run_admin("cert-create", "--dir", str(self.directory), f"{node_id}={host}")
 
-        names = {"tls_ca_file": "ca.pem", "tls_cert_file": f"{node_id}.pem", "tls_key_file": f"{node_id}.key"}
-        names["tokens_file"] = "tokens"
+        names = {
+            "tls_ca_file": "ca.pem",
+            "tls_cert_file": f"{node_id}.pem",
+            "tls_key_file": f"{node_id}.key",
+            "tokens_file": "tokens",
+        }
         for name in names.values():
             shutil.copy(self.directory / name, etc / name)
         return {key: str(etc / name) for key, name in names.items()}
@@ -66,5 +72,5 @@ class Credentials:
         return ssl.create_default_context(cafile=str(self.ca_file))
 
 
-def _run(*words: str) -> str:
+def _run_admin(*words: str) -> str:
     return subprocess.run([_ADMIN, *words], check=True, capture_output=True, text=True).stdout

@@ -19,12 +19,17 @@ class Links(ExitStack):
 
     def add(self, port: int) -> str:
         """Start a relay to this port, and return the address at which the other members reach it."""
-        self._relays.append(self.enter_context(Relay(port, port=free_ports(1)[0])))
-        return self._relays[-1].address
+        relay = self.enter_context(Relay(port, port=free_ports(1)[0]))
+        self._relays.append(relay)
+        return relay.address
 
     def connect(self, cluster: Cluster, sections: Sections) -> None:
         """Rewrite the configuration of a cluster that has not started, so that it uses these links."""
-        peers = {member.id: self.add(int(member.address.rpartition(":")[2])) for member in cluster.members}
+        peers = {}
+        for member in cluster.members:
+            _, _, rpc_port = member.address.rpartition(":")
+            peers[member.id] = self.add(int(rpc_port))
+
         for member in cluster.members:
             member.write_config(peers, sections)
 
@@ -32,4 +37,5 @@ class Links(ExitStack):
         """Give every relay this round-trip time, and this bandwidth in each direction."""
         for relay in self._relays:
             for direction in (relay.up, relay.down):
-                direction.delay_s, direction.bytes_per_s = round_trip_s / 2, bytes_per_s
+                direction.delay_s = round_trip_s / 2
+                direction.bytes_per_s = bytes_per_s

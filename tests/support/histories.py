@@ -32,6 +32,7 @@ from neumann.format.ids import Configuration, LogPoint
 from neumann.format.limits import SESSION_SERIALS_MAX
 from neumann.format.manifest import Archiving, Manifest, SessionRecord
 from neumann.format.names import Paths
+from neumann.storage.machine.outcome import Outcome
 from neumann.storage.snapshot.publish import publish
 from neumann.storage.snapshot.verify import open_view
 from neumann.storage.store.manifests import load_newest, write_manifest
@@ -42,6 +43,7 @@ T0 = 1_700_000_000_000_000_000
 SECOND = 1_000_000_000
 BLOCK_BYTES = 1024
 SEGMENT_BYTES = 16 * 1024
+_CONDITION_FIELD = 3  # of a decoded command
 
 SKEWS_NS = (0, 0, 3600 * SECOND, -1800 * SECOND)
 """A new leader's clock may be an hour ahead of the one before it, or behind."""
@@ -90,15 +92,16 @@ class Peers:
 
 def make_env(disk: Disk | None = None, now_ns: int = T0 + 3600 * SECOND, peers: Peers | None = None) -> Env:
     """Return an `Env` with the OS interfaces that a recovery uses. The others are None."""
+    real_disk = RealDisk()
     return Env(
         clock=FixedClock(now_ns),
         entropy=RealEntropy(),
-        disk=disk or (real := RealDisk()),
+        disk=disk or real_disk,
         net=peers or Peers(),
         jobs=None,  # type: ignore[arg-type]
         io_thread=None,  # type: ignore[arg-type]
         run_command=None,  # type: ignore[arg-type]
-        backends=disk or Backends(real),
+        backends=disk or Backends(real_disk),
     )
 
 
@@ -117,6 +120,12 @@ class Frame:
     time_ns: int
     states: list[Rows]
     is_data: bool
+
+
+def _cut_after(frame: Frame, index: int) -> Frame:
+    """Return a copy of the frame without its entries after `index`."""
+    kept_states = frame.states[: index - frame.first + 1]
+    return Frame(frame.first, min(frame.last, index), frame.time_ns, kept_states, frame.is_data)
 
 
 @dataclass
@@ -167,28 +176,26 @@ class Cluster:
         )
         manifest = manifest._replace(archiving=Archiving(True, 0))
         adopt.write_member(disk, paths, manifest, "n1", b"s" * 16, SEGMENT_BYTES, 0)
-        return cls._opened(disk, paths.root, archive, rng, manifest, T0, T0)
+        return cls._with_empty_log(disk, paths.root, archive, rng, manifest, T0, T0)
 
     @classmethod
     def restored(cls, old: Cluster, root: str, rows: Rows) -> Cluster:
         """Return the cluster that continues in the restored directory `root`, which has these `rows`."""
         manifest = load_newest(old.disk, Paths(root).store)
         assert manifest is not None
-        new = cls._opened(old.disk, root, old.archive, old.rng, manifest, manifest.time_ns, old.wall_ns)
+        new = cls._with_empty_log(
+            old.disk, root, old.archive, old.rng, manifest, manifest.time_ns, old.wall_ns
+        )
 
         # It inherits the old frames up to the last restored entry, which may be inside a frame.
         fork = manifest.history.records[-1].fork_index
-        new.frames = [
-            Frame(f.first, min(f.last, fork), f.time_ns, f.states[: fork - f.first + 1], f.is_data)
-            for f in old.frames
-            if f.first <= fork
-        ]
+        new.frames = [_cut_after(frame, fork) for frame in old.frames if frame.first <= fork]
         new.rows = dict(rows)
         new.term = manifest.point.term + 1
         return new
 
     @classmethod
-    def _opened(
+    def _with_empty_log(
         cls,
         disk: Disk,
         root: str,
@@ -236,7 +243,7 @@ class Cluster:
         return written
 
     def write_special(self, entry: special.Special) -> Frame:
-        """Write a special entry."""
+        """Write a special entry, which is one that is not a client's command."""
         kind, body = special.encode(entry)
         return self.write(kind, [body])
 
@@ -246,7 +253,7 @@ class Cluster:
         entries, states = [], []
         for _ in range(count or self.rng.randint(1, 6)):
             index += 1
-            entries.append(self._command(index))
+            entries.append(self._next_command(index))
             states.append(dict(self.rows))
         return self.write(Kind.DATA, entries, states)
 
@@ -284,11 +291,11 @@ class Cluster:
             command_format.row_key(*row): (value, revision, self.now_ns)
             for row, (value, revision) in self.rows.items()
         }
-        ref = write_table(self.disk, self.paths.store, sorted(rows.items()), BLOCK_BYTES)
+        table = write_table(self.disk, self.paths.store, sorted(rows.items()), BLOCK_BYTES)
         self.manifest = self.manifest._replace(
             point=LogPoint(*last),
             time_ns=written.time_ns,
-            tables=(ref,) if ref else (),
+            tables=(table,) if table else (),
             sessions=self.sessions(),
         )
         if self.paused:
@@ -320,7 +327,10 @@ class Cluster:
             elif dice < 0.87:
                 self.seal()
             elif dice < 0.91:
-                (self.resume if self.paused else self.pause)()
+                if self.paused:
+                    self.resume()
+                else:
+                    self.pause()
             elif dice < 0.94:
                 self.write_special(Configuration(self.manifest.configuration.members))
             elif dice < 0.97:
@@ -339,7 +349,7 @@ class Cluster:
         kept = tuple(self.replies[-SESSION_SERIALS_MAX:])
         return (SessionRecord(self.session, len(self.replies), kept),) if self.session else ()
 
-    def _command(self, index: int) -> bytes:
+    def _next_command(self, index: int) -> bytes:
         """Return a random command for the entry at `index`, and update the model.
 
         The command may open the session, belong to it, or repeat one of its commands, which changes nothing.
@@ -349,44 +359,51 @@ class Cluster:
             self.session = index
             return command_format.encode_open()
         if not self.session or rng.random() < 0.6:
-            return self._random_command(index)
+            return self._random_write(index)
         if self.sent and rng.random() < 0.3:
             return rng.choice(self.sent[-100:])
 
         # A new command in the session.
-        serial, rows_before = len(self.replies) + 1, dict(self.rows)
-        command = self._random_command(index)
+        serial = len(self.replies) + 1
+        rows_before = dict(self.rows)
+        command = self._random_write(index)
 
-        # Field 3 is the command's condition. The outcomes are 0: applied, 1: condition failed, 3: paused.
-        is_refused = command_format.decode(command)[3] is not None and self.rows == rows_before
-        self.replies.append((serial, index, 3 if self.paused else int(is_refused)))
+        has_condition = command_format.decode(command)[_CONDITION_FIELD] is not None
+        if self.paused:
+            outcome = Outcome.PAUSED
+        elif has_condition and self.rows == rows_before:
+            outcome = Outcome.CONDITION_FAILED
+        else:
+            outcome = Outcome.APPLIED
+        self.replies.append((serial, index, outcome.value))
         self.sent.append(command_format.with_session(command, self.session, serial))
         return self.sent[-1]
 
-    def _random_command(self, index: int) -> bytes:
+    def _random_write(self, index: int) -> bytes:
         """Return a delete, a put-if-absent, a batch or a plain put, and apply it to the model."""
         rng = self.rng
-        key, value = f"k{rng.randrange(40)}", rng.randbytes(rng.randint(0, 20))
+        key = f"k{rng.randrange(40)}"
+        value = rng.randbytes(rng.randint(0, 20))
         packed = command_format.pack_value(value)
 
         match rng.randrange(6):
             case 0:
-                self._set({key: None}, index)
+                self._change_rows({key: None}, index)
                 return command_format.encode_delete("t", key)
             case 1:
                 if ("t", key) not in self.rows:
-                    self._set({key: packed}, index)
+                    self._change_rows({key: packed}, index)
                 return command_format.encode_put("t", key, packed, (ABSENT,))
             case 2:
-                other = f"k{rng.randrange(40)}"
-                self._set({key: packed, other: None}, index)
-                ops = [(PUT, "t", key, None, packed), (DELETE, "t", other, None, None)]
+                deleted_key = f"k{rng.randrange(40)}"
+                self._change_rows({key: packed, deleted_key: None}, index)
+                ops = [(PUT, "t", key, None, packed), (DELETE, "t", deleted_key, None, None)]
                 assert BATCH == 3
                 return command_format.encode_batch(ops)
-        self._set({key: packed}, index)
+        self._change_rows({key: packed}, index)
         return command_format.encode_put("t", key, packed)
 
-    def _set(self, changes: dict[str, bytes | None], index: int) -> None:
+    def _change_rows(self, changes: dict[str, bytes | None], index: int) -> None:
         """Apply changes to the expected rows, unless writes are paused. None deletes a row."""
         if self.paused:
             return
@@ -400,22 +417,23 @@ class Cluster:
 
     def rows_at(self, index: int) -> Rows:
         """Return the expected rows after the entry at `index`."""
-        before: Rows = {}
+        rows: Rows = {}
         for frame in self.frames:
             if frame.first > index:
                 break
-            before = frame.states[min(len(frame.states), index - frame.first + 1) - 1]
-        return before
+            applied_entries = min(len(frame.states), index - frame.first + 1)
+            rows = frame.states[applied_entries - 1]
+        return rows
 
     def index_at(self, time_ns: int) -> int:
         """Return the index of the last entry whose frame is not after that time, or 0 if there is none."""
-        return max((f.last for f in self.frames if f.time_ns <= time_ns), default=0)
+        return max((frame.last for frame in self.frames if frame.time_ns <= time_ns), default=0)
 
     @property
     def archived_end(self) -> Frame:
         """The last archived frame."""
-        last = max(s.last_index for s in self.log.segments() if s.sealed)
-        return next(f for f in self.frames if f.last == last)
+        last_index = max(segment.last_index for segment in self.log.segments() if segment.sealed)
+        return next(frame for frame in self.frames if frame.last == last_index)
 
 
 def rows_in(disk: Disk, root: str) -> Rows:

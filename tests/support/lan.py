@@ -20,13 +20,14 @@ def lan(addresses: Mapping[str, str]) -> Iterator[dict[str, list[str]]]:
         pytest.skip("needs network namespaces")
 
     with ExitStack() as stack:
-        hub = _inside(_hold(stack, ["unshare", "-rn"]))
+        hub = _prefix_to_enter(_hold_namespaces(stack, ["unshare", "-rn"]))
         _configure(hub, "ip link add name hub type bridge; ip link set hub up")
 
         machines = {}
         for name, address in addresses.items():
-            pid = _hold(stack, [*hub, "unshare", "-n"])
-            machines[name] = _inside(pid)
+            pid = _hold_namespaces(stack, [*hub, "unshare", "-n"])
+            machines[name] = _prefix_to_enter(pid)
+            # A virtual cable leads from the machine's eth0 to the bridge.
             _configure(hub, f"ip link add name {name} type veth peer name eth0 netns {pid}")
             _configure(hub, f"ip link set dev {name} master hub up")
             _configure(
@@ -36,19 +37,20 @@ def lan(addresses: Mapping[str, str]) -> Iterator[dict[str, list[str]]]:
         yield machines
 
 
-def _hold(stack: ExitStack, unshare: list[str]) -> int:
+def _hold_namespaces(stack: ExitStack, unshare: list[str]) -> int:
     """Start a process that keeps new namespaces alive until its input is closed, and return its id."""
     command = [*unshare, "sh", "-c", "echo; exec cat"]
     process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
     # Before this line arrives, the process may still be in the network of the real machine.
-    assert process.stdout is not None and process.stdout.readline(), f"{unshare} has failed"
+    assert process.stdout is not None, f"{unshare} has failed"
+    assert process.stdout.readline(), f"{unshare} has failed"
     return process.pid
 
 
-def _inside(pid: int) -> list[str]:
+def _prefix_to_enter(pid: int) -> list[str]:
     """Return the prefix that runs a command in the namespaces of this process."""
     return ["nsenter", f"--target={pid}", "--user", "--net", "--preserve-credentials"]
 
 
-def _configure(inside: list[str], script: str) -> None:
-    must([*inside, "sh", "-ec", f'PATH="$PATH:/usr/sbin:/sbin"; {script}'])
+def _configure(prefix: list[str], script: str) -> None:
+    must([*prefix, "sh", "-ec", f'PATH="$PATH:/usr/sbin:/sbin"; {script}'])

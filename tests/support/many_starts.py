@@ -29,7 +29,7 @@ KEY = "runs"
 _MINUTE_NS = 60 * 10**9
 _BLOCK_BYTES = 32 * 1024
 _INDEX_JUMP = 10**9
-_JOB = f"""
+_JOB_SOURCE = f"""
 import contextlib, ctypes, os, sys, neumann.sync
 assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0  # PR_SET_CHILD_SUBREAPER
 with neumann.sync.open(sys.argv[1], protect=sys.argv[2], restore_if_missing=True) as db:
@@ -45,7 +45,7 @@ with contextlib.suppress(ChildProcessError):
 
 def run_job(directory: Path, location: str, environ: Mapping[str, str]) -> int:
     """Restore into an empty directory, count this run in the store, and close. Returns the count."""
-    words = [sys.executable, "-c", _JOB, str(directory), location]
+    words = [sys.executable, "-c", _JOB_SOURCE, str(directory), location]
     ended = subprocess.run(words, env={**os.environ, **environ}, stdout=subprocess.PIPE, check=True)
     return int(ended.stdout)
 
@@ -66,23 +66,26 @@ def write_starts(
     start_ns = time.time_ns() - (expired + runs + 1) * interval_ns
     state = empty_base("embedded", "h1:7878", b"s" * 16, start_ns, b"c" * 16, 7, _BLOCK_BYTES)
     state = state._replace(time_ns=start_ns)
-    seal = special.encode(special.Marker(seal=True))
     for _ in range(expired):
-        state = _restored(
-            state._replace(point=state.point._replace(index=state.point.index + 1)), interval_ns
-        )
+        # An expired run has written one entry.
+        run_end = state.point._replace(index=state.point.index + 1)
+        state = _after_restore(state._replace(point=run_end), interval_ns)
 
+    seal = special.encode(special.Marker(seal=True))
     ends = []
     for run in range(1, runs + 1):
         history_file = root / names.WAL / names.history_name(state.history.timeline)
         history_file.write_bytes(history.encode(state.history))
+
         state = write_log(root, state, [put(run), seal])
         for _ in range(segments - 1):
             state = write_log(root, state, [seal])
         _write_backup(repository, state, run)
-        state = write_log(root, state, [special.encode(special.Archived(state.point.index))], names.PART)
+        archived_entry = special.encode(special.Archived(state.point.index))
+        state = write_log(root, state, [archived_entry], names.PART)
+
         ends.append(state)
-        state = _restored(state, interval_ns)
+        state = _after_restore(state, interval_ns)
     return ends
 
 
@@ -97,22 +100,23 @@ def write_log(
     """Continue the log after `state` in a new file, and return the state at its end."""
     timeline = state.history.timeline
     last = state.point
-    head = segment.SegmentHeader(state.history.cluster_id, timeline, last.index + 1, last.term, last.chain)
-    data = segment.encode_header(head)
+    header = segment.SegmentHeader(state.history.cluster_id, timeline, last.index + 1, last.term, last.chain)
+    data = segment.encode_header(header)
 
+    term = state.history.base.term + 1
     for time_ns, (kind, body) in enumerate(entries, state.time_ns + 1):
-        added = frame.encode(kind, last.index + 1, state.history.base.term + 1, time_ns, last.chain, [body])
+        added = frame.encode(kind, last.index + 1, term, time_ns, last.chain, [body])
         data += added.data
         last = added.header.end
 
-    (root / names.WAL / (names.segment_name(timeline, head.first_index) + suffix)).write_bytes(data)
+    (root / names.WAL / (names.segment_name(timeline, header.first_index) + suffix)).write_bytes(data)
     return state._replace(point=last, time_ns=state.time_ns + len(entries))
 
 
 def _write_backup(repository: RepositoryFiles, state: Manifest, run: int) -> None:
     """Write a backup of `state` whose one row counts `run` runs, and record it as verified."""
-    version = command.pack_value(run), state.history.base.index + 1, state.time_ns
-    rows = [(command.row_key(TABLE, KEY), version)]
+    revision = state.history.base.index + 1
+    rows = [(command.row_key(TABLE, KEY), (command.pack_value(run), revision, state.time_ns))]
     table = write_table(RealDisk(), f"{repository.location}/{names.TABLES}", rows, _BLOCK_BYTES)
     assert table is not None
     state = state._replace(tables=(table,), archiving=Archiving(True, state.point.index))
@@ -126,7 +130,7 @@ def _write_backup(repository: RepositoryFiles, state: Manifest, run: int) -> Non
     )
 
 
-def _restored(state: Manifest, interval_ns: int) -> Manifest:
+def _after_restore(state: Manifest, interval_ns: int) -> Manifest:
     """Return the first state of the next run, which restores `state` onto a new timeline."""
     parent = state.history.timeline
     record = HistoryRecord(

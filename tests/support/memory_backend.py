@@ -40,8 +40,12 @@ FILE_SYSTEM = Capabilities(append=True, hard_links=True, directories=True, paral
 
 Operation = Literal["list", "get", "put", "delete"]
 Fault = Literal["error", "lost response", "timeout"]
-"""error: the request has no effect. lost response: it has, and fails all the same. timeout: it fails, and a
-write takes effect later, when `Storage.deliver_late` is called."""
+"""The ways in which a request fails.
+
+error: It has no effect.
+lost response: It has its effect, and fails all the same.
+timeout: A write takes effect later, when `Storage.deliver_late` is called.
+"""
 FAULTS: tuple[Fault, ...] = ("error", "lost response", "timeout")
 T = TypeVar("T")
 _FORBIDDEN_BY_WINDOWS = re.compile(r'["*:<>?|\\]|[. ](/|$)')
@@ -98,7 +102,7 @@ class Storage:
 
     def corrupt(self, key: str, offset: int = -1) -> None:
         """Flip one bit of an object, under all its names."""
-        self.objects.update(dict.fromkeys(self.links(key), _flipped(self.objects[key], offset)))
+        self.objects.update(dict.fromkeys(self.links(key), _with_flipped_bit(self.objects[key], offset)))
 
     def links(self, key: str) -> list[str]:
         """Return all names of an object. Only table files have more than one."""
@@ -108,7 +112,8 @@ class Storage:
 
     def used_bytes(self) -> int:
         """Return the size of all objects, counting hard links once."""
-        return sum({id(data): len(data) for data in self.objects.values()}.values())
+        size_by_identity = {id(data): len(data) for data in self.objects.values()}
+        return sum(size_by_identity.values())
 
     def deliver_late(self) -> None:
         """Let the writes that timed out take effect, as far as their conditions still hold."""
@@ -141,9 +146,10 @@ class Storage:
     def _next_fault(self, operation: Operation, key: str) -> Fault | None:
         """Use up the first planned fault that matches, or else draw a random one. None means no fault."""
         for planned in self._planned:
-            if planned[0] == operation and fnmatch.fnmatchcase(key, planned[1]):
+            planned_operation, key_pattern, fault = planned
+            if planned_operation == operation and fnmatch.fnmatchcase(key, key_pattern):
                 self._planned.remove(planned)
-                return planned[2]
+                return fault
         if self.random is not None and self.random.random() < self.fault_rate:
             return self.random.choice(FAULTS)
         return None
@@ -165,14 +171,14 @@ class MemoryBackend(Backend):
         self._root = location
 
     def probe(self, *, repair: bool = False) -> None:
-        self.storage.request("list", self._key(""), self._writable)
+        self.storage.request("list", self._full_key(""), self._writable_objects)
 
     def list(self, key: str = "", *, after: str = "", limit: int | None = None) -> dict[str, Entry]:
-        prefix = f"{self._key(key)}/".lstrip("/")
+        prefix = f"{self._full_key(key)}/".lstrip("/")
 
         def names() -> dict[str, Entry]:
             entries = {}
-            for full_key in self._visible():
+            for full_key in self._visible_objects():
                 name, slash, _ = full_key[len(prefix) :].partition("/")
                 if full_key.startswith(prefix) and name > after:
                     entries[name] = DIRECTORY if slash else self._entry(full_key)
@@ -181,18 +187,18 @@ class MemoryBackend(Backend):
         return self.storage.request("list", prefix, names)
 
     def stat(self, key: str) -> Entry:
-        full = self._key(key)
+        full_key = self._full_key(key)
 
         def entry() -> Entry:
-            if full in self._visible():
-                return self._entry(full)
-            if any(other.startswith(f"{full}/") for other in self._visible()):
+            if full_key in self._visible_objects():
+                return self._entry(full_key)
+            if any(other.startswith(f"{full_key}/") for other in self._visible_objects()):
                 return DIRECTORY
-            if not full and self.storage.is_mounted:
+            if not full_key and self.storage.is_mounted:
                 return DIRECTORY
             raise missing(self.path(key))
 
-        return self.storage.request("get", full, entry)
+        return self.storage.request("get", full_key, entry)
 
     def read(self, key: str) -> Stored | None:
         try:
@@ -205,88 +211,106 @@ class MemoryBackend(Backend):
         return self._get(key, slice(offset, offset + length))
 
     def create(self, key: str, data: bytes) -> None:
-        self._put(key, data, lambda held: data if held is None else taken(self.path(key)))
+        self._put(key, data, lambda current: data if current is None else taken(self.path(key)))
 
     def write(self, key: str, data: bytes) -> None:
-        self._put(key, data, lambda held: data)
+        self._put(key, data, lambda current: data)
 
     def replace(self, key: str, data: bytes, old: Stored) -> None:
-        error = taken(self.path(key))
-        self._put(key, data, lambda held: data if held is not None and _tag(held) == old.tag else error)
+        def if_unchanged(current: bytes | None) -> bytes | Exception:
+            is_unchanged = current is not None and _tag(current) == old.tag
+            return data if is_unchanged else taken(self.path(key))
+
+        self._put(key, data, if_unchanged)
 
     def append(self, key: str, data: bytes, offset: int) -> None:
         assert self.capabilities.append or not offset
 
-        # At offset 0 the object must not exist yet. Otherwise, it must end at `offset`.
-        size, error = offset or None, concurrent_writer(self.path(key))
-        self._put(key, data, lambda held: (held or b"") + data if (held and len(held)) == size else error)
+        def appended(current: bytes | None) -> bytes | Exception:
+            # At offset 0 the object must not exist yet. Otherwise, it must end at `offset`.
+            fits = current is None if offset == 0 else len(current or b"") == offset
+            return (current or b"") + data if fits else concurrent_writer(self.path(key))
+
+        self._put(key, data, appended)
 
     def upload(self, key: str) -> _Upload:
         return _Upload(self, key)
 
     def link(self, source: str, key: str) -> None:
         assert self.capabilities.hard_links
-        self.create(key, self._linked(source))
+        self.create(key, self._link_content(source))
 
     def link_over(self, source: str, key: str) -> None:
         assert self.capabilities.hard_links
-        self.write(key, self._linked(source))
+        self.write(key, self._link_content(source))
 
-    def _linked(self, source: str) -> bytes:
+    def _link_content(self, source: str) -> bytes:
         """Return the very bytes object of `source`, which is a hard link when stored under another key."""
         self.stat(source)
-        return self.storage.objects[self._key(source)]
+        return self.storage.objects[self._full_key(source)]
 
     def remove(self, key: str) -> None:
         self.remove_all([key])
 
     def remove_all(self, keys: Iterable[str]) -> None:
-        if targets := [self._key(key) for key in keys]:
-            prefixes = tuple(f"{key}/" for key in targets)
-            foreign = [key for key in self.storage.foreign if f"{key}/".startswith(prefixes)]
-            self.storage.foreign_deletes += foreign
-            self.storage.request(
-                "delete", targets[0], lambda: [self._visible().pop(k, None) for k in targets]
-            )
+        targets = [self._full_key(key) for key in keys]
+        if not targets:
+            return
 
-    def _key(self, key: str) -> str:
+        prefixes = tuple(f"{key}/" for key in targets)
+        self.storage.foreign_deletes += [
+            key for key in self.storage.foreign if f"{key}/".startswith(prefixes)
+        ]
+
+        def delete() -> None:
+            for target in targets:
+                self._visible_objects().pop(target, None)
+
+        self.storage.request("delete", targets[0], delete)
+
+    def _full_key(self, key: str) -> str:
         """Return the full key in `Storage.objects`, which is relative to the original location."""
         return self.path(key)[len(self._root) + 1 :]
 
-    def _visible(self) -> dict[str, bytes]:
+    def _visible_objects(self) -> dict[str, bytes]:
         """Return the objects for a read, which finds none while the location is not mounted."""
         return self.storage.objects if self.storage.is_mounted else {}
 
-    def _writable(self) -> dict[str, bytes]:
+    def _writable_objects(self) -> dict[str, bytes]:
         """Return the objects for a write. Raises NotFound while the location is not mounted."""
         if not self.storage.is_mounted:
             raise NotFound(f"{self._root} does not exist")
         return self.storage.objects
 
-    def _entry(self, full: str) -> Entry:
-        data = self.storage.objects[full]
-        entry = Entry(len(data), "file", full in self.storage.cold, _tag(data))
-        links = self.storage.links(full) if self.capabilities.hard_links else [full]
+    def _entry(self, full_key: str) -> Entry:
+        data = self.storage.objects[full_key]
+        entry = Entry(len(data), "file", full_key in self.storage.cold, _tag(data))
+        links = self.storage.links(full_key) if self.capabilities.hard_links else [full_key]
         return entry._replace(links=len(links), inode=id(data)) if len(links) > 1 else entry
 
     def _get(self, key: str, part: slice = slice(None)) -> bytes:
         """Read an object, or a part of it, in one request."""
-        full = self._key(key)
+        full_key = self._full_key(key)
 
         def content() -> bytes:
-            self.storage.reads[full] += 1
-            if full not in self._visible():
+            self.storage.reads[full_key] += 1
+            if full_key not in self._visible_objects():
                 raise missing(self.path(key))
-            if full in self.storage.cold:
+            if full_key in self.storage.cold:
                 raise self.cold_error([key])
 
-            data = self.storage.objects[full]
-            is_bad = any(one is data and at in range(len(data))[part] for one, at in self.storage.bad_sectors)
-            if is_bad or full in self.storage.unreadable:
+            data = self.storage.objects[full_key]
+            offsets = range(len(data))[part]
+            hits_bad_sector = any(
+                bad is data and offset in offsets for bad, offset in self.storage.bad_sectors
+            )
+            if hits_bad_sector or full_key in self.storage.unreadable:
                 raise OSError(errno.EIO, "Input/output error", self.path(key))
-            return (_flipped(data, len(data) // 2) if full in self.storage.garbled else data)[part]
+            if full_key in self.storage.garbled:
+                data = _with_flipped_bit(data, len(data) // 2)
+            return data[part]
 
-        received = self.storage.request("get", full, content)
+        received = self.storage.request("get", full_key, content)
         if self.storage.on_transfer is not None:
             self.storage.on_transfer("down", len(received))
         return received
@@ -297,26 +321,28 @@ class MemoryBackend(Backend):
         `change` is called when the write takes effect. It gets the current content, or None if there is no
         object, and returns the new content or the error to raise.
         """
-        full = self._key(key)
+        full_key = self._full_key(key)
 
         def put() -> None:
-            if self.storage.has_windows_names and _FORBIDDEN_BY_WINDOWS.search(full):
+            if self.storage.has_windows_names and _FORBIDDEN_BY_WINDOWS.search(full_key):
                 raise OSError(errno.EINVAL, "Invalid argument", self.path(key))
 
-            result = change(self._writable().get(full))
+            result = change(self._writable_objects().get(full_key))
             if isinstance(result, Exception):
                 raise result
             capacity = self.storage.capacity_bytes
             if capacity is not None and self.storage.used_bytes() + len(result) > capacity:
                 raise OSError(errno.ENOSPC, "No space left on device", self.path(key))
 
-            self.storage.objects[full] = bytes(result)
-            self.storage.unreadable.discard(full)
-            self.storage.cold.discard(full)
+            self.storage.objects[full_key] = bytes(result)
+            self.storage.unreadable.discard(full_key)
+            self.storage.cold.discard(full_key)
 
-        if self.storage.on_transfer is not None and all(data is not one for one in self._visible().values()):
-            self.storage.on_transfer("up", len(data))  # a hard link sends nothing
-        self.storage.request("put", full, put)
+        if self.storage.on_transfer is not None:
+            is_hard_link = any(data is stored for stored in self._visible_objects().values())
+            if not is_hard_link:
+                self.storage.on_transfer("up", len(data))
+        self.storage.request("put", full_key, put)
 
 
 class _Upload:
@@ -324,26 +350,26 @@ class _Upload:
 
     def __init__(self, backend: MemoryBackend, key: str) -> None:
         self._backend = backend
-        self._key = key
-        self._held = bytearray()
+        self._target = key
+        self._buffer = bytearray()
 
     def write(self, data: bytes) -> None:
-        self._held += data
+        self._buffer += data
 
     def commit(self, verify: Callable[[ReadableFile], None]) -> None:
         """Store the data. A file system verifies it before it gets its name, and an object store after."""
-        backend, data = self._backend, bytes(self._held)
+        backend, data = self._backend, bytes(self._buffer)
         if backend.capabilities.directories:
             verify(MemoryBackend(storage=Storage({"temporary": data})).open("temporary"))
-        backend.write(self._key, data)
+        backend.write(self._target, data)
         if not backend.capabilities.directories:
-            verify(backend.open(self._key))
+            verify(backend.open(self._target))
 
     def abort(self) -> None:
-        self._held.clear()
+        self._buffer.clear()
 
 
-def _flipped(data: bytes, offset: int) -> bytes:
+def _with_flipped_bit(data: bytes, offset: int) -> bytes:
     changed = bytearray(data)
     changed[offset] ^= 1
     return bytes(changed)

@@ -36,7 +36,7 @@ class Months:
         self.root = root
         self.path = root / "repo"
         (self.path / "snapshots").mkdir(parents=True)
-        self.cluster = Cluster.fresh(RealDisk(), str(root), 7, archive=f"{self.path}/wal")
+        self.cluster = Cluster.fresh(RealDisk(), str(root), seed=7, archive=f"{self.path}/wal")
         self.day = 0
         self._backends = Backends(RealDisk())  # a client of an object store takes long to make
 
@@ -53,9 +53,10 @@ class Months:
                 self.verify(self.repository())
 
     def verify(self, repository: RepositoryFiles, later_ns: int = 0) -> None:
-        """Record that the newest backup is good."""
+        """Record that the newest backup passed a check, `later_ns` after the time of its state."""
         backup = repository.find("latest")
-        time_ns, timeline = inventory.state_ns(backup), str(self.cluster.manifest.history.timeline)
+        time_ns = inventory.state_ns(backup)
+        timeline = str(self.cluster.manifest.history.timeline)
         write_check(
             repository,
             Check(backup.id, READ, time_ns + later_ns, "", timeline, backup.published.index, time_ns),
@@ -63,20 +64,21 @@ class Months:
 
     def restore(self, index: int, timeline: str = "") -> None:
         """Go back to this index, on a new timeline. Its first state is a backup too, and is not verified."""
-        disk, old = RealDisk(), self.cluster
+        disk = RealDisk()
+        old = self.cluster
         options = RestoreOptions(
             parse_target(until_index=index),
-            old.root,
-            "n1",
-            "h1:7878",
+            data_dir=old.root,
+            node_id="n1",
+            address="h1:7878",
             repo=str(self.path),
             timeline=timeline,
             segment_bytes=SEGMENT_BYTES,
         )
         env = make_env(disk, old.wall_ns + SECOND)
-        reached = asyncio.run(restore(env, plan_restore(env, options))).restored.reached_index
+        report = asyncio.run(restore(env, plan_restore(env, options)))
 
-        self.cluster = Cluster.restored(old, old.root, old.rows_at(reached))
+        self.cluster = Cluster.restored(old, old.root, old.rows_at(report.restored.reached_index))
         base = self.cluster.manifest.snapshot_id
         copy_tree(disk, f"{self.cluster.paths.snapshots}/{base}", f"{self.path}/snapshots/{base}")
 
@@ -88,14 +90,14 @@ class Months:
         published = f"{cluster.paths.snapshots}/{old}"
         manifest = manifest_format.decode(read_file(disk, f"{published}/manifest"), published)
         manifest = manifest._replace(point=LogPoint(*cluster.log.last), time_ns=cluster.now_ns)
-        return upload.Source(manifest_format.encode(manifest), _In(published))
+        return upload.Source(manifest_format.encode(manifest), _DirectoryFiles(published))
 
     def repository(self, location: Path | str = "") -> RepositoryFiles:
         """Open the repository, or the one at `location`, as another process would."""
         return RepositoryFiles(self._backends, str(location or self.path), random.randbytes(8))
 
 
-class _In:
+class _DirectoryFiles:
     """Opens the files of one directory by name, for an `upload.Source`."""
 
     def __init__(self, directory: str) -> None:

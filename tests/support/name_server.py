@@ -9,9 +9,11 @@ from tests.support import awkward
 
 LIVE, DEAD = "127.0.0.1", "127.0.0.2"
 _HEADER_BYTES = 12
-_TYPE_A, _CLASS_IN = 1, 1
-_FOUND, _UNKNOWN = 0x8180, 0x8183
-_NAME_OF_THE_QUESTION = 0xC000 | _HEADER_BYTES
+_TYPE_A = 1
+_CLASS_IN = 1
+_FLAGS_FOUND = 0x8180
+_FLAGS_NO_SUCH_NAME = 0x8183
+_NAME_OF_THE_QUESTION = 0xC000 | _HEADER_BYTES  # a pointer to the name that follows the header
 
 
 class NameServers:
@@ -57,13 +59,13 @@ class NameServers:
         while True:
             query, caller = server.recvfrom(512)
             question = query[_HEADER_BYTES:]
-            label = question[1 : 1 + question[0]].decode()
+            label = question[1 : 1 + question[0]].decode()  # A label begins with its length.
             if label in self.hung:
                 continue
 
-            kind, _ = struct.unpack(">2H", question[-4:])
-            ips = self.records.get(label, []) if kind == _TYPE_A else []
-            flags = _FOUND if label in self.records else _UNKNOWN
+            record_type, _ = struct.unpack(">2H", question[-4:])
+            ips = self.records.get(label, []) if record_type == _TYPE_A else []
+            flags = _FLAGS_FOUND if label in self.records else _FLAGS_NO_SUCH_NAME
 
             # The header has the query's id, the flags, and the number of items in each section.
             response = query[:2] + struct.pack(">5H", flags, 1, len(ips), 0, 0) + question

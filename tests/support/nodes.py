@@ -38,13 +38,14 @@ TIMEOUT_S = 20.0
 
 def config_of(root: Path, node_id: str = "n1", peers: dict[str, str] | None = None, **wal: Any) -> Config:
     """Return the configuration of one node: short timeouts, and no minimum of free disk space."""
+    peers = peers or {}
     return Config(
         node=NodeConfig(
             id=node_id,
             data_dir=str(root / node_id),
-            listen=(peers or {}).get(node_id) or f"127.0.0.1:{free_ports(1)[0]}",
+            listen=peers.get(node_id) or f"127.0.0.1:{free_ports(1)[0]}",
             admin_listen="127.0.0.1:1",
-            peers=peers or {},
+            peers=peers,
         ),
         raft=RaftConfig(heartbeat_ms=20, election_timeout_ms=150),
         wal=replace(WalConfig(segment_bytes_max=256 * 1024), **wal),
@@ -103,13 +104,14 @@ async def cluster(root: Path, count: int = 3) -> AsyncIterator[list[Running]]:
         await until(lambda: is_formed(running), f"{count} voters")
         yield running
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await asyncio.gather(*(member.stop() for member in running))
 
 
 def suspend_election_timeouts(running: list[Running]) -> None:
     """From now on, no election timeout ends on these nodes, and no leader steps down for a slow disk.
 
-    A leader abandons a transfer after one timeout, and a slow sync of the next leader can take longer."""
+    A leader abandons a transfer after one timeout, and a slow sync of the next leader can take longer.
+    """
     for member in running:
         replica = member.node.replica
         replica._stalls._timeout_ms = 10**9
@@ -133,16 +135,17 @@ def is_formed(running: list[Running]) -> bool:
 
 async def rounds(replica: Replica, count: int = 3) -> None:
     """Wait until this leader has checked for due duties, and done them, on `count` more ticks."""
-    check, done = replica.duties.check, 0
+    real_check = replica.duties.check
+    ticks = 0
 
-    def counted(*, ticked: bool = False) -> None:
-        nonlocal done
-        check(ticked=ticked)
-        done += ticked
+    def counting_check(*, ticked: bool = False) -> None:
+        nonlocal ticks
+        real_check(ticked=ticked)
+        ticks += ticked
 
-    replica.duties.check = counted  # type: ignore[method-assign]
+    replica.duties.check = counting_check  # type: ignore[method-assign]
     try:
-        await until(lambda: done >= count, f"{count} rounds of a leader's duties")
+        await until(lambda: ticks >= count, f"{count} rounds of a leader's duties")
     finally:
         del replica.duties.check
 

@@ -21,7 +21,10 @@ class Block(NamedTuple):
 
 def blocks(page: Path) -> Iterator[Block]:
     """Yield every fenced block of a page that names a language, from the top."""
-    section, language, fence_line, lines = "", "", 0, list[str]()
+    section = language = ""
+    fence_line = 0  # where the open block began, or 0 outside a block
+    lines: list[str] = []
+
     for number, line in enumerate(page.read_text().splitlines(), 1):
         if fence_line and line == "```":
             yield Block(section, language, "\n".join(lines) + "\n", fence_line + 1)
@@ -32,4 +35,5 @@ def blocks(page: Path) -> Iterator[Block]:
             language, fence_line, lines = match[1], number, []
         elif match := re.fullmatch(r"##? (.+)", line):
             section = match[1]
+
     assert not fence_line, f"{page}, line {fence_line}: this block has no end"

@@ -31,7 +31,7 @@ class Process:
     ) -> None:
         self.name = name
         self.log = log
-        self._was_asked = False
+        self._stop_was_sent = False
         with log.open("ab") as output:
             self._handle = subprocess.Popen(
                 [str(word) for word in command],
@@ -55,8 +55,8 @@ class Process:
 
     def send_stop(self) -> None:
         """Send SIGTERM once. `stop` waits for the end."""
-        if not self._was_asked:
-            self._was_asked = True
+        if not self._stop_was_sent:
+            self._stop_was_sent = True
             self.send(signal.SIGTERM)
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
@@ -97,7 +97,7 @@ class Process:
 
 def cpu_seconds(root: int) -> float:
     """Return the user and system time of a process, and of its living and ended children."""
-    return sum(_own_seconds(pid) + _ended_seconds(pid) for pid in process_tree(root))
+    return sum(_own_cpu_seconds(pid) + _reaped_cpu_seconds(pid) for pid in process_tree(root))
 
 
 def own_children() -> set[int]:
@@ -113,7 +113,7 @@ def process_tree(pid: int) -> list[int]:
     for parent in pids:
         with suppress(FileNotFoundError, ProcessLookupError):  # The process has ended.
             for thread in Path(f"/proc/{parent}/task").iterdir():
-                pids += [int(child) for child in _read(thread / "children").split()]
+                pids += [int(child) for child in _read_proc_file(thread / "children").split()]
     return pids
 
 
@@ -128,26 +128,27 @@ def open_files(pid: int) -> set[str]:
 
 def command_line(pid: int) -> str:
     """Return the arguments of a process, separated by NUL, or "" once it has ended."""
-    return _read(Path(f"/proc/{pid}/cmdline"))
+    return _read_proc_file(Path(f"/proc/{pid}/cmdline"))
 
 
-def _own_seconds(pid: int) -> float:
+def _own_cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process without its children."""
-    # The kernel's number for the CPU clock of a process: to the nanosecond, where /proc has hundredths.
+    # This is how Linux numbers the CPU clock of a process. It counts nanoseconds, and /proc only hundredths.
+    clock_id = ~pid << 3 | 2
     try:
-        return time.clock_gettime(~pid << 3 | 2)
+        return time.clock_gettime(clock_id)
     except OSError:
         return 0.0  # The process has ended.
 
 
-def _ended_seconds(pid: int) -> float:
+def _reaped_cpu_seconds(pid: int) -> float:
     """Return the CPU time of the children that a process has reaped: cutime plus cstime."""
     # After the name in parentheses, which may contain spaces, cutime is the 14th field.
-    fields = _read(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split()
+    fields = _read_proc_file(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split()
     return sum(int(field) for field in fields[13:15]) / _TICKS_PER_S
 
 
-def _read(path: Path) -> str:
+def _read_proc_file(path: Path) -> str:
     try:
         return path.read_text()
     except OSError:

@@ -33,6 +33,8 @@ Scrape = dict[str, Course]
 
 
 class Phase(NamedTuple):
+    """A state that lasts for some minutes, with the series of one scrape."""
+
     minutes: int
     scrape: Scrape
 
@@ -53,17 +55,19 @@ def scrape(members: Iterable[Member], textfile: Path | None = None) -> Scrape:
     def read() -> dict[str, float]:
         values = {}
         for member in members:
-            values |= _parse(_page(member), f'job="neumann",instance="{member.id}"')
+            values |= _parse_page(_metrics_page(member), f'job="neumann",instance="{member.id}"')
         if textfile is not None and textfile.exists():
-            values |= _parse(textfile.read_text(), 'job="node",instance="backup"')
+            values |= _parse_page(textfile.read_text(), 'job="node",instance="backup"')
         return values
 
     before = read()
     time.sleep(_PAUSE_S)
-    return {series: _course(series, before.get(series, value), value) for series, value in read().items()}
+    return {
+        series: _extrapolate(series, before.get(series, value), value) for series, value in read().items()
+    }
 
 
-def _page(member: Member) -> str:
+def _metrics_page(member: Member) -> str:
     """Return a member's /metrics, with the series `up` that Prometheus would add."""
     try:
         response = member.request("GET", "/metrics", timeout_s=10)
@@ -72,25 +76,29 @@ def _page(member: Member) -> str:
     return f"{response.body}up 1" if response.status == 200 else "up 0"
 
 
-def _parse(page: str, target_labels: str) -> dict[str, float]:
+def _parse_page(page: str, target_labels: str) -> dict[str, float]:
     """Return the values of a metrics page by series, with `target_labels` added to each series."""
-    return {
-        f"{name}{{{labels and labels + ','}{target_labels}}}": float(value)
-        for name, labels, value in re.findall(r"(?m)^(\w+)(?:\{(.*)\})? (\S+)$", page)
-    }
+    values = {}
+    for name, labels, value in re.findall(r"(?m)^(\w+)(?:\{(.*)\})? (\S+)$", page):
+        all_labels = f"{labels},{target_labels}" if labels else target_labels
+        values[f"{name}{{{all_labels}}}"] = float(value)
+    return values
 
 
-def _course(series: str, before: float, value: float) -> Course:
+def _extrapolate(series: str, before: float, value: float) -> Course:
     """Extrapolate a series from two readings that are `_PAUSE_S` apart.
 
     Timestamps move to promtool's clock, an age that grew keeps growing, and other values stay constant.
     """
-    name, age_s = series.partition("{")[0], time.time() - value
+    name = series.partition("{")[0]
+    age_s = time.time() - value  # if the value is a timestamp
+    has_grown = value - before > 0.9 * _PAUSE_S
+
     if name == "process_start_time_seconds":
         return lambda began_s, _: began_s - age_s
     if name.endswith("_timestamp_seconds") and value:  # Periodic work would have been repeated.
         return lambda began_s, elapsed_s: began_s + elapsed_s - age_s
-    if name.endswith(("_lag_seconds", "_age_seconds")) and value - before > 0.9 * _PAUSE_S:
+    if name.endswith(("_lag_seconds", "_age_seconds")) and has_grown:
         return lambda _, elapsed_s: value + elapsed_s
     return lambda *_: value
 
@@ -105,12 +113,16 @@ def evaluate(
 ) -> dict[str, list[Sample]]:
     """Return the result of each query in the last minute of the phases."""
     union = " or ".join(f'label_replace({expr}, "query", "{name}", "", "")' for name, expr in queries.items())
-    used = set(re.findall(r"\w+", union + rules.read_text()))
-    inputs = sorted({series for phase in phases for series in phase.scrape if series.split("{")[0] in used})
+
+    # Only the series that a query or a rule names become input.
+    used_words = set(re.findall(r"\w+", union + rules.read_text()))
+    all_series = {series for phase in phases for series in phase.scrape}
+    inputs = sorted(series for series in all_series if series.partition("{")[0] in used_words)
+
     last_minute = _FIRST_MINUTE + sum(phase.minutes for phase in phases) - 1
     test = {
         "interval": "1m",
-        "input_series": [{"series": series, "values": _values(series, phases)} for series in inputs],
+        "input_series": [{"series": series, "values": _promtool_values(series, phases)} for series in inputs],
         # promtool prints a result only if it differs from the expected one.
         "promql_expr_test": [{"expr": union, "eval_time": f"{last_minute}m", "exp_samples": []}],
     }
@@ -131,10 +143,13 @@ def evaluate(
     return results
 
 
-def _values(series: str, phases: Sequence[Phase]) -> str:
+def _promtool_values(series: str, phases: Sequence[Phase]) -> str:
     """Return a series in promtool's notation: one value per minute, and `_` for a missing one."""
     values = ["_"] * _FIRST_MINUTE
     for phase in phases:
-        began_s, course = 60 * len(values), phase.scrape.get(series)
-        values += [f"{course(began_s, 60 * n):.3f}" if course else "stale" for n in range(phase.minutes)]
+        began_s = 60 * len(values)
+        if course := phase.scrape.get(series):
+            values += [f"{course(began_s, 60 * minute):.3f}" for minute in range(phase.minutes)]
+        else:
+            values += ["stale"] * phase.minutes
     return " ".join(values)

@@ -41,7 +41,7 @@ def make_node(disk: D, base: str = "/node", seed: int = 1, segments: int = 2) ->
         cluster.seal()
 
     path = write_history(disk, cluster.paths.raft, cluster.manifest.history)
-    sealed = [s.path for s in cluster.log.segments() if s.sealed]
+    sealed = [segment.path for segment in cluster.log.segments() if segment.sealed]
     return Node(disk, cluster, path, sealed)
 
 

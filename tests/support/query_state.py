@@ -1,4 +1,8 @@
-"""Builds a real store with rows in all its layers, and runs SQL on it, for the tests of queries."""
+"""Builds a real store with rows in all its layers, and runs SQL on it, for the tests of queries.
+
+The layers of a store are its table files and its memtables. A test puts rows into a `State`, gets a `View` of
+them, and passes that to one of the functions that run a statement.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from neumann.env.disk import RealDisk
 from neumann.format.command import pack_value, row_key, split_row_key, table_end
 from neumann.format.find import Field, plain_field
 from neumann.format.ids import LogPoint
+from neumann.format.manifest import TableRef
 from neumann.format.table import Version
 from neumann.storage.query.statement import Params, QueryResult, run
 from neumann.storage.store.field_index import FieldIndex
@@ -18,7 +23,7 @@ from neumann.storage.store.view import View
 from tests.support.rows import Rows, in_order, manifest_of
 from tests.support.tables import write_table
 
-INDEX = 1000
+INDEX = 1000  # the log index at which every statement runs
 SECOND_NS = 1_000_000_000
 
 
@@ -39,27 +44,33 @@ class State:
         The layers also get old versions and deleted rows, which a query must not see.
         """
         rng = rng or random.Random(1)
-        old: list[Version] = [(None, 0, 0), (pack_value({"old": 1}), 0, 0)]
+        tombstone: Version = (None, 0, 0)
+        outdated: Version = (pack_value({"old": 1}), 0, 0)
 
         # The layers are oldest first. An older layer may get an outdated version of a row.
         layers: list[Rows] = [{}, {}, {}, {}]
         for address, version in self.rows.items():
             layer = rng.randrange(len(layers))
             layers[layer][address] = version
-            layers[rng.randrange(layer + 1)].setdefault(address, rng.choice(old))
+            layers[rng.randrange(layer + 1)].setdefault(address, rng.choice([tombstone, outdated]))
 
         # These rows exist in the oldest layer, and a newer one deletes them.
         for table in {address.partition("\0")[0] for address in self.rows}:
             for number in range(5):
-                layers[0][row_key(table, f"deleted{number}")] = old[1]
-                layers[rng.randrange(1, 4)][row_key(table, f"deleted{number}")] = old[0]
+                layers[0][row_key(table, f"deleted{number}")] = outdated
+                layers[rng.randrange(1, 4)][row_key(table, f"deleted{number}")] = tombstone
 
+        older_file, newer_file, frozen, active = layers
         disk = RealDisk()
-        refs = [ref for rows in layers[:2] if (ref := write_table(disk, str(directory), in_order(rows), 256))]
-        store = LsmTree.open(disk, str(directory), manifest_of(*refs[::-1], index=1), 1 << 20)
-        store.active.rows.update(layers[2])
+        newest_first: list[TableRef] = []
+        for rows in (older_file, newer_file):
+            if table_file := write_table(disk, str(directory), in_order(rows), block_bytes=256):
+                newest_first.insert(0, table_file)
+
+        store = LsmTree.open(disk, str(directory), manifest_of(*newest_first, index=1), 1 << 20)
+        store.active.rows.update(frozen)
         store.freeze(LogPoint(2, 1, 2), 0)
-        store.active.rows.update(layers[3])
+        store.active.rows.update(active)
         return store.view()
 
 
@@ -74,11 +85,12 @@ def run_query(view: View, sql: str, params: Params = (), rows_max: int = 10_000)
 
 def index_of(view: View, table: str, *fields: Field | str) -> FieldIndex:
     """Return the index that `find` builds for these fields."""
-    entries = FieldIndex([plain_field(field) if isinstance(field, str) else field for field in fields])
+    index = FieldIndex([plain_field(field) if isinstance(field, str) else field for field in fields])
     for rows in view.runs(row_key(table, ""), table_end(table)):
-        entries.load([split_row_key(row)[1] for row in rows.keys], list(filter(None, rows.values)))
-    list(entries.finish_load())
-    return entries
+        keys = [split_row_key(address)[1] for address in rows.keys]
+        index.load(keys, list(filter(None, rows.values)))
+    list(index.finish_load())
+    return index
 
 
 def run_with(view: View, sql: str, params: Params = (), **options: Any) -> QueryResult:

@@ -38,7 +38,7 @@ RELEASED = {
 """Version -> its commit and its feature level, oldest first."""
 VERSION_PATTERN = r'(?m)^__version__ = ".*"$'
 _CACHE = ROOT / ".cache/releases"
-_SERVER = "import sys; from neumann.cli.server import main; sys.exit(main())"
+_SERVER_SOURCE = "import sys; from neumann.cli.server import main; sys.exit(main())"
 
 
 class Release(NamedTuple):
@@ -51,16 +51,17 @@ class Release(NamedTuple):
     @property
     def launcher(self) -> tuple[str, ...]:
         """The command that starts this release's server, for `Member.start`."""
-        return ("env", f"PYTHONPATH={self.directory}", sys.executable, "-P", "-c", _SERVER)
+        return ("env", f"PYTHONPATH={self.directory}", sys.executable, "-P", "-c", _SERVER_SOURCE)
 
 
 def check_out(root: Path, version: str) -> Release:
     """Install an earlier release below `root`. This needs the Git history, not a shallow clone."""
-    _copy_package(_compiled(version), root)
-    return Release(version, RELEASED[version][1], root)
+    _copy_package(_compiled_release(version), root)
+    _, level = RELEASED[version]
+    return Release(version, level, root)
 
 
-def _compiled(version: str) -> Path:
+def _compiled_release(version: str) -> Path:
     """Return the directory of a release with its bytecode. Compiling takes seconds, so tests share it."""
     commit, _ = RELEASED[version]
     directory = _CACHE / f"{version}-{commit}-{sys.implementation.cache_tag}"
@@ -97,26 +98,33 @@ def copy_as_next(root: Path, renamed: dict[str, str]) -> Release:
 
     `renamed` maps old to new dotted names, without the leading `neumann.`.
     """
-    release, package = copy_this(root, "90.0"), root / "neumann"
+    release = copy_this(root, "90.0")
     for old, new in renamed.items():
-        (package / f"{old.replace('.', '/')}.py").rename(package / f"{new.replace('.', '/')}.py")
-
-        # Update the references to the module.
-        parent, _, name = old.rpartition(".")
-        from_parent = rf"(from neumann.{parent} import .*)\b{name}(?: as (\w+))?"
-        for path in package.rglob("*.py"):
-            text = path.read_text().replace(f"neumann.{old}", f"neumann.{new}")
-            text = re.sub(from_parent, partial(_import_as, new.rpartition(".")[2], name), text)
-            if path.name == "__init__.py":
-                text = text.replace(f'"{old}"', f'"{new}"')
-            if text != path.read_text():  # The other files keep their bytecode.
-                path.write_text(text)
+        _rename_module(root / "neumann", old, new)
     return release
 
 
-def _import_as(new_name: str, old_name: str, found: re.Match[str]) -> str:
+def _rename_module(package: Path, old: str, new: str) -> None:
+    """Rename a module's file, and update the references to it in the package."""
+    (package / f"{old.replace('.', '/')}.py").rename(package / f"{new.replace('.', '/')}.py")
+
+    parent, _, old_name = old.rpartition(".")
+    _, _, new_name = new.rpartition(".")
+    import_from_parent = rf"(from neumann.{parent} import .*)\b{old_name}(?: as (\w+))?"
+    for path in package.rglob("*.py"):
+        original = path.read_text()
+        text = original.replace(f"neumann.{old}", f"neumann.{new}")
+        text = re.sub(import_from_parent, partial(_import_as, new_name, old_name), text)
+        if path.name == "__init__.py":
+            text = text.replace(f'"{old}"', f'"{new}"')
+        if text != original:  # The other files keep their bytecode.
+            path.write_text(text)
+
+
+def _import_as(new_name: str, old_name: str, match: re.Match[str]) -> str:
     """Rewrite a matched import so that it loads the renamed module under the same local name."""
-    return f"{found[1]}{new_name} as {found[2] or old_name}"
+    statement_start, alias = match.groups()
+    return f"{statement_start}{new_name} as {alias or old_name}"
 
 
 def run_in(release: Release, script: str) -> str:
@@ -141,8 +149,8 @@ def change(path: Path, pattern: str, text: str) -> None:
 
 def metric(member: Member, pattern: str) -> str:
     """Return the group of the pattern in the one line of /metrics that it matches."""
-    (found,) = re.findall(f"^{pattern}", member.request("GET", "/metrics").body, re.MULTILINE)
-    return str(found)
+    (value,) = re.findall(f"^{pattern}", member.request("GET", "/metrics").body, re.MULTILINE)
+    return str(value)
 
 
 def version_of(member: Member) -> str:

@@ -28,7 +28,7 @@ from tests.support.ports import free_ports
 
 ALIAS = "backup"
 BUCKET = "backups"
-_START_S = 30.0
+_START_TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -45,9 +45,8 @@ class SshHost:
 
     def run(self, command: str) -> bool:
         """Run a command through the sshd, which may have its own mounts. Return whether it exits with 0."""
-        return not subprocess.run(
-            ["ssh", "-F", str(self.config), ALIAS, command], capture_output=True
-        ).returncode
+        completed = subprocess.run(["ssh", "-F", str(self.config), ALIAS, command], capture_output=True)
+        return completed.returncode == 0
 
 
 @contextlib.contextmanager
@@ -61,8 +60,8 @@ def ssh_host(root: Path, program_dir: Path | None = None) -> Iterator[SshHost]:
     for name in ("host", "user"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(root / name)], check=True)
     shutil.copy(root / "user.pub", root / "authorized_keys")
-    public = " ".join((root / "host.pub").read_text().split()[:2])
-    (root / "known_hosts").write_text(f"[127.0.0.1]:{port} {public}\n")
+    host_key = " ".join((root / "host.pub").read_text().split()[:2])
+    (root / "known_hosts").write_text(f"[127.0.0.1]:{port} {host_key}\n")
 
     (root / "sshd_config").write_text(
         f"Port {port}\nListenAddress 127.0.0.1\nHostKey {root}/host\n"
@@ -90,7 +89,7 @@ def ssh_host(root: Path, program_dir: Path | None = None) -> Iterator[SshHost]:
     with open(root / "sshd.log", "wb") as log:
         process = subprocess.Popen(arguments, stderr=log)
     try:
-        _wait_for(port, process)
+        _wait_for_port(port, process)
         yield SshHost(root / "ssh_config", port)
     finally:
         process.terminate()
@@ -135,7 +134,7 @@ def store() -> Iterator[Store]:
     )
 
     try:
-        _wait_for(port, process)
+        _wait_for_port(port, process)
         request = urllib.request.Request(f"http://127.0.0.1:{port}/{BUCKET}", method="PUT")
         urllib.request.urlopen(request).close()
         yield Store(port)
@@ -200,29 +199,34 @@ def minio(root: Path, secret: str = "test-secret") -> Iterator[Minio]:
         process = subprocess.Popen(command, env=environ, stdout=log, stderr=log)
 
     try:
-        _wait_for(server.port, process)
-        deadline = time.monotonic() + _START_S
-        while True:
-            try:
-                server.client().create_bucket(Bucket=BUCKET, ObjectLockEnabledForBucket=True)
-                break
-            except botocore.exceptions.ClientError:  # MinIO listens before it is initialized.
-                if time.monotonic() > deadline:
-                    raise
+        _wait_for_port(server.port, process)
+        _create_locked_bucket(server)
         yield server
     finally:
         process.kill()
         process.wait()
 
 
-def _wait_for(port: int, process: subprocess.Popen[bytes]) -> None:
+def _create_locked_bucket(server: Minio) -> None:
+    """Create BUCKET with Object Lock. This retries, because MinIO listens before it is initialized."""
+    deadline = time.monotonic() + _START_TIMEOUT_S
+    while True:
+        try:
+            server.client().create_bucket(Bucket=BUCKET, ObjectLockEnabledForBucket=True)
+            return
+        except botocore.exceptions.ClientError:
+            if time.monotonic() > deadline:
+                raise
+
+
+def _wait_for_port(port: int, process: subprocess.Popen[bytes]) -> None:
     """Wait until the port accepts connections. Fail if the process exits first, or the time runs out."""
-    deadline = time.monotonic() + _START_S
+    deadline = time.monotonic() + _START_TIMEOUT_S
     while True:
         try:
             socket.create_connection(("127.0.0.1", port), 1.0).close()
             return
         except OSError:
             assert process.poll() is None, f"{process.args!r} ended with {process.returncode}"
-            assert time.monotonic() < deadline, f"nothing listens on {port} after {_START_S} s"
+            assert time.monotonic() < deadline, f"nothing listens on {port} after {_START_TIMEOUT_S} s"
             time.sleep(0.05)

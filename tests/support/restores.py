@@ -20,15 +20,19 @@ class RestoreOptions:
     """The fields of a `Request` and a `Destination` in one list, as on the command line."""
 
     def __init__(self, target: Target, data_dir: str, node_id: str, address: str, **options: Any) -> None:
-        self._given: dict[str, Any] = dict(
+        self._arguments: dict[str, Any] = dict(
             options, target=target, data_dir=data_dir, node_id=node_id, address=address
         )
-        search = {field.name: options.pop(field.name) for field in fields(Request) if field.name in options}
-        self.request = Request(target, data_dir=data_dir, **search)
+
+        # The request takes the options that are its fields, and the destination gets the rest.
+        request_options = {
+            field.name: options.pop(field.name) for field in fields(Request) if field.name in options
+        }
+        self.request = Request(target, data_dir=data_dir, **request_options)
         self.destination = Destination(data_dir, node_id, address, **options)
 
     def replace(self, **changes: Any) -> RestoreOptions:
-        return RestoreOptions(**self._given | changes)
+        return RestoreOptions(**self._arguments | changes)
 
 
 def plan_restore(env: Env, options: RestoreOptions) -> RestorePlan:

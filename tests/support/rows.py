@@ -1,4 +1,4 @@
-"""Random rows, and what they should look like, for the tests of the store."""
+"""Random rows for the tests of the store, and the forms in which the store should return them."""
 
 from __future__ import annotations
 
@@ -27,16 +27,17 @@ def some_rows(rng: random.Random, count: int, revision: int = 1, deleted: float 
     """
     rows: Rows = {}
     for number in range(count):
-        row = f"{rng.choice(['t', 'ü'])}\0{rng.randrange(3 * count):04d}"
+        address = f"{rng.choice(['t', 'ü'])}\0{rng.randrange(3 * count):04d}"
         value = None if rng.random() < deleted else rng.randbytes(rng.choice([1, 10, 60]))
-        rows[row] = (value, revision + number, 1000 + revision)
+        rows[address] = (value, revision + number, 1000 + revision)
     return rows
 
 
 def sorted_columns(rows: Rows) -> Columns:
     """Return all rows as one run: sorted by address, and stored by column."""
     keys = sorted(rows)
-    return Columns(keys, *(tuple(rows[key][field] for key in keys) for field in range(3)))
+    values, revisions, times = (tuple(rows[key][field] for key in keys) for field in range(3))
+    return Columns(keys, values, revisions, times)
 
 
 def in_order(rows: Rows) -> list[tuple[str, Version]]:

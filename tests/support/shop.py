@@ -30,6 +30,8 @@ _BATCH_ROWS = 1000
 _EXPIRY_TIMEOUT_S = 120
 _ORDERS_PER_CUSTOMER = 100
 _STATES = ("new", "paid", "shipped", "delivered", "returned")
+
+# Made-up words and notes of varying length, which are the same in every run.
 _letters = random.Random(0)
 _WORDS = ["".join(_letters.choices(string.ascii_lowercase, k=3 + number % 7)) for number in range(4096)]
 _NOTES = [" ".join(_letters.choices(_WORDS, k=2 + number % 27)) for number in range(8192)]
@@ -42,9 +44,9 @@ def key(name: object) -> str:
 
 def order(number: int) -> Order:
     """Return an order of 200 to 400 bytes. It depends only on `number`, so that a result can be checked."""
-    bits = (number + 1) * 0x9E3779B97F4A7C15 % 2**64  # Seeding a generator would take most of the time.
-
-    # The fields take their pseudo-random values from slices of that hash.
+    # A multiplicative hash of 64 bits stands in for a random generator, whose seeding would take most of the
+    # time. The fields take their values from slices of it.
+    bits = (number + 1) * 0x9E3779B97F4A7C15 % 2**64
     return {
         "number": number,
         "version": 0,
@@ -89,10 +91,10 @@ def visit(number: int, rows: int) -> Visit:
     updated = [key(rng.randrange(rows)) for _ in range(_UPDATES_PER_VISIT)]
     session = {"user": updated[0], "csrf": rng.randbytes(32).hex(), "agent": _NOTES[number % 64]}
     return Visit(
-        updated,
-        {"order": updated[0], "template": "receipt"},
-        rows + number if number % 20 else rng.randrange(rows),
-        [(key(f"session {number} {seconds}"), session, seconds) for seconds in SESSION_LIFETIMES_S],
+        updated=updated,
+        job={"order": updated[0], "template": "receipt"},
+        inserted=rows + number if number % 20 else rng.randrange(rows),
+        sessions=[(key(f"session {number} {seconds}"), session, seconds) for seconds in SESSION_LIFETIMES_S],
     )
 
 
@@ -114,18 +116,23 @@ async def wait_for_expiry(db: neumann.Store, visits: int) -> None:
             await asyncio.sleep(0.2)
 
 
-async def _serve_visit(db: neumann.Store, one: Visit) -> None:
-    for position, order_key in enumerate(one.updated):
-        await db.transact(partial(_advance, order_key, None if position else one.job))
+async def _serve_visit(db: neumann.Store, writes: Visit) -> None:
+    for position, order_key in enumerate(writes.updated):
+        job = writes.job if position == 0 else None
+        await db.transact(partial(_advance_order, order_key, job))
+
     with suppress(ConditionFailed):
-        await db.put(ORDERS, key(one.inserted), order(one.inserted), if_absent=True)
-    for session_key, session, seconds in one.sessions:
+        await db.put(ORDERS, key(writes.inserted), order(writes.inserted), if_absent=True)
+
+    for session_key, session, seconds in writes.sessions:
         await db.put(SESSIONS, session_key, session, expires_in=seconds)
+
+    # Take a job, and finish it by leaving the block.
     async with db.queue(MAIL).take():
         pass
 
 
-async def _advance(order_key: str, job: object, tx: neumann.Transaction) -> None:
+async def _advance_order(order_key: str, job: object, tx: neumann.Transaction) -> None:
     """Move an order to its next state, and enqueue `job`, if any, in the same transaction."""
     row = await tx.get(ORDERS, order_key)
     assert row is not None

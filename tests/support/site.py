@@ -23,14 +23,18 @@ from typing import Any, NamedTuple
 from tests.support.cluster import BIN, Cluster, Member, Sections, run
 from tests.support.pages import Block, blocks
 
-NODES, NEW_NODES, BACKUP = ("n1", "n2", "n3"), ("m1", "m2", "m3"), "backup"
-_ABSOLUTE = re.compile(r"(?<![\w/.%$*})-])/(?!/)[\w/.*-]*")  # a path from the root, and not the rest of one
+NODES = ("n1", "n2", "n3")
+NEW_NODES = ("m1", "m2", "m3")
+BACKUP = "backup"
+
+# A path from the root, and not the rest of one.
+_ABSOLUTE_PATH = re.compile(r"(?<![\w/.%$*})-])/(?!/)[\w/.*-]*")
 _PROMPT = re.compile(r"^((?:\w+ )*\w+)\$ ", re.MULTILINE)
 _SYSTEMCTL = re.compile(r"systemctl (start|stop|restart) neumann")
 _READER_ENDED = 141  # `tar -t ... | head`: tar gets SIGPIPE
 
 # A line of output that means failure, such as `code: text`. Three labels of normal output are exempt.
-_FAILS = re.compile(r"DOWN |PROBLEM |(?!cluster:|protection:|backups:)[\w-]+: |Unknown options")
+_FAILURE_LINE = re.compile(r"DOWN |PROBLEM |(?!cluster:|protection:|backups:)[\w-]+: |Unknown options")
 
 # A unit varies with its number, so it matches any word too.
 _UNITS = {"B", "KB", "MB", "GB", "s"}
@@ -70,15 +74,16 @@ def _line_pattern(line: str) -> str:
     if line == "...":
         return r"(?:.*\n)*"
 
-    words = [
-        ".*"
-        if word == "..."
-        else r"\S+"
-        if word.strip("(),;") in _UNITS or re.search(r"\d", word)
-        else re.escape(word)
-        for word in re.split(r"\s+|(?<=\.\.\.)|(?=\.\.\.)", line)
-    ]
-    return " *" + r"\s*".join(words) + r" *\n"
+    words = re.split(r"\s+|(?<=\.\.\.)|(?=\.\.\.)", line)  # An ellipsis is a word of its own.
+    return " *" + r"\s*".join(map(_word_pattern, words)) + r" *\n"
+
+
+def _word_pattern(word: str) -> str:
+    if word == "...":
+        return ".*"
+    if word.strip("(),;") in _UNITS or re.search(r"\d", word):
+        return r"\S+"
+    return re.escape(word)
 
 
 class Site:
@@ -89,7 +94,8 @@ class Site:
     """
 
     def __init__(self, root: Path, page: Path, sections: Sections) -> None:
-        self.root, self.page = root, page
+        self.root = root
+        self.page = page
         self.replaced: dict[str, str] = {}
         """Text of the page -> its replacement in this run, such as the time of the accident."""
         self.environ: dict[str, str] = {}
@@ -118,12 +124,14 @@ class Site:
         """Return the member that a machine runs, or None if the machine is not a node."""
         if machine == "n4":
             return self.fourth
-        cluster = self.cluster if machine in NODES else self.new_cluster
-        return cluster[machine] if machine in NODES + NEW_NODES else None
+        if machine in NODES:
+            return self.cluster[machine]
+        return self.new_cluster[machine] if machine in NEW_NODES else None
 
     def adapted(self, text: str, machine: str) -> str:
         """Return the text with this site's paths, addresses and file owner. No path leads out of the site."""
-        machine_root, member = self.root / machine, self.member(machine)
+        machine_root = self.root / machine
+        member = self.member(machine)
 
         # These directories are the same on every machine.
         shared = {
@@ -139,7 +147,7 @@ class Site:
                     return f"{actual}{path.removeprefix(printed)}"
             return f"{machine_root}{path}"
 
-        text = _ABSOLUTE.sub(relocate, text)
+        text = _ABSOLUTE_PATH.sub(relocate, text)
 
         replaced = {
             "http://127.0.0.1:9090": member.admin_url if member else "nowhere",
@@ -169,28 +177,35 @@ class Site:
         for machine in typed.machines:
             if match := _SYSTEMCTL.fullmatch(typed.command.strip()):
                 self.systemctl(machine, match[1])
-                continue
-
-            must_fail = any(_FAILS.match(line) for line in typed.printed.splitlines())
-            member = self.member(machine)
-            environ = {**(member.environ if member else {}), **self.environ}
-            environ["PATH"] = ":".join([*map(str, self.program_dirs), os.environ["PATH"]])
-            command = f"cd {self.root / machine / 'tmp'}\n{self.adapted(typed.command, machine)}"
-            if must_fail or "neumann-admin" in command:  # Other programs print their progress to stderr.
-                command = f"exec 2>&1\n{command}"
-            ended = run(["bash", "-o", "pipefail", "-c", command], environ)
-
-            where = f"block at line {line}, {machine}$ {typed.command}"
-            has_failed = ended.code not in (0, _READER_ENDED)
-            assert has_failed == must_fail, f"{where}exited with {ended.code}\n{ended.out}{ended.err}"
-
-            # Compare the outputs without their empty lines.
-            out = "".join(f"{line}\n" for line in ended.out.splitlines() if line)
-            expected = re.sub(r"(?m)^\n", "", self.adapted(typed.printed, machine))
-            if not pattern(expected).fullmatch(out):
-                self.problems.append(f"{where}printed\n{out}\nand not\n{expected}")
-            outputs.append(out)
+            else:
+                outputs.append(self._run_and_compare(typed, machine, line))
         return "".join(outputs)
+
+    def _run_and_compare(self, typed: Typed, machine: str, line: int) -> str:
+        """Run a command in bash on one machine, check its exit code and output, and return the output."""
+        must_fail = any(_FAILURE_LINE.match(printed) for printed in typed.printed.splitlines())
+        command = f"cd {self.root / machine / 'tmp'}\n{self.adapted(typed.command, machine)}"
+        if must_fail or "neumann-admin" in command:  # Other programs print their progress to stderr.
+            command = f"exec 2>&1\n{command}"
+        ended = run(["bash", "-o", "pipefail", "-c", command], self._environ_of(machine))
+
+        where = f"block at line {line}, {machine}$ {typed.command}"
+        has_failed = ended.code not in (0, _READER_ENDED)
+        assert has_failed == must_fail, f"{where}exited with {ended.code}\n{ended.out}{ended.err}"
+
+        # Compare the outputs without their empty lines.
+        output = "".join(f"{printed}\n" for printed in ended.out.splitlines() if printed)
+        expected = re.sub(r"(?m)^\n", "", self.adapted(typed.printed, machine))
+        if not pattern(expected).fullmatch(output):
+            self.problems.append(f"{where}printed\n{output}\nand not\n{expected}")
+        return output
+
+    def _environ_of(self, machine: str) -> dict[str, str]:
+        """Return the variables with which a command runs on this machine."""
+        member = self.member(machine)
+        environ = {**(member.environ if member else {}), **self.environ}
+        environ["PATH"] = ":".join([*map(str, self.program_dirs), os.environ["PATH"]])
+        return environ
 
     def systemctl(self, machine: str, action: str) -> None:
         """Start, stop or restart a machine's node as systemd would. The unit has --bootstrap."""
@@ -216,9 +231,9 @@ class Site:
 
     def rows(self, cluster: Cluster) -> dict[str, Any]:
         """Return the rows of the table `cities`, on which all three members must agree."""
-        outputs: Sequence[Mapping[str, Any]] = [
+        tables: Sequence[Mapping[str, Any]] = [
             {row["key"]: row["value"] for row in member.must_request("GET", "/kv/cities")["rows"]}
             for member in cluster.members
         ]
-        assert outputs[0] == outputs[1] == outputs[2]
-        return dict(outputs[0])
+        assert tables[0] == tables[1] == tables[2]
+        return dict(tables[0])

@@ -50,7 +50,8 @@ async def clock_without_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     If client and server share the loop, a loaded machine then cannot use up a short timeout.
     """
     loop = asyncio.get_running_loop()
-    select, now_s = loop._selector.select, loop.time()
+    select = loop._selector.select
+    now_s = loop.time()
 
     def counting_select(timeout_s: float | None) -> Any:
         nonlocal now_s

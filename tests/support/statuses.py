@@ -6,9 +6,9 @@ def leader_status(**archive):
 
     The keyword arguments replace fields of its `archive` section.
     """
-    idle = {"on": False, "through": 0, "backlog_segments": 0, "lag_entries": 0, "lag_seconds": 0.0}
-    idle |= dict.fromkeys(["command", "trouble", "last_file", "last_error"], "")
-    idle |= dict.fromkeys(["recoverable_until", "recoverable_age_s", "last_success", "last_failure"])
+    no_archive = {"on": False, "through": 0, "backlog_segments": 0, "lag_entries": 0, "lag_seconds": 0.0}
+    no_archive |= dict.fromkeys(["command", "trouble", "last_file", "last_error"], "")
+    no_archive |= dict.fromkeys(["recoverable_until", "recoverable_age_s", "last_success", "last_failure"])
     return {
         "verdict": "SAFE",
         "reason": "single node, no redundancy",
@@ -18,5 +18,5 @@ def leader_status(**archive):
         "commit_index": 1,
         "members": [],
         "paused": None,
-        "archive": idle | archive,
+        "archive": no_archive | archive,
     }

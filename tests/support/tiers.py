@@ -75,13 +75,19 @@ def part_of(item: pytest.Item) -> str | None:
 
 def select(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Keep the tests of the requested tiers, or of the requested part."""
-    tiers, kept, omitted = omitted_tiers(config), [], []
+    tiers = omitted_tiers(config)
+    kept, omitted = [], []
     for item in items:
+        # A fixture that requests the fixture `integration` moves its tests to that tier.
         if "integration" in item.fixturenames:
             item.add_marker("integration")
+
         is_in_part = config.option.part in (None, part_of(item))
         is_in_tier = not any(mark.name in tiers for mark in item.iter_markers())
-        (kept if is_in_part and is_in_tier else omitted).append(item)
+        if is_in_part and is_in_tier:
+            kept.append(item)
+        else:
+            omitted.append(item)
 
     config.hook.pytest_deselected(items=omitted)
     items[:] = kept
