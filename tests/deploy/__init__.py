@@ -1,4 +1,4 @@
-"""deploy/: the files that an operator copies, held against the product and the runbook."""
+"""Tests that the files in deploy/, which an operator copies, agree with the product and the runbook."""
 
 from pathlib import Path
 
