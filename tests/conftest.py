@@ -82,7 +82,10 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
-    """Keep the modules and items of thousands of tests out of all garbage collections but one."""
+    """Collect garbage once after pytest has collected the tests, and never again scan what it has loaded.
+
+    The modules and items of thousands of tests would slow down every garbage collection.
+    """
     gc.disable()
     try:
         return (yield)

@@ -1,7 +1,8 @@
-"""Every rule in the Raft paper's figures 2, 3 and 13, and in the thesis's chapters on membership (4),
-transfer (3.10), reads (6.4) and pre-vote (9.6), with our tests for it.
+"""The rules of Raft, each with the tests that show that neumann follows it.
 
-tests/test_cross_references.py checks that every rule has an existing test or a reason.
+This covers every rule in figures 2, 3 and 13 of the Raft paper, and in the chapters of Ongaro's thesis on
+membership (4), leadership transfer (3.10), reads (6.4) and pre-vote (9.6). tests/test_cross_references.py
+checks that every rule has an existing test or a reason.
 """
 
 from __future__ import annotations
@@ -10,14 +11,21 @@ from typing import NamedTuple
 
 
 class Rule(NamedTuple):
-    """`place` is the text that the tests name. `reason` says why the rule has no test of its own here."""
+    """A rule of the paper or the thesis.
 
-    place: str
-    what: str
+    Attributes:
+        citation: Where it is stated, in the words with which the tests cite it.
+        tests: Our tests for it, as pytest node ids below tests/.
+        reason: Why the rule has no test of its own, if it has none.
+    """
+
+    citation: str
+    description: str
     tests: tuple[str, ...] = ()
     reason: str = ""
 
 
+# The test files that many rows name.
 ELECTION = "raft/test_election.py::"
 REPLICATION = "raft/test_replication.py::"
 FRAMES = "raft/test_frame_rules.py::"
@@ -26,9 +34,10 @@ READS = "raft/test_read_index.py::"
 PAPER = "raft/test_paper.py::"
 
 RULES = (
+    # The paper.
     Rule(
         "figure 2, state",
-        "currentTerm, votedFor and log are on stable storage before a server answers.",
+        "currentTerm, votedFor and log are on stable storage before a server responds.",
         (
             ELECTION + "test_one_vote_in_a_term_and_it_is_kept_over_a_restart",
             FRAMES + "test_a_reply_names_nothing_that_is_not_durable",
@@ -85,7 +94,7 @@ RULES = (
     ),
     Rule(
         "figure 2, all servers 2",
-        "A later term in a request or a reply: adopt it, become follower.",
+        "If a request or a reply has a later term, adopt it and become follower.",
         (PAPER + "test_a_node_that_hears_of_a_later_term_follows_in_it",),
     ),
     Rule(
@@ -99,12 +108,12 @@ RULES = (
     ),
     Rule(
         "figure 2, candidates 1",
-        "Increment the term, vote for oneself, restart the timer, ask all.",
+        "Increment the term, vote for oneself, restart the timer, and request all votes.",
         (ELECTION + "test_a_candidate_requests_votes_only_when_its_own_vote_is_durable",),
     ),
     Rule(
         "figure 2, candidates 2",
-        "Votes of a majority: become leader.",
+        "With the votes of a majority, become leader.",
         (
             ELECTION + "test_no_node_leads_before_the_own_vote_is_durable",
             "raft/test_quorum.py::test_vote_result",
@@ -112,22 +121,22 @@ RULES = (
     ),
     Rule(
         "figure 2, candidates 3",
-        "AppendEntries of a new leader: become follower.",
+        "On AppendEntries from a new leader, become follower.",
         (PAPER + "test_a_candidate_follows_the_leader_of_its_term",),
     ),
     Rule(
         "figure 2, candidates 4",
-        "The timeout elapses: a new election.",
+        "If the election timeout elapses, start a new election.",
         (PAPER + "test_a_candidate_without_replies_starts_another_election",),
     ),
     Rule(
         "figure 2, leaders 1",
-        "Empty AppendEntries upon election, and while idle.",
+        "Send empty AppendEntries upon election, and while idle.",
         (PAPER + "test_a_new_leader_makes_itself_known_at_once_and_at_each_heartbeat",),
     ),
     Rule(
         "figure 2, leaders 2",
-        "A command is answered once its entry is committed and applied.",
+        "Respond to a command once its entry is committed and applied.",
         (REPLICATION + "test_an_entry_is_committed_when_a_majority_has_it_durable_the_leader_included",),
     ),
     Rule(
@@ -150,7 +159,7 @@ RULES = (
     ),
     Rule(
         "figure 7",
-        "A new leader brings followers with any kind of log to its own.",
+        "A new leader makes each follower's log match its own, whatever that log contains.",
         ("raft/test_scenarios.py::test_scenario",),
     ),
     Rule(
@@ -160,7 +169,7 @@ RULES = (
     ),
     Rule(
         "figure 13, InstallSnapshot 2..4",
-        "Chunks are written at their offsets until the last one is there.",
+        "Chunks are written at their offsets until the last one has arrived.",
         (
             "storage/snapshot/test_install.py::test_lost_calls_are_repeated_and_what_arrived_is_not_fetched_again",
         ),
@@ -177,7 +186,7 @@ RULES = (
     ),
     Rule(
         "figure 13, InstallSnapshot 7",
-        "Else discard the entire log.",
+        "Otherwise, discard the entire log.",
         (FRAMES + "test_a_snapshot_replaces_a_log_that_it_does_not_continue",),
     ),
     Rule(
@@ -188,6 +197,7 @@ RULES = (
             MEMBERS + "test_a_snapshot_brings_its_configuration_and_the_log_the_later_ones",
         ),
     ),
+    # The thesis.
     Rule(
         "thesis 3.10, step 1",
         "The prior leader stops accepting requests.",
@@ -195,12 +205,12 @@ RULES = (
     ),
     Rule(
         "thesis 3.10, step 2",
-        "It brings the target's log up to its own.",
+        "The prior leader brings the target's log up to date.",
         (ELECTION + "test_transfer_waits_for_the_log_and_gives_up_after_an_election_timeout",),
     ),
     Rule(
         "thesis 3.10, step 3",
-        "It sends TimeoutNow, and the target starts an election at once.",
+        "The prior leader sends TimeoutNow, and the target starts an election immediately.",
         (
             PAPER + "test_a_transfer_needs_no_election_timeout_and_no_pre_vote",
             ELECTION + "test_timeout_now_is_believed_only_from_the_leader_of_the_term",
@@ -208,7 +218,7 @@ RULES = (
     ),
     Rule(
         "thesis 3.10, end",
-        "If it does not happen within an election timeout, the prior leader goes on.",
+        "If the transfer does not finish within an election timeout, the prior leader resumes.",
         (ELECTION + "test_transfer_waits_for_the_log_and_gives_up_after_an_election_timeout",),
     ),
     Rule(
@@ -218,27 +228,27 @@ RULES = (
     ),
     Rule(
         "thesis 4.1, own term",
-        "And (Ongaro's amendment of 2015) when an entry of the own term is committed.",
+        "A change also waits until the leader has committed an entry of its term (Ongaro, 2015).",
         (MEMBERS + "test_no_configuration_before_an_entry_of_the_own_term_is_committed",),
     ),
     Rule(
         "thesis 4.1, in force",
-        "A configuration counts as soon as it is in the log, committed or not.",
+        "A configuration takes effect as soon as it is in the log, committed or not.",
         (MEMBERS + "test_a_configuration_is_in_force_from_its_append_on_leader_and_follower",),
     ),
     Rule(
         "thesis 4.1, fallback",
-        "If it is removed from the log, the one before counts again.",
+        "If a configuration is removed from the log, the previous one applies again.",
         (MEMBERS + "test_a_configuration_that_is_cut_gives_way_to_the_one_before",),
     ),
     Rule(
         "thesis 4.1, not in it",
-        "Servers answer candidates and leaders that are not in their configuration.",
+        "Servers respond to candidates and leaders that are not in their configuration.",
         (PAPER + "test_a_node_outside_the_own_configuration_can_get_a_vote_and_lead",),
     ),
     Rule(
         "thesis 4.2.1",
-        "A new server catches up as a non-voter, and becomes voter when it has.",
+        "A new server catches up as a non-voter, and then becomes a voter.",
         (
             MEMBERS + "test_a_learner_receives_and_counts_for_nothing",
             MEMBERS + "test_a_blank_node_becomes_learner_then_voter_with_a_partner",
@@ -246,8 +256,8 @@ RULES = (
     ),
     Rule(
         "thesis 4.2.2",
-        "A leader that is removed leads, without counting itself, until that is committed. Until then it "
-        "may also campaign.",
+        "A leader that is being removed keeps leading, without counting itself, until the removal is "
+        "committed. Until then it may also campaign.",
         (
             MEMBERS + "test_a_removed_voter_campaigns_until_its_removal_is_committed",
             MEMBERS + "test_a_removed_candidate_does_not_count_its_own_vote",
@@ -257,7 +267,7 @@ RULES = (
     ),
     Rule(
         "thesis 4.2.3",
-        "Who hears a leader within an election timeout answers no candidate, save in a transfer.",
+        "A server that heard a leader within an election timeout ignores candidates, except in a transfer.",
         (
             ELECTION + "test_a_voter_that_hears_a_leader_replies_to_no_candidate",
             PAPER + "test_voters_that_hear_the_leader_reply_to_the_candidate_that_it_chose",
@@ -270,7 +280,7 @@ RULES = (
     ),
     Rule(
         "thesis 6.2",
-        "A leader that has no answers of a majority for an election timeout steps down.",
+        "A leader that gets no replies from a majority for an election timeout steps down.",
         (
             ELECTION + "test_a_leader_that_hears_no_majority_steps_down",
             ELECTION + "test_old_replies_do_not_count_as_contact",
@@ -283,7 +293,7 @@ RULES = (
     ),
     Rule(
         "thesis 6.4, steps 2 and 3",
-        "It notes the commit index, and a round of heartbeats that begins then is answered by a majority.",
+        "The leader notes the commit index, and a majority acknowledges a new round of heartbeats.",
         (
             READS + "test_a_read_needs_a_round_that_a_majority_acknowledges",
             READS + "test_a_reply_to_an_earlier_round_confirms_nothing",
@@ -291,18 +301,18 @@ RULES = (
     ),
     Rule(
         "thesis 6.4, steps 4 and 5",
-        "It is answered when that index is applied.",
+        "The read is served when that index is applied.",
         ("node/reads/test_queries.py::test_a_query_sees_what_was_acknowledged_on_every_node",),
     ),
     Rule(
         "thesis 6.4, batches",
-        "One round serves any number of reads.",
+        "One round of heartbeats serves any number of reads.",
         (READS + "test_reads_between_two_calls_share_a_round_and_at_most_two_are_out",),
     ),
     Rule(
         "thesis 6.4.1",
-        "Reads by the leader's clock.",
-        reason="Not used: no read depends on a clock (R2).",
+        "Reads may rely on the leader's clock (a lease).",
+        reason="Not used: no read depends on a clock (rule R2 in docs/internals/architecture.md).",
     ),
     Rule(
         "thesis 9.6, asking",
@@ -311,7 +321,7 @@ RULES = (
     ),
     Rule(
         "thesis 9.6, answering",
-        "Yes only for a log as far as the own, and if no leader was heard; nothing changes by it.",
+        "Grant a pre-vote only to an up-to-date log, and if no leader was heard. It changes no state.",
         (
             ELECTION + "test_a_pre_vote_changes_nothing_on_either_side",
             ELECTION + "test_a_vote_goes_only_to_a_log_at_least_as_far",
@@ -320,12 +330,12 @@ RULES = (
     ),
     Rule(
         "thesis 9.6, rejoining",
-        "Who was cut off and comes back deposes nobody.",
+        "A server that returns from a partition does not depose the leader.",
         (ELECTION + "test_a_node_that_was_cut_off_disturbs_nobody_when_it_comes_back",),
     ),
     Rule(
         "thesis 10.2.1",
-        "A leader writes its log beside sending it; what a majority has is committed.",
+        "A leader writes its log while it sends it; an entry is committed once any majority has it.",
         (REPLICATION + "test_the_followers_may_be_faster_than_the_leaders_disk",),
     ),
 )

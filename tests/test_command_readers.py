@@ -1,10 +1,12 @@
 """Every reader of log commands agrees with the state machine on every operation code.
 
-A reader that lacks a code raises no error: it skips the command, or takes it for a put. So each reader gets
-samples of each `Code`, and its result is compared with the rows that `apply_data` reads and writes.
+A command is a client's write as the log stores it, and its `Code` says whether it is a put, a delete and so
+on. A reader is any other code that interprets commands. One that lacks a code raises no error: it skips the
+command, or takes it for a put. So each function with `@reader` gets samples of each `Code`, and compares one
+reader's result with the rows that the state machine (`apply_data`) reads and writes.
 
-For a new code, add its `SAMPLES`. Each failure then has the file to change in its id.
-For a new reader, add a function with `@reader`.
+For a new code, add its `SAMPLES`. Each failure then has the file to change in its id. For a new reader, add a
+function with `@reader`.
 """
 
 import ast
@@ -40,7 +42,7 @@ OLD = command.pack_value({"price": 1})
 NEW = command.pack_value({"price": 2})
 IF_OLD = (command.VALUE, OLD)
 BEFORE = {row_key(TABLE, key): (OLD, 0, 0) for key in KEYS}
-"""The rows to which each sample is applied."""
+"""The rows to which each sample is applied: (value, revision, time) by address, which joins table and key."""
 
 SAMPLES = {
     Code.PUT: [
@@ -75,6 +77,7 @@ class Applied(NamedTuple):
 
     @property
     def puts(self):
+        """The value of each row that the command wrote and did not delete."""
         return {row: packed for row, (packed, _, _) in self.written.items() if packed is not None}
 
     def count_user_writes(self):
@@ -147,6 +150,7 @@ def its_reads_are_known_in_advance(applied):
 
 @reader("storage/machine/apply.py")
 def its_rows_count_towards_a_snapshot(applied):
+    # The entry itself counts as one row.
     assert 1 + apply.rows_of_batches([applied.command]) >= len(applied.written)
 
 
@@ -178,6 +182,7 @@ def transactions_conflict_with_its_writes(applied):
 
 
 def empty_page():
+    """Return the words of a change page, in which a node stamps the slot of each row that it writes."""
     return memoryview(bytearray(PAGE_BYTES)).cast("Q")
 
 
@@ -223,10 +228,10 @@ def it_is_not_taken_for_a_naming_entry(applied):
 def wal_search_finds_its_writes(applied):
     header = frame_of(applied.command).header
     for row in BEFORE | applied.written:
-        found = search._in_frame(None, header, [applied.command], search.Query(*split_row_key(row)))
+        entries = search._in_frame(None, header, [applied.command], search.Query(*split_row_key(row)))
 
         expected = [(row, bool(applied.read))] if row in applied.written else []
-        assert [(row_key(entry.table, entry.key), entry.conditional) for entry in found] == expected
+        assert [(row_key(entry.table, entry.key), entry.conditional) for entry in entries] == expected
 
 
 @reader("backup/restore/entries.py")

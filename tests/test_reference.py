@@ -1,4 +1,7 @@
-"""docs/reference/ matches the code, and the code describes everything on its pages."""
+"""The generated pages in docs/reference/ match the code, and everything on them has a description.
+
+scripts/_reference.py generates them.
+"""
 
 from __future__ import annotations
 
@@ -20,29 +23,34 @@ from neumann.server.metrics import METRICS
 from neumann.server.routes import routes_of
 from scripts import _reference
 
-DECLARED = re.compile(r"^    @route\(", re.MULTILINE)
+ROUTE_DECORATOR = re.compile(r"^    @route\(", re.MULTILINE)
 ROUTES = list(routes_of(*admin.HANDLERS))
 
 
 def test_the_pages_are_what_the_code_says() -> None:
     stored = {path: path.read_text() for path in _reference.FOLDER.iterdir()}
     del stored[_reference.FOLDER / "edge-cases.md"]  # the only page that is not generated
+
     assert stored == _reference.pages(), "run scripts/reference"
 
 
 def test_it_lists_every_route_that_is_declared() -> None:
-    """Found in the sources: a handler class that is not served would be missing on the page."""
+    """Count the routes in the sources, because the page would lack a handler class that is not served."""
     folder = Path(inspect.getfile(admin)).parent
     sources = set(folder.glob("*.py")) - {folder / "routes.py"}  # its docstring has an example
-    derived = sum(bool(operation.route) for operation in OPERATIONS.values())
-    assert sum(len(DECLARED.findall(path.read_text())) for path in sources) + derived == len(ROUTES) > 20
+    decorated_count = sum(len(ROUTE_DECORATOR.findall(path.read_text())) for path in sources)
+    operation_count = sum(bool(operation.route) for operation in OPERATIONS.values())
+    assert decorated_count + operation_count == len(ROUTES)
+    assert len(ROUTES) > 20
+
     page = (_reference.FOLDER / "http.md").read_text()
-    assert [route.name for route in ROUTES if f"| `{route.method} {route.plain_path}` |" not in page] == []
+    missing = [route.name for route in ROUTES if f"| `{route.method} {route.plain_path}` |" not in page]
+    assert missing == []
 
 
 @pytest.mark.parametrize("name", sorted(group.commands))
 def test_every_option_says_what_it_means(name: str) -> None:
-    options = [p for p in group.commands[name].params if isinstance(p, click.Option)]
+    options = [param for param in group.commands[name].params if isinstance(param, click.Option)]
     assert [option.name for option in options if not option.help] == []
 
 
@@ -51,9 +59,11 @@ def test_an_error_that_shares_its_code_is_listed() -> None:
 
 
 def test_everything_else_says_what_it_means() -> None:
-    assert [a.dest for a in parser()._actions if not a.help] == []
+    assert [flag.dest for flag in parser()._actions if not flag.help] == []
     assert [name for name, spec in METRICS.items() if not spec.text] == []
     assert [cls for cls in all_error_classes().values() if not cls.__doc__] == []
     assert [route.name for route in ROUTES if not route.text] == []
-    for made in SECTIONS.values():
-        assert [key.name for key in fields(made) if not re.sub(r"\bR$", "", key.metadata["text"])] == []
+
+    # A final "R" in the text of a configuration key does not count as a description.
+    for section in SECTIONS.values():
+        assert [key.name for key in fields(section) if not re.sub(r"\bR$", "", key.metadata["text"])] == []

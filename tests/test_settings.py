@@ -1,4 +1,8 @@
-"""Which tests pytest selects with this project's settings, and which warnings fail them."""
+"""Which tests pytest selects with this project's settings, and which warnings fail them.
+
+A test is in the default, the integration or the release tier, and the release tier has named parts (see
+support/tiers.py). `.ci/release` runs those parts.
+"""
 
 import re
 import shutil
@@ -12,7 +16,7 @@ from tests.support import tiers
 from tests.support.cluster import must, run
 
 ROOT = Path(__file__).parents[1]
-SAMPLE = """
+SAMPLE_TESTS = """
 import pytest
 
 @pytest.fixture
@@ -35,15 +39,16 @@ def test_bug(): ...
 
 @pytest.fixture
 def project(tmp_path):
-    """A project with our settings, and the tests of SAMPLE."""
+    """A project with our settings, and the tests of SAMPLE_TESTS."""
     shutil.copytree(ROOT / "tests/support", tmp_path / "tests/support")
     for name in ("pyproject.toml", "tests/__init__.py", "tests/conftest.py"):
         shutil.copy(ROOT / name, tmp_path / name)
-    (tmp_path / "tests/test_sample.py").write_text(SAMPLE)
+    (tmp_path / "tests/test_sample.py").write_text(SAMPLE_TESTS)
     return tmp_path
 
 
 def collect_command(root, *arguments):
+    """Return the command that lists the tests which pytest would run in `root`."""
     return ["env", "-C", root, sys.executable, "-m", "pytest", "-q", "--collect-only", *arguments]
 
 
@@ -51,33 +56,36 @@ def collect_command(root, *arguments):
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ([], {"new"}),
-        (["tests"], {"new"}),
-        (["--full", "--shuffle", "1"], {"new", "fixture", "marked"}),
-        (["tests/test_sample.py"], {"new", "fixture", "marked"}),
-        (["-m", "integration and not release"], {"fixture", "marked"}),
-        (["--all"], {"new", "fixture", "marked", "long", "bug"}),
-        (["tests/test_sample.py::test_bug"], {"bug"}),
-        (["--part", "long"], {"long"}),
-        (["--part", "planted"], {"bug"}),
+        pytest.param([], {"new"}, id="no arguments"),
+        pytest.param(["tests"], {"new"}, id="the whole directory"),
+        pytest.param(["--full", "--shuffle", "1"], {"new", "fixture", "marked"}, id="full and shuffled"),
+        pytest.param(["tests/test_sample.py"], {"new", "fixture", "marked"}, id="a file"),
+        pytest.param(["-m", "integration and not release"], {"fixture", "marked"}, id="a mark"),
+        pytest.param(["--all"], {"new", "fixture", "marked", "long", "bug"}, id="all"),
+        pytest.param(["tests/test_sample.py::test_bug"], {"bug"}, id="a node id"),
+        pytest.param(["--part", "long"], {"long"}, id="the default part"),
+        pytest.param(["--part", "planted"], {"bug"}, id="a named part"),
     ],
 )
 def test_the_tiers(project, arguments, expected):
+    """`expected` has the names of the selected SAMPLE_TESTS, without `test_`."""
     listed = must(collect_command(project, *arguments))
     assert set(re.findall(r"::test_(\w+)", listed)) == expected
 
 
 @pytest.mark.integration
 def test_a_mark_with_an_unknown_part_fails_every_run(project):
-    (project / "tests/test_sample.py").write_text(SAMPLE.replace("planted", "plants"))
+    (project / "tests/test_sample.py").write_text(SAMPLE_TESTS.replace("planted", "plants"))
+
     assert run(collect_command(project)).code == pytest.ExitCode.USAGE_ERROR
 
 
 @pytest.mark.integration
 def test_a_file_is_imported_only_with_its_tier(project):
     (project / "tests/test_broken.py").write_text("import missing\npytestmark = pytest.mark.integration\n")
+
     assert run(collect_command(project)).code == pytest.ExitCode.OK
-    assert run(collect_command(project, "--full")).code == pytest.ExitCode.INTERRUPTED
+    assert run(collect_command(project, "--full")).code == pytest.ExitCode.INTERRUPTED  # by the ImportError
 
 
 @pytest.mark.integration
@@ -85,6 +93,7 @@ def test_the_default_tier_imports_only_files_that_have_one_of_its_tests():
     listed = must(collect_command(ROOT), {"PYTEST_ADDOPTS": ""}, timeout_s=280)
     with_tests = {ROOT / name for name in re.findall(r"^(tests/\S+?\.py)::", listed, re.MULTILINE)}
     imported = {path for path in ROOT.glob("tests/**/test_*.py") if tiers.is_needed_by_default(path)}
+
     assert imported == with_tests, "give the other files `pytestmark = pytest.mark.integration`"
 
 
@@ -96,7 +105,10 @@ def test_the_release_check_has_every_part_of_the_release_tier():
 @pytest.mark.parametrize("part", ["plants", "", "planted upgrades", "--all"])
 def test_the_release_check_refuses_an_unknown_part_before_it_runs_any(part):
     ended = run([ROOT / ".ci/release", "planted", part])
-    assert (ended.code, ended.out, len(ended.err.splitlines())) == (2, "", 1)
+
+    assert ended.code == 2  # a usage error
+    assert ended.out == ""
+    assert len(ended.err.splitlines()) == 1
 
 
 def test_a_warning_within_a_dependency_is_only_shown():
@@ -108,10 +120,14 @@ def test_a_warning_within_a_dependency_is_only_shown():
 @pytest.mark.parametrize(
     ("warning", "module"),
     [
-        (DeprecationWarning("outdated"), "neumann.client.store"),
-        (UserWarning("misused"), "tests.test_settings"),
-        (ResourceWarning("unclosed socket"), "hypothesis.core"),
-        (RuntimeWarning("coroutine 'Store.put' was never awaited"), "hypothesis.core"),
+        pytest.param(DeprecationWarning("outdated"), "neumann.client.store", id="deprecation in the product"),
+        pytest.param(UserWarning("misused"), "tests.test_settings", id="warning in a test"),
+        pytest.param(ResourceWarning("unclosed socket"), "hypothesis.core", id="leak in a dependency"),
+        pytest.param(
+            RuntimeWarning("coroutine 'Store.put' was never awaited"),
+            "hypothesis.core",
+            id="unawaited coroutine in a dependency",
+        ),
     ],
 )
 def test_our_own_warnings_and_all_leaks_are_errors(warning, module):

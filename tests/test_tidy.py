@@ -1,10 +1,10 @@
-"""The rules that hold over the code itself, read from its syntax trees; nothing here is executed.
+"""Checks the architecture rules on the syntax trees of the code, without executing it.
 
-LAYERS is the import order of the project, and the only place that states it. Each rule is a
-function from modules to complaints; each is run over the tree, and over made-up lines that it must
-refuse. An import counts wherever it stands: in a function, or under `if TYPE_CHECKING`.
+LAYERS is the import order of the project, and the only place that states it. A rule is a function that takes
+modules and returns its complaints. Each rule runs on the real code, and on made-up code that it must reject.
+An import counts wherever it is, even in a function or under `if TYPE_CHECKING`.
 
-The last part holds the pages: they name no commit, and the files that they name exist.
+The last part checks the Markdown pages: they name no commit, and the files that they name exist.
 """
 
 from __future__ import annotations
@@ -69,6 +69,7 @@ LAYERS = {
     ),
     "neumann.storage": (("query", "snapshot"), ("store", "wal"), ("machine",)),
 }
+# These do no I/O at all.
 PURE = ("storage.machine", "raft", "format", "embedded.node_state")
 # These alone touch the operating system. The simulation replaces the first two, and does not run the others.
 IO_LAYER = ("env", "backends", "cli", "server", "embedded", "offline.tools", "release_check")
@@ -86,13 +87,14 @@ OS_CALLS = re.compile(
 BACKEND_KINDS = re.compile(
     r"neumann\.backends\.(directory|ssh|ssh_connections|sftp|s3|encrypted|sealing)(\..+)?|botocore.*"
 )
-# What lies inside a host or a replica, by the names that the code gives them and their shared parts.
+# Matches an attribute of a host or a replica, or of their shared parts, by the usual variable names.
 NODE_STATE = re.compile(r"(.+[._])?(host|replica|peers|reports)(\(\))?\..+")
 
 TEST_MODULE = re.compile(r"test_\w+")
 
-FILE_LINES_MAX = 900  # a file is split by meaning, never to please this number
-FUNCTION_LINES_MAX, FUNCTION_LINES_AIM = 80, 70
+FILE_LINES_MAX = 900  # Split a longer file by meaning, and not just to meet this number.
+FUNCTION_LINES_MAX = 80
+FUNCTION_LINES_AIM = 70
 
 
 class Import(NamedTuple):
@@ -109,7 +111,7 @@ class Import(NamedTuple):
 
 @dataclass(frozen=True)
 class Module:
-    """A source file under its dotted name; a package's `__init__.py` bears the package's name."""
+    """A source file and its dotted name. A package's `__init__.py` has the name of the package."""
 
     name: str
     source: str
@@ -120,21 +122,22 @@ class Module:
         return list(ast.walk(ast.parse(self.source)))
 
     def is_in(self, *packages: str) -> bool:
-        """Whether this module belongs to one of these packages, which are named without `neumann.`."""
+        """Return whether this module belongs to one of these packages, which are named without `neumann.`."""
         return f"{self.name}.".startswith(tuple(f"neumann.{package}." for package in packages))
 
     @cached_property
     def imports(self) -> list[Import]:
-        found = []
+        imports = []
         for node in self.nodes:
             if isinstance(node, ast.Import):
-                found += [Import(node.lineno, alias.name) for alias in node.names]
+                imports += [Import(node.lineno, alias.name) for alias in node.names]
             elif isinstance(node, ast.ImportFrom):
-                base = self._resolved(node)
-                found += [Import(node.lineno, base, alias.name) for alias in node.names]
-        return found
+                base = self._absolute_base(node)
+                imports += [Import(node.lineno, base, alias.name) for alias in node.names]
+        return imports
 
-    def _resolved(self, node: ast.ImportFrom) -> str:
+    def _absolute_base(self, node: ast.ImportFrom) -> str:
+        """Return the absolute name of the module after `from`."""
         if node.level == 0:
             assert node.module is not None
             return node.module
@@ -146,9 +149,13 @@ class Module:
 Rule = Callable[[list[Module]], list[str]]
 
 
-def _parts(importer: str, imported: str) -> tuple[str, str, str]:
-    """The innermost package that has both modules, and the part of it that each belongs to."""
-    ours, theirs = [*importer.split("."), "__init__"], [*imported.split("."), "__init__"]
+def _diverging_parts(importer: str, imported: str) -> tuple[str, str, str]:
+    """Return the innermost package that has both modules, and the part of it that each belongs to.
+
+    For neumann.node.admin.x and neumann.node.reads, that is ("neumann.node", "admin", "reads").
+    """
+    ours = [*importer.split("."), "__init__"]
+    theirs = [*imported.split("."), "__init__"]
     depth = 1
     while depth < len(ours) - 1 and ours[depth] == theirs[depth]:
         depth += 1
@@ -156,19 +163,20 @@ def _parts(importer: str, imported: str) -> tuple[str, str, str]:
 
 
 def _ranks(package: str) -> dict[str, int]:
+    """Return the rank of each part of a package in LAYERS. The top has rank 0."""
     return {part: number for number, line in enumerate(LAYERS.get(package, ())) for part in line}
 
 
 def _on_cycles(graph: dict[str, set[str]]) -> list[str]:
-    """The names that are on a cycle, or above one."""
-    while leaves := [name for name, below in graph.items() if not below & graph.keys()]:
+    """Return the names that are on a cycle, or lead to one. This removes all others from `graph`."""
+    while leaves := [name for name, imported in graph.items() if not imported & graph.keys()]:
         for name in leaves:
             del graph[name]
     return sorted(graph)
 
 
 def read_modules(*folders: str) -> list[Module]:
-    """Every Python file below the folders of the project that exist."""
+    """Read every Python file below these folders of the project."""
     modules = []
     for path in sorted(path for folder in folders for path in (ROOT / folder).rglob("*.py")):
         parts = path.relative_to(ROOT).with_suffix("").parts
@@ -179,49 +187,55 @@ def read_modules(*folders: str) -> list[Module]:
 
 
 @cache
-def product() -> list[Module]:
+def product_modules() -> list[Module]:
     return read_modules("neumann")
 
 
 @cache
-def everything() -> list[Module]:
-    return product() + read_modules("tests", "bench", "scripts")
+def all_modules() -> list[Module]:
+    return product_modules() + read_modules("tests", "bench", "scripts")
 
 
-def edges(modules: list[Module]) -> Iterator[tuple[Module, int, str]]:
-    """(importer, line, imported module) for imports within the product.
+def product_imports(modules: list[Module]) -> Iterator[tuple[Module, int, str]]:
+    """Yield the importer, the line and the imported module of each import of the product.
 
-    `from neumann import __version__` is none: it takes a fact about the product, not a module.
+    `from neumann import __version__` does not count, because it takes a fact about the product, and no
+    module.
     """
     names = {module.name for module in modules}
     for module in modules:
-        for found in module.imports:
-            if found.path.split(".")[0] == "neumann" and found.path != "neumann.__version__":
-                yield module, found.line, found.path if found.path in names else found.base
+        for imported in module.imports:
+            if imported.path.split(".")[0] == "neumann" and imported.path != "neumann.__version__":
+                is_module = imported.path in names
+                yield module, imported.line, imported.path if is_module else imported.base
 
 
 # --- the rules -----------------------------------------------------------------------------------
 
 
 def imports_go_down(modules: list[Module]) -> list[str]:
+    """Every part has a rank in LAYERS, and imports only parts below it."""
     problems = []
     for module in modules:
         package, _, part = module.name.rpartition(".")
-        if package and (module.is_package or package == "neumann") and part not in _ranks(package):
+        needs_rank = package and (module.is_package or package == "neumann")
+        if needs_rank and part not in _ranks(package):
             problems.append(f"{module.name}: has no rank in LAYERS")
-    for module, line, target in edges(modules):
-        package, ours, theirs = _parts(module.name, target)
+
+    for module, line, target in product_imports(modules):
+        package, ours, theirs = _diverging_parts(module.name, target)
         ranks = _ranks(package)
-        if ours != theirs and {ours, theirs} <= ranks.keys() and ranks[theirs] <= ranks[ours]:
+        both_are_ranked = {ours, theirs} <= ranks.keys()
+        if ours != theirs and both_are_ranked and ranks[theirs] <= ranks[ours]:
             problems.append(f"{module.name}:{line}: imports {target}, which is not below it")
     return problems
 
 
 def no_cycles(modules: list[Module]) -> list[str]:
-    """Between the parts of each package: its `__init__.py`, its modules, and each sub-package as a whole."""
+    """The parts of a package form no cycle: its `__init__.py`, its modules, and each whole sub-package."""
     graph: dict[str, set[str]] = {}
-    for module, _, target in edges(modules):
-        package, ours, theirs = _parts(module.name, target)
+    for module, _, target in product_imports(modules):
+        package, ours, theirs = _diverging_parts(module.name, target)
         graph.setdefault(f"{package}.{ours}", set()).add(f"{package}.{theirs}")
     return [f"{name}: on, or above, a cycle of imports" for name in _on_cycles(graph)]
 
@@ -229,50 +243,52 @@ def no_cycles(modules: list[Module]) -> list[str]:
 def no_test_file_is_imported(modules: list[Module]) -> list[str]:
     """What several test files need belongs in a module beside them, or in tests/support."""
     return [
-        f"{module.name}:{found.line}: imports {found.path}"
+        f"{module.name}:{imported.line}: imports {imported.path}"
         for module in modules
-        for found in module.imports
-        if found.path.startswith("tests.") and any(map(TEST_MODULE.fullmatch, found.path.split(".")))
+        for imported in module.imports
+        if imported.path.startswith("tests.") and any(map(TEST_MODULE.fullmatch, imported.path.split(".")))
     ]
 
 
 def pure_packages_do_no_io(modules: list[Module]) -> list[str]:
     return [
-        f"{module.name}:{found.line}: a pure package imports {found.path}"
+        f"{module.name}:{imported.line}: a pure package imports {imported.path}"
         for module in modules
         if module.is_in(*PURE)
-        for found in module.imports
-        if OS_IMPORTS.fullmatch(found.path) or IO_IMPORTS.fullmatch(found.path)
+        for imported in module.imports
+        if OS_IMPORTS.fullmatch(imported.path) or IO_IMPORTS.fullmatch(imported.path)
     ]
 
 
 def only_the_io_layer_touches_the_os(modules: list[Module]) -> list[str]:
-    wrong = []
+    problems = []
     for module in modules:
         if module.is_in(*IO_LAYER):
             continue
-        for found in module.imports:
-            if OS_IMPORTS.fullmatch(found.path):
-                wrong.append(f"{module.name}:{found.line}: imports {found.path}; only {IO_LAYER} may")
+        for imported in module.imports:
+            if OS_IMPORTS.fullmatch(imported.path):
+                problems.append(
+                    f"{module.name}:{imported.line}: imports {imported.path}; only {IO_LAYER} may"
+                )
         for node in module.nodes:
             if isinstance(node, ast.Call) and OS_CALLS.fullmatch(called := ast.unparse(node.func)):
-                wrong.append(f"{module.name}:{node.lineno}: calls {called}(); only {IO_LAYER} may")
-    return wrong
+                problems.append(f"{module.name}:{node.lineno}: calls {called}(); only {IO_LAYER} may")
+    return problems
 
 
 def only_backends_know_their_kinds(modules: list[Module]) -> list[str]:
-    """Other code asks for capabilities. It imports no implementation, and does not inspect a location."""
-    wrong = []
+    """Other code asks a backend for its capabilities. It imports no backend, and parses no location."""
+    problems = []
     for module in modules:
         if module.is_in("backends"):
             continue
-        for found in module.imports:
-            if BACKEND_KINDS.fullmatch(found.path):
-                wrong.append(f"{module.name}:{found.line}: imports {found.path}")
+        for imported in module.imports:
+            if BACKEND_KINDS.fullmatch(imported.path):
+                problems.append(f"{module.name}:{imported.line}: imports {imported.path}")
         for node in module.nodes:
             if isinstance(node, ast.Constant) and node.value in ("s3://", "s3:"):
-                wrong.append(f"{module.name}:{node.lineno}: looks for the scheme of a location")
-    return wrong
+                problems.append(f"{module.name}:{node.lineno}: looks for the scheme of a location")
+    return problems
 
 
 def only_owners_assign_node_state(modules: list[Module]) -> list[str]:
@@ -288,54 +304,60 @@ def only_owners_assign_node_state(modules: list[Module]) -> list[str]:
 
 
 def sizes_are_bounded(modules: list[Module]) -> list[str]:
-    wrong = []
+    problems = []
     for module in modules:
         if (count := len(module.source.splitlines())) > FILE_LINES_MAX:
-            wrong.append(f"{module.name}: {count} lines; limit {FILE_LINES_MAX}")
+            problems.append(f"{module.name}: {count} lines; limit {FILE_LINES_MAX}")
+
         for node in module.nodes:
             if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 continue
             assert node.end_lineno is not None
             if (count := node.end_lineno - node.lineno + 1) > FUNCTION_LINES_MAX:
-                wrong.append(
+                problems.append(
                     f"{module.name}:{node.lineno}: {node.name} has {count} lines;"
                     f" limit {FUNCTION_LINES_MAX}, aim {FUNCTION_LINES_AIM}"
                 )
-    return wrong
+    return problems
 
 
 def no_dead_modules(modules: list[Module], entry_points: frozenset[str]) -> list[str]:
-    """What no entry point reaches. A module may also be named in a string (`python -m NAME`).
+    """Every module is reachable from an entry point or a public module.
 
-    Bound to the entry points' existence: a part of the product without its commands is judged later.
+    A module that is named in a string counts as imported, because of `python -m NAME`. The rule is skipped
+    if an entry point is not among the modules.
     """
     by_name = {module.name: module for module in modules}
     if not entry_points <= by_name.keys():
         return []
-    below: dict[str, set[str]] = {name: set() for name in by_name}
-    for module, _, target in edges(modules):
-        below[module.name].add(target)
+
+    uses: dict[str, set[str]] = {name: set() for name in by_name}
+    for module, _, target in product_imports(modules):
+        uses[module.name].add(target)
     for module in modules:
         constants = {str(node.value) for node in module.nodes if isinstance(node, ast.Constant)}
-        below[module.name] |= constants & by_name.keys()
-    public = {module.name for module in modules if module.is_in("contrib")}
-    public.add("neumann.sync")
-    waiting, alive = {*entry_points, *public, "neumann"} & by_name.keys(), set[str]()
-    while waiting:
-        name = waiting.pop()
-        alive.add(name)
+        uses[module.name] |= constants & by_name.keys()
+
+    # Importing a module also imports its package.
+    public = {"neumann", "neumann.sync", *(module.name for module in modules if module.is_in("contrib"))}
+    to_visit = {*entry_points, *public} & by_name.keys()
+    reached: set[str] = set()
+    while to_visit:
+        name = to_visit.pop()
+        reached.add(name)
         package = name.rpartition(".")[0]
-        waiting |= ({package, *below[name]} & by_name.keys()) - alive
-    return [f"{name}: nobody imports it" for name in sorted(by_name.keys() - alive)]
+        to_visit |= ({package, *uses[name]} & by_name.keys()) - reached
+    return [f"{name}: nobody imports it" for name in sorted(by_name.keys() - reached)]
 
 
 def entry_points() -> frozenset[str]:
+    """Return the modules that the installed programs and the Dockerfile start."""
     scripts = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
     in_image = re.findall(r'"-m", "(neumann[\w.]+)"', (ROOT / "Dockerfile").read_text())
     return frozenset(target.partition(":")[0] for target in scripts.values()).union(in_image)
 
 
-# --- the tree obeys ------------------------------------------------------------------------------
+# --- the code obeys the rules --------------------------------------------------------------------
 
 ON_THE_PRODUCT: tuple[Rule, ...] = (
     imports_go_down,
@@ -353,32 +375,32 @@ ON_EVERYTHING: tuple[Rule, ...] = (
 
 @pytest.mark.parametrize("rule", ON_THE_PRODUCT, ids=lambda rule: rule.__name__)
 def test_product(rule: Rule) -> None:
-    assert rule(product()) == []
+    assert rule(product_modules()) == []
 
 
 @pytest.mark.parametrize("rule", ON_EVERYTHING, ids=lambda rule: rule.__name__)
 def test_everything(rule: Rule) -> None:
-    assert rule(everything()) == []
+    assert rule(all_modules()) == []
 
 
 def test_no_dead_modules() -> None:
-    assert no_dead_modules(product(), entry_points()) == []
+    assert no_dead_modules(product_modules(), entry_points()) == []
 
 
 def test_the_tests_mirror_the_packages() -> None:
-    """The commands are tested together."""
-    packages = {module.name for module in product() if module.is_package}
-    mirrored = {module.name.replace("tests", "neumann", 1) for module in everything() if module.is_package}
+    """Each package has a package of tests. The sub-packages of cli need none: they are tested together."""
+    packages = {module.name for module in product_modules() if module.is_package}
+    mirrored = {module.name.replace("tests", "neumann", 1) for module in all_modules() if module.is_package}
     assert {name for name in packages - mirrored if not name.startswith("neumann.cli.")} == set()
 
 
 def test_the_tree_was_read() -> None:
-    """Rules over nothing would all hold."""
-    assert {"neumann", "neumann.errors"} <= {module.name for module in product()}
-    assert __name__ in {module.name for module in everything()}
+    """Every rule would hold for an empty list of modules."""
+    assert {"neumann", "neumann.errors"} <= {module.name for module in product_modules()}
+    assert __name__ in {module.name for module in all_modules()}
 
 
-# --- each rule bites -----------------------------------------------------------------------------
+# --- each rule finds a violation -----------------------------------------------------------------
 
 LONG_FUNCTION = "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX
 
@@ -411,14 +433,14 @@ LONG_FUNCTION = "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX
         (only_owners_assign_node_state, "neumann.node.x", "replica.snapshots.requested_index += 1"),
         (only_owners_assign_node_state, "neumann.node.x", "self._reports.polled[node_id] = member"),
         (only_owners_assign_node_state, "neumann.node.x", "host.running_replica().page, x = pair"),
-        (sizes_are_bounded, "m", "x = 1\n" * (FILE_LINES_MAX + 1)),
-        (sizes_are_bounded, "m", LONG_FUNCTION),
-        (sizes_are_bounded, "m", "async " + LONG_FUNCTION),
+        pytest.param(sizes_are_bounded, "m", "x = 1\n" * (FILE_LINES_MAX + 1), id="long file"),
+        pytest.param(sizes_are_bounded, "m", LONG_FUNCTION, id="long function"),
+        pytest.param(sizes_are_bounded, "m", "async " + LONG_FUNCTION, id="long async function"),
         (no_test_file_is_imported, "tests.a.test_b", "from tests.a.test_c import helper"),
         (no_test_file_is_imported, "tests.a.test_b", "from . import test_c"),
     ],
 )
-def test_rule_bites(rule: Rule, name: str, source: str) -> None:
+def test_a_rule_reports_its_violation_once(rule: Rule, name: str, source: str) -> None:
     assert len(rule([Module(name, source)])) == 1
 
 
@@ -437,7 +459,7 @@ def test_rule_bites(rule: Rule, name: str, source: str) -> None:
         ("neumann.raft.core", "import enum\nfrom neumann.format import frame"),
     ],
 )
-def test_rules_let_pass(name: str, source: str) -> None:
+def test_no_rule_rejects_permitted_code(name: str, source: str) -> None:
     modules = [Module(name, f'"""What it is."""\n{source}')]
     assert [complaint for rule in ON_THE_PRODUCT + ON_EVERYTHING for complaint in rule(modules)] == []
 
@@ -446,18 +468,20 @@ def test_a_cycle_is_found() -> None:
     a = Module("neumann.storage.wal.a", "from neumann.storage.wal import b")
     b = Module("neumann.storage.wal.b", "def f():\n    from .c import C")
     c = Module("neumann.storage.wal.c", "if TYPE_CHECKING:\n    from neumann.storage.wal.a import A")
-    assert no_cycles([a, b, Module("neumann.storage.wal.c", "")]) == []
+
+    c_without_import = Module(c.name, "")
+
+    assert no_cycles([a, b, c_without_import]) == []
     assert len(no_cycles([a, b, c])) == 3
 
 
 def test_a_cycle_through_a_sub_package_is_found() -> None:
     status = Module("neumann.node.status", "from neumann.node.lifecycle.a import A")
-    a, b = (
-        Module("neumann.node.lifecycle.a", ""),
-        Module("neumann.node.lifecycle.b", "from ..status import S"),
-    )
+    a = Module("neumann.node.lifecycle.a", "")
+    b = Module("neumann.node.lifecycle.b", "from ..status import S")
+
     assert no_cycles([status, a]) == []
-    assert len(no_cycles([status, a, b])) == 2
+    assert len(no_cycles([status, a, b])) == 2  # status, and lifecycle as a whole
 
 
 def test_a_sub_package_needs_a_rank() -> None:
@@ -467,32 +491,35 @@ def test_a_sub_package_needs_a_rank() -> None:
 def test_a_package_that_exports_its_parts_is_on_a_cycle_with_a_part_that_imports_it() -> None:
     package = Module("neumann.storage.wal", "from .log import Log\nfrom .scan import scan", is_package=True)
     log = Module("neumann.storage.wal.log", "")
-    assert no_cycles([package, log, Module("neumann.storage.wal.scan", "from .log import Log")]) == []
-    assert no_cycles(
-        [package, log, Module("neumann.storage.wal.scan", "from neumann.storage.wal import Log")]
-    )
+    scan_importing_log = Module("neumann.storage.wal.scan", "from .log import Log")
+    scan_importing_package = Module("neumann.storage.wal.scan", "from neumann.storage.wal import Log")
+
+    assert no_cycles([package, log, scan_importing_log]) == []
+    assert no_cycles([package, log, scan_importing_package])
 
 
 def test_a_dead_module_is_found() -> None:
     main = Module(
         "neumann.cli.admin", "from neumann.storage.wal import log\nrun('neumann.storage.store.helper')"
     )
-    log, helper = Module("neumann.storage.wal.log", ""), Module("neumann.storage.store.helper", "")
+    log = Module("neumann.storage.wal.log", "")
+    helper = Module("neumann.storage.store.helper", "")
     dead = Module("neumann.storage.wal.old", "from neumann.storage.wal import older")
-    older = Module("neumann.storage.wal.older", "")
+    used_only_by_dead = Module("neumann.storage.wal.older", "")
     roots = frozenset({main.name})
+
     assert no_dead_modules([main, log, helper], roots) == []
-    assert len(no_dead_modules([main, log, helper, dead, older], roots)) == 2
+    assert len(no_dead_modules([main, log, helper, dead, used_only_by_dead], roots)) == 2
 
 
 # --- the pages -----------------------------------------------------------------------------------
 
 ARCHITECTURE = ROOT / "docs/internals/architecture.md"
 
-EXAMPLE = re.compile(r"^```(?:hex|json)\b.*?^```$", re.MULTILINE | re.DOTALL)
-FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
+DATA_EXAMPLE = re.compile(r"^```(?:hex|json)\b.*?^```$", re.MULTILINE | re.DOTALL)
+CODE_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 COMMIT_ID = re.compile(r"(?<![\w-])(?=[0-9]*[a-f])(?=[a-f]*[0-9])[0-9a-f]{7,40}(?!\w)")
-"""As git prints it. A number has no letter, a digest has 64 digits, and a timeline has a `-` before it."""
+"""Matches no number (which has no letter), digest (64 digits) or timeline (which follows a `-`)."""
 
 
 def pages() -> list[Path]:
@@ -500,59 +527,72 @@ def pages() -> list[Path]:
 
 
 def commit_ids(page: str) -> list[str]:
-    """Those that a page names, outside of its examples of bytes."""
-    return COMMIT_ID.findall(EXAMPLE.sub("", page))
+    """Return the commit ids that a page names, outside its examples in hex or JSON."""
+    return COMMIT_ID.findall(DATA_EXAMPLE.sub("", page))
 
 
 def test_no_page_names_a_commit() -> None:
-    """A page tells of the product as it is; when and in which commit it became so is git's to tell."""
-    assert {page.name: found for page in pages() if (found := commit_ids(page.read_text()))} == {}
+    """A page describes the product as it is. Its history belongs in Git."""
+    assert {page.name: ids for page in pages() if (ids := commit_ids(page.read_text()))} == {}
 
 
 def test_every_file_that_a_page_names_is_there() -> None:
-    named = re.compile(r"`((?:neumann|tests|scripts|docs|deploy|bench)/[\w/.*-]+)")
-    paths = {path for page in pages() for path in named.findall(page.read_text())}
+    path_in_backticks = re.compile(r"`((?:neumann|tests|scripts|docs|deploy|bench)/[\w/.*-]+)")
+    paths = {path for page in pages() for path in path_in_backticks.findall(page.read_text())}
+
     assert "neumann/config/keys.py" in paths
     assert {path for path in paths if not any(ROOT.glob(path.rstrip("/.")))} == set()
 
 
 def anchors(page: Path) -> set[str]:
-    """The fragments that GitHub gives the headings of a page."""
-    headings = re.findall(r"^#+ (.+)$", FENCED.sub("", page.read_text()), re.MULTILINE)
+    """Return the URL fragments that GitHub gives the headings of a page."""
+    headings = re.findall(r"^#+ (.+)$", CODE_BLOCK.sub("", page.read_text()), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_every_link_leads_to_a_file_and_a_heading() -> None:
-    links = [
+def links_in_pages() -> list[tuple[Path, str]]:
+    """Return the page and the target of each relative link outside code blocks."""
+    return [
         (page, target)
         for page in pages()
-        for target in re.findall(r"\]\((?!https?:)([^)\s]+)\)", FENCED.sub("", page.read_text()))
+        for target in re.findall(r"\]\((?!https?:)([^)\s]+)\)", CODE_BLOCK.sub("", page.read_text()))
     ]
-    others = [*(ROOT / "neumann").rglob("*.py"), *(ROOT / "deploy").rglob("*.*")]
-    links += [
+
+
+def links_in_code() -> list[tuple[Path, str]]:
+    """Return each mention of a page in neumann/ and deploy/, as a link from a file in the project's root."""
+    files = [*(ROOT / "neumann").rglob("*.py"), *(ROOT / "deploy").rglob("*.*")]
+    return [
         (ROOT / path.name, target)
-        for path in others
+        for path in files
         if path.is_file()
         for target in re.findall(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text())
     ]
+
+
+def test_every_link_leads_to_a_file_and_a_heading() -> None:
+    links = links_in_pages() + links_in_code()
+
     broken = []
     for page, target in links:
         name, _, fragment = target.partition("#")
         file = page.parent / name if name else page
         if not file.exists() or (fragment and fragment not in anchors(file)):
             broken.append(f"{page.name}: {target}")
-    assert len(links) > 50
+
+    assert len(links) > 50, "the patterns find too few links"
     assert broken == []
 
 
-def test_the_architecture_tells_of_every_package() -> None:
+def test_the_architecture_page_names_every_package() -> None:
     parts = {part for package in LAYERS for part in _ranks(package)} - {"__init__"}
     named = set(re.findall(r"\b(\w+)(?:/|\.py)", ARCHITECTURE.read_text()))
     assert parts <= named
 
 
-def test_the_rules_of_pages_bite() -> None:
+def test_commit_ids_are_found_and_other_hex_strings_are_not() -> None:
     assert commit_ids("since 2d20e1a, or `" + "0a" * 20 + "`") == ["2d20e1a", "0a" * 20]
     assert commit_ids("```sh\ngit show 2d20e1a\n```\n") == ["2d20e1a"]
+
     assert not commit_ids("```hex frame\n7b1512b4  ; header_crc\n```\n")
     assert not commit_ids(f"1-51d0c3a29f5b7e11, 16777216, 0xE3069283, defaced, {'0a' * 32}")
