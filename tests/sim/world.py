@@ -508,8 +508,9 @@ class World:
         return max(leading, key=lambda member: member.raft.term, default=None)
 
     def leading(self) -> Machine:
-        """Return the machine of the leader. There must be one."""
+        """Return the machine of the leader. Fail if there is no leader."""
         leader = self.leader()
+        assert leader is not None, f"there is no leader; {self.describe()}"
         return next(machine for machine in self.machines if self.replica(machine) is leader)
 
     # --- waiting ---------------------------------------------------------------------------------
