@@ -92,9 +92,7 @@ def test_a_cluster_comes_back_as_another_timeline(seed: str) -> None:
 
 @pytest.mark.parametrize("follower", [0, 1])  # at least one of them is not the machine that is restored
 def test_a_node_that_has_just_given_up_its_state_joins_by_itself(follower: int) -> None:
-    """Bug: the world assumed that the node had data of the old timeline, and reported its joining as an
-    error.
-    """
+    """Bug: the world assumed that the node had old data, and reported its joining as an error."""
     world = _recover_from_disaster(ARCHIVED_SEEDS[0], follower)
 
     assert world.counts["restores"] == 1

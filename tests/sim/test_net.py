@@ -51,9 +51,7 @@ class Peer:
         self.replies.append((address, payload))
 
     async def serve(self, method: str, params: tuple[Any, ...]) -> Any:
-        """Handle a call: raise for the method "fail", and otherwise echo the request after `params[0]`
-        seconds.
-        """
+        """Raise for the method "fail". Otherwise echo the request after `params[0]` seconds."""
         assert current_process() is self.process
         self.served += 1
         if method == "fail":

@@ -1,11 +1,12 @@
 """scripts/campaign sim: runs many seeds, one after the other or several at once, and adds them up.
 
-The report of a seed, and the totals, depend only on the seeds, not on the machine or the number of jobs.
-Times are printed separately. A failing seed prints the line that repeats it, and the exit code is 1.
+A seed determines one simulated run of a cluster under faults (tests/sim/scenario.py). Its report, and the
+totals, do not depend on the machine or the number of jobs. Times are printed separately. A failing seed
+prints the command that repeats it, and the exit code is 1.
 
-Seeds are reported in order. After SIGTERM, or at the end of --minutes, no further seed begins. Those that run
-are finished, and the totals cover all seeds up to the last reported one. The file of totals is whole at every
-moment, and at most WRITE_EVERY seeds old.
+Seeds are reported in order. After SIGTERM, or at the end of --minutes, no further seed begins. Running seeds
+are finished, and the totals cover all seeds up to the last reported one. The file of totals is replaced
+atomically, and is at most WRITE_EVERY seeds old.
 """
 
 from __future__ import annotations
@@ -44,11 +45,12 @@ class Outcome(NamedTuple):
 
 
 def run_one(seed: int, kinds: tuple[str, ...], keep_trace: bool, is_liveness: bool = False) -> Outcome:
-    """Run one seed; any process may do it."""
+    """Run one seed in the calling process, and return its report or its failure."""
+    mode = liveness if is_liveness else scenario
     began_s = time.process_time()
     report, failure = None, ""
     try:
-        report = (liveness if is_liveness else scenario).run(seed, kinds, keep_trace=keep_trace)
+        report = mode.run(seed, kinds, keep_trace=keep_trace)
     except Exception as error:
         headline = f"FAILED seed {seed}: {type(error).__name__}: {error}"
         failure = "\n".join([headline, *getattr(error, "__notes__", ())])
@@ -56,7 +58,13 @@ def run_one(seed: int, kinds: tuple[str, ...], keep_trace: bool, is_liveness: bo
 
 
 class Summary:
-    """The totals of all seeds."""
+    """The totals of all seeds.
+
+    Attributes:
+        steps: The callbacks that the simulated event loops ran. The output calls them events.
+        counts: How often each counted event and fault happened.
+        kinds: How many seeds had each kind of fault.
+    """
 
     def __init__(self) -> None:
         self._began_s = time.monotonic()
@@ -77,6 +85,7 @@ class Summary:
         if report is None:
             self.failed.append(outcome.seed)
             return
+
         self.passed.append(outcome.seed)
         self._passed_cpu_s += outcome.cpu_s
         self.steps += report.steps
@@ -87,11 +96,11 @@ class Summary:
 
     @property
     def never(self) -> list[str]:
-        """What the reports count, and no seed had."""
+        """The names that the reports count, but that happened in no seed."""
         return [name for name in self.counts if not self.counts[name]]
 
     def to_json(self) -> dict[str, object]:
-        """The totals for JSON. Only `measured` depends on the machine."""
+        """Return the totals for JSON. Only `measured` depends on the machine."""
         return {
             "seeds": len(self.passed) + len(self.failed),
             "first_seed": min([*self.passed, *self.failed], default=None),
@@ -128,81 +137,89 @@ class Summary:
 Work = Callable[[int], Outcome]
 
 
-def _outcomes(seeds: Iterable[int], work: Work, jobs: int) -> Iterator[Outcome]:
-    """The results in the order of the seeds. Takes no more seeds than there are processes."""
+def _run_in_order(seeds: Iterable[int], work: Work, jobs: int) -> Iterator[Outcome]:
+    """Yield the outcomes in the order of the seeds. Take a seed only when fewer than `jobs` run."""
     if jobs == 1:
         yield from map(work, seeds)
         return
-    todo, running = iter(seeds), dict[connection.Connection, int]()
+
+    waiting = iter(seeds)
+    running: dict[connection.Connection, int] = {}  # The seed of each process, by the pipe for its outcome.
     ended: dict[int, Outcome] = {}
-    order: list[int] = []
+    order: list[int] = []  # The seeds that have begun and are not yielded yet.
+
     while True:
-        for seed in itertools.islice(todo, jobs - len(running)):
-            running[_begin(work, seed)] = seed
+        for seed in itertools.islice(waiting, jobs - len(running)):
+            running[_start_process(work, seed)] = seed
             order.append(seed)
         if not running:
             return
-        for answer in connection.wait(running):
-            assert isinstance(answer, connection.Connection)
-            seed = running.pop(answer)
-            ended[seed] = _end(answer, seed)
+
+        for pipe in connection.wait(running):
+            assert isinstance(pipe, connection.Connection)
+            seed = running.pop(pipe)
+            ended[seed] = _receive_outcome(pipe, seed)
+
         while order and order[0] in ended:
             yield ended.pop(order.pop(0))
 
 
-def _begin(work: Work, seed: int) -> connection.Connection:
-    """Each seed gets its own process, which takes its memory along, and whose end touches no other seed."""
-    # Fork starts at once, and nothing runs in this process that a fork could cut in half.
+def _start_process(work: Work, seed: int) -> connection.Connection:
+    """Start a process for the seed, and return the pipe on which its outcome will arrive.
+
+    The process frees its memory when it ends, and its death affects no other seed.
+    """
+    # Fork is fast, and this process runs nothing concurrently that a fork could interrupt.
     context = multiprocessing.get_context("fork")
-    ours, theirs = context.Pipe(duplex=False)
-    context.Process(target=_work, args=(work, seed, theirs), daemon=True).start()
-    theirs.close()
-    return ours
+    receiver, sender = context.Pipe(duplex=False)
+    context.Process(target=_run_in_child, args=(work, seed, sender), daemon=True).start()
+    sender.close()
+    return receiver
 
 
-def _work(work: Work, seed: int, answer: connection.Connection) -> None:
-    """Runs in the seed's process. SIGTERM lets the seed finish; Ctrl-C ends everything."""
+def _run_in_child(work: Work, seed: int, pipe: connection.Connection) -> None:
+    """Run the seed in its own process. SIGTERM lets the seed finish; Ctrl-C ends everything."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    gc.disable()  # saves a tenth of the time: the memory goes with the process anyway
-    answer.send(work(seed))
+    gc.disable()  # This saves a tenth of the time. The memory is freed when the process ends.
+    pipe.send(work(seed))
 
 
-def _end(answer: connection.Connection, seed: int) -> Outcome:
-    with answer:
+def _receive_outcome(pipe: connection.Connection, seed: int) -> Outcome:
+    """Return the outcome that the seed's process has sent, or a failure if it died first."""
+    with pipe:
         try:
-            outcome = answer.recv()
+            outcome = pipe.recv()
         except EOFError:
             headline = f"FAILED seed {seed}: its process ended without a word"
-            return Outcome(
-                seed, None, f"{headline}\nrepeat it with: scripts/campaign sim --seeds {seed}", 0.0
-            )
+            failure = f"{headline}\nrepeat it with: scripts/campaign sim --seeds {seed}"
+            return Outcome(seed, report=None, failure=failure, cpu_s=0.0)
     assert isinstance(outcome, Outcome)
     return outcome
 
 
 class Stop:
-    """Decides when no further seed begins. A context manager: at its end SIGTERM works as before."""
+    """Decides when no further seed begins. As a context manager, it handles SIGTERM until its block ends."""
 
     def __init__(self, minutes: float | None) -> None:
         self._deadline_s = time.monotonic() + minutes * 60 if minutes else float("inf")
-        self._was_told = False
+        self._got_sigterm = False
 
     def has_come(self) -> bool:
-        """Whether the time is over, or SIGTERM has come."""
-        return self._was_told or time.monotonic() >= self._deadline_s
+        """Return whether the time is over, or SIGTERM has arrived."""
+        return self._got_sigterm or time.monotonic() >= self._deadline_s
 
-    def _tell(self, *_: object) -> None:
-        self._was_told = True
+    def _on_sigterm(self, *_: object) -> None:
+        self._got_sigterm = True
 
     def __enter__(self) -> Self:
-        self._before = signal.signal(signal.SIGTERM, self._tell)
+        self._previous_handler = signal.signal(signal.SIGTERM, self._on_sigterm)
         return self
 
     def __exit__(self, *_: object) -> None:
-        signal.signal(signal.SIGTERM, self._before)
+        signal.signal(signal.SIGTERM, self._previous_handler)
 
 
-def _arguments(words: list[str] | None) -> argparse.Namespace:
+def _parse_arguments(words: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/campaign sim", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--seeds", default="0..99", help="FROM..TO, or one number (default 0..99)")
     parser.add_argument("--step", type=int, default=1, help="run every STEP-th seed (default 1)")
@@ -216,9 +233,11 @@ def _arguments(words: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--trace", action="store_true", help="print the whole trace of each seed")
     parser.add_argument("--quiet", action="store_true", help="print failing seeds and the totals only")
     arguments = parser.parse_args(words)
+
     arguments.kinds = tuple(filter(None, arguments.kinds.split(",")))
     if unknown := sorted(set(arguments.kinds) - set(KINDS)):
         parser.error(f"no such kind of fault: {', '.join(unknown)}")
+
     try:
         seeds = seed_range(arguments.seeds)
     except (ValueError, argparse.ArgumentTypeError) as error:
@@ -229,31 +248,33 @@ def _arguments(words: list[str] | None) -> argparse.Namespace:
 
 
 def main(words: list[str] | None = None) -> int:
-    """scripts/campaign sim."""
-    arguments = _arguments(words)
+    """Run the campaign with this command line, and return the exit code."""
+    arguments = _parse_arguments(words)
     summary = Summary()
+
     work = partial(run_one, kinds=arguments.kinds, keep_trace=arguments.trace, is_liveness=arguments.liveness)
+
     with Stop(arguments.minutes) as stop:
-        begun = itertools.takewhile(
-            lambda _: not stop.has_come(), itertools.islice(arguments.seeds, 0, None, arguments.step)
-        )
-        for count, outcome in enumerate(_outcomes(begun, work, arguments.jobs), 1):
+        selected = itertools.islice(arguments.seeds, 0, None, arguments.step)
+        seeds = itertools.takewhile(lambda _: not stop.has_come(), selected)
+        for count, outcome in enumerate(_run_in_order(seeds, work, arguments.jobs), 1):
             summary.add(outcome)
             if outcome.failure or not arguments.quiet:
                 print(outcome.failure or outcome.report, flush=True)
             if arguments.json and count % WRITE_EVERY == 0:
-                _write(arguments.json, summary)
+                _write_totals(arguments.json, summary)
+
     if arguments.json:
-        _write(arguments.json, summary)
+        _write_totals(arguments.json, summary)
     print(summary)
-    return min(len(summary.failed), 1)
+    return 1 if summary.failed else 0
 
 
-def _write(path: Path, summary: Summary) -> None:
-    """Write the totals whole or not at all, whenever this process may end."""
-    building = path.with_name(f"{path.name}.tmp")
-    building.write_text(json.dumps(summary.to_json(), indent=2) + "\n")
-    building.replace(path)
+def _write_totals(path: Path, summary: Summary) -> None:
+    """Replace the file of totals atomically, because this process may be killed at any time."""
+    temporary = path.with_name(f"{path.name}.tmp")
+    temporary.write_text(json.dumps(summary.to_json(), indent=2) + "\n")
+    temporary.replace(path)
 
 
 if __name__ == "__main__":

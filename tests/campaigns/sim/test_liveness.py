@@ -1,4 +1,8 @@
-"""A slice of `scripts/campaign sim --liveness`."""
+"""Runs the first seeds of `scripts/campaign sim --liveness`: a cluster must serve while faults last.
+
+`liveness.run` simulates one cluster, and raises if it breaks a rule (tests/sim/service.py). The assertion
+only shows that clients have done real work. Seeds from 7 on run only in the release checks.
+"""
 
 import pytest
 

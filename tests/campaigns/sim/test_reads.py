@@ -1,6 +1,7 @@
-"""The simulation finds reads from followers that are not linearizable.
+"""The simulation finds a planted bug that makes reads from followers non-linearizable.
 
-tests/raft/test_read_index.py checks that the leader confirms an index with a round (bugs 19, 20, 36).
+tests/raft/test_read_index.py checks that the leader confirms a read index with a round of messages (bugs 19,
+20, 36).
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Sequence
 import pytest
 
 from neumann.node.replica.reader import Reader
-from tests.campaigns.sim.planted import found
+from tests.campaigns.sim.planted import run_until_failure
 from tests.sim.checkers.violation import Violation
 
 pytestmark = pytest.mark.release("planted")
@@ -20,10 +21,14 @@ def test_a_read_from_a_state_below_its_index(monkeypatch: pytest.MonkeyPatch) ->
     """A follower answers as soon as it knows the index, and does not wait until it has applied it."""
     confirmed = Reader.confirmed
 
-    def at_once(self: Reader, reads: Sequence[tuple[int, int]]) -> None:
-        confirmed(self, [(token, 0) for token, _ in reads])
+    def confirm_with_index_zero(self: Reader, reads: Sequence[tuple[int, int]]) -> None:
+        confirmed(self, [(token, 0) for token, _index in reads])
 
-    monkeypatch.setattr(Reader, "confirmed", at_once)
-    error = found("weather")
-    of_a_read, of_a_scan = "which the row does not have", "the table was never so"
-    assert isinstance(error, Violation) and (of_a_read in str(error) or of_a_scan in str(error)), error
+    monkeypatch.setattr(Reader, "confirmed", confirm_with_index_zero)
+
+    error = run_until_failure("weather")  # Messages are lost, delayed, duplicated and reordered.
+
+    assert isinstance(error, Violation), error
+    is_stale_read = "which the row does not have" in str(error)
+    is_stale_scan = "the table was never so" in str(error)
+    assert is_stale_read or is_stale_scan, error
