@@ -151,8 +151,9 @@ def archive(stopped: Server, tmp_path: Path) -> Path:
 
 
 def files(directory: Path) -> dict[str, bytes]:
-    """Return the content of every file below a directory that has a dot in its name, by relative path."""
-    return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*.*")}
+    """Return the content of every file below a directory, by relative path."""
+    paths = (path for path in directory.rglob("*") if path.is_file())
+    return {str(path.relative_to(directory)): path.read_bytes() for path in paths}
 
 
 def find(data: Path, pattern: str) -> Path:
