@@ -53,9 +53,7 @@ def test_a_write_after_a_read_follows_keep_unknown(db, name, caplog, keep_unknow
     def edit(tx):
         list(tx.scan(name, prefix="untyped"))
         users = tx.table(name, OldUser)
-        assert (
-            users.count({"name": one_of(["ann"])}) == 8
-        )  # All nine rows, except the one that is already renamed.
+        assert users.count({"name": one_of(["ann"])}) == 8  # One of the nine is already renamed.
         assert users.update("tx.update", rename) == OldUser("Ann")
 
         users.get("deleted")

@@ -51,7 +51,7 @@ def test_find_continues_over_pages(db, name):
     for order_by in (None, "n"):
         for reverse in (False, True):
             rows = db.find(name, order_by=order_by, reverse=reverse)
-            assert [row.value["n"] for row in rows] == sorted(range(1100), reverse=reverse)
+            assert [row.value["n"] for row in rows] == sorted(range(MORE_THAN_A_PAGE), reverse=reverse)
 
 
 def test_find_refuses_what_it_cannot_compare(db, name):
@@ -70,7 +70,7 @@ def test_find_refuses_what_it_cannot_compare(db, name):
 
 @pytest.mark.parametrize("reverse", [False, True])
 def test_one_call_returns_a_row_once_although_the_loop_moves_it_ahead(db, name, reverse):
-    db.batch([Put(name, f"{n:04}", {"price": n}) for n in range(1100)])
+    db.batch([Put(name, f"{n:04}", {"price": n}) for n in range(MORE_THAN_A_PAGE)])
 
     rows = db.find(name, order_by="price", reverse=reverse, limit=MORE_THAN_A_PAGE + 1)
     first_page = list(islice(rows, 1000))

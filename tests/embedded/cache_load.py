@@ -1,4 +1,9 @@
-"""The load that each worker of test_cache_linearizability.py runs. It also runs on release 0.3.0."""
+"""The reads and writes that each worker process of test_cache_linearizability.py runs and records.
+
+The test creates a `Load` in each worker, and calls its public methods remotely. The load works on a few rows
+of a shared store, and mostly reads them, so that the worker's row cache serves most calls. It also runs on
+release 0.3.0.
+"""
 
 from __future__ import annotations
 
@@ -14,65 +19,86 @@ from concurrent.futures import ThreadPoolExecutor
 from neumann.errors import NeumannError, OutcomeUnknown
 
 KEYS = "abc"
-_BURST, _REST_S = 5, 0.01
-_KINDS, _WEIGHTS = ("get", "put", "delete"), (96, 3, 1)
+_CALLS_PER_BURST = 5
+_REST_S = 0.01
+_KINDS = ("get", "put", "delete")
+_WEIGHTS = (96, 3, 1)  # The share of each kind, in percent.
 _RACING_WRITES = 3
+_REVISION = 1  # The position of the revision in a cached version of a row.
 
 
 class Load:
     """Reads and writes from `loops` threads, or from as many tasks with `async_store`.
 
-    `history` has (kind, key, invoked_ns, value, ended_ns, outcome, revision) for each call."""
+    Attributes:
+        history: Has (kind, key, invoked_ns, value, ended_ns, outcome, revision) for each call.
+    """
 
     def __init__(self, name, db, loops, async_store=None):
-        self.history, self._writing, self._may_write = [], [], False
-        self._name, self._db, self._loops, self._async_store = name, db, loops, async_store
-        self._numbers, self._events, self._threads = itertools.count(), [], []
+        self.history = []
+        self._name = name
+        self._db = db
+        self._loops = loops
+        self._async_store = async_store
+
+        self._may_write = False
+        self._writes_in_flight = []
+        self._numbers = itertools.count()  # It makes each written value unique.
+        self._events = []  # One name for each event that `counts` reports.
+        self._threads = []
         self._is_running = False
+
         with contextlib.suppress(ImportError):  # release 0.3.0 has no cache
             self._count_hits()
 
     def _count_hits(self):
+        """Patch RowCache to count its hits, and among them those of rows that this worker's writes cached."""
         from neumann.client.row_cache import MISS, RowCache
 
-        find, expect = RowCache.find, RowCache.expect
-        requested = set()
+        find = RowCache.find
+        expect = RowCache.expect
+        revisions_from_reads = set()
 
-        def counting(*arguments):
+        def counting_find(*arguments):
             if (version := find(*arguments)) is not MISS:
                 self._events.append("hits")
-                if version is not None and version[1] not in requested:
+                if version is not None and version[_REVISION] not in revisions_from_reads:
                     self._events.append("own_hits")  # Only a write can have cached this revision.
             return version
 
-        def noting(*arguments):
+        def recording_expect(*arguments):
             keep = expect(*arguments)
 
-            def note(version):
-                requested.add(version and version[1])
+            def record_and_keep(version):
+                revisions_from_reads.add(version and version[_REVISION])
                 return keep(version)
 
-            return note
+            return record_and_keep
 
-        RowCache.find, RowCache.expect = counting, noting
+        RowCache.find = counting_find
+        RowCache.expect = recording_expect
 
     def counts(self):
+        """Return the numbers of "reads", "writes", "errors", "hits" and "own_hits" so far."""
         return Counter(self._events.copy())
 
     def begin_writes(self):
         self._may_write = True
 
     def end_writes(self):
+        """Stop writing, and wait for the writes in flight. The reads continue."""
         self._may_write = False
-        while self._writing:
+        while self._writes_in_flight:
             time.sleep(_REST_S)
 
     def start(self):
-        """Open the store, also again: the same object must not keep rows from before."""
+        """Open the store and start the load. After a `stop`, the same object must not keep its old rows."""
         self._db.__enter__()
         self._is_running = True
-        targets = [self._run_thread] * self._loops
-        if self._async_store is not None:
+
+        if self._async_store is None:
+            targets = [self._run_thread] * self._loops
+        else:
             targets = [lambda: asyncio.run(self._run_tasks())]
         self._threads = [threading.Thread(target=target, daemon=True) for target in targets]
         for thread in self._threads:
@@ -88,10 +114,13 @@ class Load:
         self._db.close()
 
     def put_expiring(self, key, seconds):
-        """Return when the row has expired. The node's delete has an unknown time and revision."""
+        """Write a row that expires, and wait until it is gone."""
+        # The node's delete has an unknown time and revision.
         self.history.append(["delete", key, time.monotonic_ns(), "", 0, "unknown", 0])
+
         with self._recorded("put", key) as (arguments, results):
             results.append(self._db.put(*arguments, expires_in=seconds))
+
         while self._read_uncached(key) != [None]:
             time.sleep(_REST_S)
 
@@ -102,7 +131,7 @@ class Load:
         return results
 
     def race(self, key):
-        """Write one row several times at once, so that the writes share a frame. Each is then read back."""
+        """Write one row concurrently, so that the writes share a frame of the log. Each is then read back."""
 
         def from_thread():
             for kind in ("put", "get"):
@@ -123,6 +152,7 @@ class Load:
         if self._async_store is not None:
             asyncio.run_coroutine_threadsafe(from_tasks(), self._loop).result()
             return
+
         with ThreadPoolExecutor(_RACING_WRITES) as threads:
             for done in [threads.submit(from_thread) for _ in range(_RACING_WRITES)]:
                 done.result()
@@ -156,29 +186,47 @@ class Load:
             await asyncio.sleep(_REST_S)
 
     def _burst(self):
-        for kind in random.choices(_KINDS, _WEIGHTS, k=_BURST):
+        """Yield (kind, key) for the next few calls. A write becomes a read while writes are not allowed."""
+        for kind in random.choices(_KINDS, _WEIGHTS, k=_CALLS_PER_BURST):
             if kind == "get" or not self._may_write:
                 yield "get", random.choice(KEYS)
                 continue
-            self._writing.append(kind)
+
+            self._writes_in_flight.append(kind)
             if self._may_write:  # again, because `end_writes` may not have seen it
-                yield kind, (key := random.choice(KEYS))
+                key = random.choice(KEYS)
+                yield kind, key
                 yield "get", key  # The write has just replaced the cached row.
-            self._writing.pop()
+            self._writes_in_flight.pop()
 
     @contextlib.contextmanager
     def _recorded(self, kind, key):
+        """Record one call in `history`.
+
+        Yields (arguments, results). The block makes the call with these arguments, and appends what it
+        returns to `results`. An error of the store is recorded and not raised.
+        """
         value = f"{self._name}-{next(self._numbers)}" if kind == "put" else ""
-        outcome, revision, results = "ok", 0, []
+        arguments = ("t", key, value) if value else ("t", key)
+        results = []
+        outcome = "ok"
+
         invoked_ns = time.monotonic_ns()
         try:
-            yield ("t", key, value) if value else ("t", key), results
+            yield arguments, results
         except NeumannError as error:
             outcome = "unknown" if isinstance(error, OutcomeUnknown) else "refused"
         ended_ns = time.monotonic_ns()
-        if outcome == "ok" and kind != "get":
+
+        revision = 0
+        if outcome != "ok":
+            event = "errors"
+        elif kind == "get":
+            event = "reads"
+            if (row := results[0]) is not None:
+                value, revision = row.value, row.revision
+        else:
+            event = "writes"
             revision = results[0]
-        elif outcome == "ok" and results[0] is not None:
-            value, revision = results[0].value, results[0].revision
         self.history.append([kind, key, invoked_ns, value, ended_ns, outcome, revision])
-        self._events.append("errors" if outcome != "ok" else "reads" if kind == "get" else "writes")
+        self._events.append(event)

@@ -1,4 +1,8 @@
-"""Drives an embedded store from outside: scripts, commands, signals and a shifted clock."""
+"""Helpers that drive an embedded store from outside: scripts, commands, signals and a shifted clock.
+
+The tests of this package keep their rows in the table "t". `data` is the data directory of a shared store,
+whose node runs in a separate process.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,8 @@ from tests.support.cluster import BIN
 from tests.support.cluster import run as run_command
 
 
-def run(code, *arguments, python=sys.executable, **options):
+def run_program(code, *arguments, python=sys.executable, **options):
+    """Run Python source code in a new process, which must succeed. Return the CompletedProcess."""
     done = subprocess.run(
         [python, "-c", code, *map(str, arguments)], capture_output=True, text=True, timeout=120, **options
     )
@@ -24,6 +29,7 @@ def run(code, *arguments, python=sys.executable, **options):
 
 
 def admin(*words):
+    """Run `neumann-admin` in a new process. The result has its exit `code`, `out` and `err`."""
     return run_command([BIN / "neumann-admin", *words])
 
 
@@ -33,7 +39,9 @@ def keys(db):
 
 @contextmanager
 def suspended(data):
-    os.kill(pid := node_pid(data), signal.SIGSTOP)
+    """Keep the node process stopped with SIGSTOP during the block."""
+    pid = node_pid(data)
+    os.kill(pid, signal.SIGSTOP)
     try:
         yield
     finally:
@@ -41,12 +49,18 @@ def suspended(data):
 
 
 def delete_under_node(data, subdirectory=""):
-    """A running node creates its sockets and its lock file again, which could make `rmtree` fail."""
+    """Delete the data directory, or a part of it, while its node process exists.
+
+    The node is suspended meanwhile. It would otherwise create its sockets and its lock file again, which
+    could make `rmtree` fail.
+    """
     with suspended(data):
         shutil.rmtree(data / subdirectory)
 
 
 DAY_S = 86_400
+
+# As sitecustomize.py, this puts the wall clock of each Python process ahead by $AHEAD_S seconds.
 SHIFTED_CLOCK = """
 import os, time
 def shifted(real=time.time_ns): return real() + int(os.environ["AHEAD_S"]) * 10**9
@@ -55,5 +69,6 @@ time.time_ns = shifted
 
 
 def is_cached(db, key):
+    """Read the row, and return whether it is then in this process's row cache."""
     db.get("t", key)
     return db.transport.peek("t", key, False) is not MISS

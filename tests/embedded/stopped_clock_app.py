@@ -1,4 +1,7 @@
-"""What an application's tests do on a stopped clock. test_stopped_clock.py runs it, in an empty directory.
+"""An application that uses stores while freezegun or time-machine has stopped the clock.
+
+test_stopped_clock.py runs it in an empty directory, with two arguments: the tool, and whether the first use
+of a store is on the "real" or the "stopped" clock.
 
 It needs its own process, because the outcome depends on whether a module is first imported, and an annotation
 first resolved, before or after the clock has stopped.
@@ -28,8 +31,10 @@ def use_a_table(db):
     loans = db.table("loans", Loan)
     loan = Loan(datetime.now(UTC), date.today())
     loans.put("1", loan)
+
     assert loans.get("1").value == loan
-    assert loans.count({"at": loan.at.astimezone(timezone(timedelta(hours=2))), "due": loan.due}) == 1
+    same_time_in_another_zone = loan.at.astimezone(timezone(timedelta(hours=2)))
+    assert loans.count({"at": same_time_in_another_zone, "due": loan.due}) == 1
 
 
 def use_a_queue(db):
@@ -37,15 +42,18 @@ def use_a_queue(db):
     for number in range(5):
         queue.put(number)
     later = queue.put("later", delay_s=3600)
+
     done = []
     queue.work(lambda job: done.append(job.value), until_empty=True)
+
     assert done == list(range(5))
     queue.cancel(later)
 
 
-def expire_a_row(db, shift):
+def expire_a_row(db, shift_clock):
+    """Rows expire in real time, whatever the stopped clock shows."""
     db.put("sessions", "long", 1, expires_in=3600)
-    shift(timedelta(days=1))
+    shift_clock(timedelta(days=1))
     db.put("sessions", "short", 1, expires_in=0.05)
     while db.get("sessions", "short"):
         time.sleep(0.02)
@@ -59,16 +67,17 @@ async def use_an_async_store(store):
             assert job.value == 1
 
 
-def use_stores(shift):
+def use_stores(shift_clock):
+    """Use each kind of store. `shift` moves the stopped clock forward."""
     import neumann.sync
 
     for path, shared in (("in-process", False), ("shared", True)):
         with neumann.sync.open(path, shared=shared, timeout_s=60) as db:
             use_a_table(db)
             use_a_queue(db)
-            expire_a_row(db, shift)
+            expire_a_row(db, shift_clock)
             with db.lock("report") as held:
-                shift(timedelta(days=1))
+                shift_clock(timedelta(days=1))
                 assert not held.is_lost
     asyncio.run(use_an_async_store(neumann.open("shared", shared=True, timeout_s=60)))
 

@@ -1,4 +1,8 @@
-"""docs/examples/web/accounts_service.py under uvicorn."""
+"""The example docs/examples/web/accounts_service.py works under uvicorn.
+
+The service signs up users, gives each a credit through a queue, and counts them in a periodic job. `Instance`
+runs the server, and its `request` returns the JSON body of a response.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,8 @@ users.count = fail
 """
 
 
-def status(instance, method, path):
+def status_code(instance, method, path):
+    """Return the HTTP status of a request, or None if the server does not listen yet."""
     with closing(http.client.HTTPConnection("127.0.0.1", instance.port, timeout=60)) as connection:
         try:
             connection.request(method, path)
@@ -42,21 +47,34 @@ def status(instance, method, path):
         return connection.getresponse().status
 
 
+def credit_of_each_user(instance):
+    return [user["credit"] for user in instance.request("GET", "/users")["users"]]
+
+
 def test_the_service(tmp_path):
     (tmp_path / "faulty.py").write_text(WITH_AN_ERROR)
     with Instance(tmp_path / "data", "uvicorn faulty:app --port {port}", {"CENSUS_S": "0.1"}) as app:
         app.start()
-        wait_until(lambda: status(app, "GET", "/ready") == 200, "it is ready", 120)
-        assert [status(app, "POST", f"/users/{name}") for name in "abca"] == [200, 200, 200, 409]
+        wait_until(lambda: status_code(app, "GET", "/ready") == 200, "it is ready", 120)
+
+        # Three users sign up, and a duplicate is a conflict.
+        assert [status_code(app, "POST", f"/users/{name}") for name in "abca"] == [200, 200, 200, 409]
+
+        # They are listed in pages, newest first.
         first = app.request("GET", "/users?limit=2")
         rest = app.request("GET", f"/users?after={quote(first['after'])}")
-        assert [[user["email"] for user in page["users"]] for page in (first, rest)] == [["c", "b"], ["a"]]
-        assert status(app, "GET", "/users?after=nonsense") == 400
-        wait_until(
-            lambda: [u["credit"] for u in app.request("GET", "/users")["users"]] == [5] * 3, "jobs are done"
-        )
+        assert [user["email"] for user in first["users"]] == ["c", "b"]
+        assert [user["email"] for user in rest["users"]] == ["a"]
+        assert status_code(app, "GET", "/users?after=nonsense") == 400
+
+        # Each gets a credit of 5, and the periodic job recovers from its error.
+        wait_until(lambda: credit_of_each_user(app) == [5, 5, 5], "jobs are done")
         wait_until(lambda: app.request("GET", "/census") == 3, "the leader has counted")
-        assert [status(app, "POST", "/users/a") for _ in range(7)] == [409] * 6 + [429]
+
+        # The rate limit is ten sign-ups a minute, of which four are used.
+        assert [status_code(app, "POST", "/users/a") for _ in range(7)] == [409] * 6 + [429]
+
+        # The store's node process stops with the server.
         assert is_running(app.data)
         app.stop()
         app.wait()
@@ -68,4 +86,4 @@ def test_it_is_not_ready_without_a_quorum(tmp_path):
     peers = " ".join(f"127.0.0.1:{port}" for port in free_ports(3))
     with Instance(tmp_path / "data", "uvicorn alone:app --port {port}", {"PEERS": peers}) as app:
         app.start()
-        assert wait_until(lambda: status(app, "GET", "/ready"), "it responds", 120) == 503
+        assert wait_until(lambda: status_code(app, "GET", "/ready"), "it responds", 120) == 503

@@ -21,5 +21,6 @@ def test_a_socket_without_its_own_mode_is_still_private(tmp_path, monkeypatch):
 
     (tmp_path / ".run").mkdir(0o755)
     monkeypatch.setattr(os, "chmod", like_virtiofs)
+
     with local.listen(str(tmp_path), local.RPC), local.connect(str(tmp_path)):
         assert stat.S_IMODE((tmp_path / ".run").stat().st_mode) == 0o700

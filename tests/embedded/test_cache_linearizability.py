@@ -1,6 +1,10 @@
 """Worker processes read through their row caches and write, and the merged history must be linearizable.
 
-Each fault also strikes while nobody writes. All caches are full then, so an outdated row would be read.
+The workers share one store, whose node runs in a separate process. Each runs the `Load` of cache_load.py,
+which records its calls. A scenario disturbs the store, and `Workers.check` then tests all recorded calls.
+
+Each fault also strikes while nobody writes. All caches are full then, so an outdated row would be read. The
+last tests plant bugs in a copy of the source, to show that the check finds them.
 """
 
 from __future__ import annotations
@@ -24,7 +28,8 @@ from tests.support.releases import ROOT, check_out, create_at_level_3
 
 pytestmark = pytest.mark.integration
 
-_BEFORE = """
+# Each worker runs this first. The test then sends it expressions, such as "load.stop()".
+_WORKER_PRELUDE = """
 import sys
 sys.path[:0] = {path!r}
 from tests.embedded.cache_load import Load
@@ -35,89 +40,122 @@ def begin(name, loops, is_async):
     load.start()
 """
 READS, WRITES = 60, 4
-"""What each worker does before the test takes its next step."""
-PATIENT = {"timeout_s": 60, "wait_s": 120}
+"""How many reads and writes each worker makes before the test takes its next step."""
+LONG_TIMEOUTS = {"timeout_s": 60, "wait_s": 120}
+FIRST_WORKERS = ("threads", "tasks", "reader")
 
 
 class Workers(ExitStack):
-    """Three workers of one store: one with threads, one with tasks, and one that only reads."""
+    """Three workers of one store: one with threads, one with tasks, and one that only reads.
+
+    A scenario may add further workers.
+
+    Attributes:
+        source: The directory from which the workers import neumann.
+        running: The App of each worker, by name.
+        operations: The calls of the workers that have left.
+        cached_counts: The sum of the loads' counts while the caches were expected to work.
+    """
 
     def __init__(self, root, source=ROOT, **settings):
         super().__init__()
-        self.root, self.data, self.source, self.settings = root, root / "data", source, settings
-        self.operations, self.cached = [], Counter()
+        self.root = root
+        self.data = root / "data"
+        self.source = source
+        self.settings = settings
         self.running = {}
+        self.operations = []
+        self.cached_counts = Counter()
 
     def begin(self):
-        self.own = ("threads", "tasks", "reader")
-        for name in self.own:
-            self.open(name)
-        for name in self.own:
-            self.join(name)
+        """Start the first three workers, and let them work."""
+        for name in FIRST_WORKERS:
+            self.launch(name)
+        for name in FIRST_WORKERS:
+            self.start_load(name)
         self.work()
         return self
 
-    def open(self, name, data=None, source=None, **settings):
-        before = _BEFORE.format(path=[str(source or self.source), str(ROOT)])
-        app = App(data or self.data, before=before, **(settings or self.settings), **PATIENT)
+    def launch(self, name, data=None, source=None, **settings):
+        """Start a worker's process, without waiting for its store."""
+        before = _WORKER_PRELUDE.format(path=[str(source or self.source), str(ROOT)])
+        app = App(data or self.data, before=before, **(settings or self.settings), **LONG_TIMEOUTS)
         self.running[name] = self.enter_context(app)
 
-    def join(self, name):
-        self.running[name].opened()(f"begin({name!r}, {1 if name == 'reader' else 2}, {name == 'tasks'})")
+    def start_load(self, name):
+        """Wait until the worker's store is open, and start its load, which only reads at first."""
+        loops = 1 if name == "reader" else 2
+        is_async = name == "tasks"
+        self.running[name].opened()(f"begin({name!r}, {loops}, {is_async})")
 
     def leave(self, name):
+        """Close the worker's store, and collect its calls."""
         app = self.running.pop(name)
         app("load.stop()")
         for kind, key, invoked_ns, value, ended_ns, outcome, revision in app("load.history"):
-            end = NEVER_NS if outcome == "unknown" else ended_ns, Outcome(outcome), revision
-            call = len(self.operations), name, "", kind, key, invoked_ns, value
-            self.operations.append(Operation(*call, 0, *end))
+            operation = Operation(
+                id=len(self.operations),
+                client=name,
+                node="",
+                kind=kind,
+                key=key,
+                invoked_ns=invoked_ns,
+                value=value,
+                ended_ns=NEVER_NS if outcome == "unknown" else ended_ns,
+                outcome=Outcome(outcome),
+                revision=revision,
+            )
+            self.operations.append(operation)
 
     def counts(self, name):
         return Counter(self.running[name]("load.counts()"))
 
-    def advance(self, names, **least):
-        """Wait until each of these workers has added this much to its counts."""
+    def wait_for_counts(self, names, **increase):
+        """Wait until each of these workers has added this much to its counts. Return the total increase."""
         before = {name: self.counts(name) for name in names}
         for name in names:
-            goal = before[name] + Counter(least)
+            goal = before[name] + Counter(increase)
             wait_until(lambda name=name, goal=goal: self.counts(name) >= goal, f"{name} has {goal}", 120)
         return sum((self.counts(name) - before[name] for name in names), Counter())
 
-    def write(self, names):
+    def start_writing(self, names):
+        """Let these workers write from now on, and wait for their first writes."""
         for name in names:
             self.running[name]("load.begin_writes()")
-        self.advance(names, writes=WRITES)
+        self.wait_for_counts(names, writes=WRITES)
 
     def work(self, *, is_cached=True):
-        """All write and read for a while."""
-        self.write([name for name in self.running if name != "reader"])
+        """Let all workers write and read for a while. With `is_cached`, their caches must be in use."""
+        self.start_writing([name for name in self.running if name != "reader"])
         if is_cached:
-            self.advance(self.own, hits=1)
-            self.cached += self.advance(self.own, reads=READS)
+            self.wait_for_counts(FIRST_WORKERS, hits=1)
+            self.cached_counts += self.wait_for_counts(FIRST_WORKERS, reads=READS)
         else:
-            self.advance(self.own, reads=READS)
+            self.wait_for_counts(FIRST_WORKERS, reads=READS)
 
-    def rest(self):
+    def stop_writing(self):
         """End the writes, and let the caches fill."""
         for app in self.running.values():
             app("load.end_writes()")
-        self.advance(self.running, reads=READS)
+        self.wait_for_counts(self.running, reads=READS)
 
     def kill_node(self):
         os.kill(wait_until(lambda: node_pid(self.data), "the lock has a process id"), signal.SIGKILL)
 
-    def admin(self, *words):
+    def admin_command(self, *words):
         return [BIN / "neumann-admin", *words, "--data-dir", self.data]
 
     def check(self):
+        """Stop all workers. Their calls must be linearizable, and most reads must have been cache hits."""
         for app in self.running.values():  # a cluster keeps its quorum until all calls have ended
             app("load.pause()")
         for name in list(self.running):
             self.leave(name)
+
         for key in KEYS:
-            check_key([one for one in self.operations if one.key == key])
-        assert self.cached["hits"] > self.cached["reads"] / 2 > 0, self.cached
+            check_key([operation for operation in self.operations if operation.key == key])
+        assert self.cached_counts["reads"] > 0, self.cached_counts
+        assert self.cached_counts["hits"] > self.cached_counts["reads"] / 2, self.cached_counts
 
 
 @contextmanager
@@ -132,80 +170,96 @@ def suspended(*pids):
 
 
 def kills(workers, rounds=1):
+    """Kill the node process, once during writes and once without them."""
     for _ in range(rounds):
         workers.kill_node()
         workers.work()
-        workers.rest()
+        workers.stop_writing()
         workers.kill_node()
         workers.work()
 
 
 def expiry(workers):
-    workers.rest()
+    """Let a cached row expire."""
+    workers.stop_writing()
     workers.running["threads"]("load.put_expiring('a', 0.3)")
-    workers.advance(workers.own, reads=READS)
+    workers.wait_for_counts(FIRST_WORKERS, reads=READS)
     workers.work()
 
 
 def own_writes(workers, writers=("threads", "tasks")):
     """Each writer is alone for a while, so its cache serves the rows of its own writes."""
-    workers.rest()
+    workers.stop_writing()
     for name in writers:
-        workers.write([name])
-        workers.advance([name], own_hits=1)
-        workers.rest()
+        workers.start_writing([name])
+        workers.wait_for_counts([name], own_hits=1)
+        workers.stop_writing()
         for key in KEYS:
             workers.running[name](f"load.race({key!r})")
             workers.running[name](f"load.put_if_absent({key!r})")
-        workers.rest()
+        workers.stop_writing()
     workers.work()
 
 
 def takeover(workers):
-    """The later `open` wins, and the node process of release 0.3.0 has no page."""
+    """Let release 0.3.0 take over the node process, as the later `open` does.
+
+    That release has no shared page through which it reports changes, so no cache may be used meanwhile.
+    """
     (workers.root / "old").mkdir()
     old = check_out(workers.root / "old", "0.3.0")
-    workers.rest()
-    workers.open("old", source=old.directory)
-    workers.join("old")
+
+    workers.stop_writing()
+    workers.launch("old", source=old.directory)
+    workers.start_load("old")
     workers.work(is_cached=False)
-    assert not workers.advance(workers.own, reads=READS)["hits"]
+    assert not workers.wait_for_counts(FIRST_WORKERS, reads=READS)["hits"]
+
     workers.leave("old")
     workers.work()
 
 
 def growth(workers, members):
-    """The first node is suspended at the end, so it can't apply what the others commit."""
+    """Add two members to the store, and move the leadership away from the first node."""
     for name in "bc":
-        must(workers.admin("member-add", f"{name}={members[name]['listen']}"))
+        must(workers.admin_command("member-add", f"{name}={members[name]['listen']}"))
     for name in "bc":
-        workers.open(name, workers.root / name, **members[name])
+        workers.launch(name, workers.root / name, **members[name])
     for name in "bc":
-        workers.join(name)
+        workers.start_load(name)
+
     workers.work(is_cached=False)
-    wait_until(lambda: not run(workers.admin("leader-transfer", "--to", "b")).code, "b leads", 120)
+    wait_until(lambda: not run(workers.admin_command("leader-transfer", "--to", "b")).code, "b leads", 120)
     workers.work(is_cached=False)
-    workers.rest()
+
+    # The first node is suspended, so it can't apply what the others commit.
+    workers.stop_writing()
     with suspended(node_pid(workers.data)):
-        workers.write(["b", "c"])
+        workers.start_writing(["b", "c"])
     workers.work(is_cached=False)
 
 
 def restore(workers):
-    """The workers sleep through it with full caches. Nothing is lost, so it is one history."""
-    workers.rest()
+    """Restore the store while the workers are suspended with full caches.
+
+    Nothing is lost, so the calls before and after the restore form one history.
+    """
+    workers.stop_writing()
     workers.running["threads"]("db.wait_protected(120)")
+
     with suspended(*(app.process.pid for app in workers.running.values())):
         for app in workers.running.values():  # or one of its threads might still start a node process
             os.waitid(os.P_PID, app.process.pid, os.WSTOPPED)
         workers.kill_node()
         wait_until(lambda: not is_running(workers.data), "the node process has ended")
         neumann.Repository(workers.settings["protect"]).restore(workers.data, until="latest")
-        workers.open("new")
-        workers.join("new")
-        workers.write(["new"])
-    workers.advance(workers.own, errors=1)
-    for name in workers.own:
+        workers.launch("new")
+        workers.start_load("new")
+        workers.start_writing(["new"])
+
+    # The old workers now get errors, and continue after they have opened the store again.
+    workers.wait_for_counts(FIRST_WORKERS, errors=1)
+    for name in FIRST_WORKERS:
         workers.running[name]("load.stop() or load.start()")
     workers.work()
 
@@ -252,9 +306,15 @@ def test_many_kills(tmp_path):
 
 
 def run_own_writes(writer):
-    return lambda root, source: run_faults(root, lambda one: own_writes(one, [writer]), source=source)
+    """Return a scenario in which only this worker takes a turn as the lone writer."""
+
+    def scenario(root, source):
+        run_faults(root, lambda workers: own_writes(workers, [writer]), source=source)
+
+    return scenario
 
 
+# Each bug has a file, the correct text in it, the text that replaces it, and a scenario that must notice.
 _PLANTED = {
     "no slot update": (
         "node/replica/applier.py",
@@ -293,16 +353,17 @@ _PLANTED = {
 
 
 def test_each_planted_bug_still_applies():
-    for bug, (name, correct, _, _) in _PLANTED.items():
-        assert (ROOT / "neumann" / name).read_text().count(correct) == 1, bug
+    for bug, (file, correct, _, _) in _PLANTED.items():
+        assert (ROOT / "neumann" / file).read_text().count(correct) == 1, bug
 
 
 @pytest.mark.release("planted")
 @pytest.mark.parametrize("bug", _PLANTED)
 def test_a_planted_bug_is_found(tmp_path, bug):
-    name, correct, planted, scenario = _PLANTED[bug]
+    file, correct, planted, scenario = _PLANTED[bug]
     shutil.copytree(ROOT / "neumann", tmp_path / "source/neumann")
-    path = tmp_path / "source/neumann" / name
+    path = tmp_path / "source/neumann" / file
     path.write_text(path.read_text().replace(correct, planted))
+
     with pytest.raises(Illegal, match=r"no place for|phantom"):
         scenario(tmp_path, source=tmp_path / "source")

@@ -1,4 +1,10 @@
-"""Processes run transactions through their row caches, and the history must be strictly serializable."""
+"""Processes run transactions through their row caches, and the history must be strictly serializable.
+
+The processes share one store, whose node runs in a separate process. Each runs the `Load` of
+transaction_load.py, which records a `Call` for each transaction.
+
+An `App` is an application in another process. `app("...")` evaluates an expression there, on its store `db`.
+"""
 
 import math
 import os
@@ -17,7 +23,9 @@ from tests.support.polling import wait_until
 pytestmark = pytest.mark.integration
 
 _IMPORT = "from tests.embedded.transaction_load import Load\n"
-_FIRST = Call("first", 0, 0, {}, dict.fromkeys(KEYS, "first"))
+_INITIAL_WRITE = Call("first", begun_ns=0, ended_ns=0, reads={}, writes=dict.fromkeys(KEYS, "first"))
+
+# Code that breaks the cache of a reading process. The check must notice each of these bugs.
 _PLANTED = {
     "cached reads are not validated": """
 from neumann.client.transactions.attempt import Attempt
@@ -30,8 +38,8 @@ PageConnection.is_connected = lambda self: True
 }
 
 
-def advance(apps, kind, count):
-    """Wait until each process has finished this many more transactions of a kind."""
+def wait_for_transactions(apps, kind, count):
+    """Wait until each process has finished this many more transactions of "readers" or "writers" kind."""
     goals = {app: app("load.counts")[kind] + count for app in apps}
     wait_until(
         lambda: all(app("load.counts")[kind] >= goal for app, goal in goals.items()), f"more {kind} ran"
@@ -51,7 +59,7 @@ def run_and_check(directory, planted=""):
     """Two processes read and write. Two only read, so nothing but the cache tells them of a change."""
     with ExitStack() as stack:
         db = stack.enter_context(neumann.sync.open(directory, shared=True, timeout_s=60))
-        db.batch(neumann.Put(ROWS, key, value) for key, value in _FIRST.writes.items())
+        db.batch(neumann.Put(ROWS, key, value) for key, value in _INITIAL_WRITE.writes.items())
 
         def start(name, code=""):
             app = stack.enter_context(App(directory, before=_IMPORT + code, shared=True, timeout_s=60))
@@ -61,21 +69,29 @@ def run_and_check(directory, planted=""):
         writers = [start("sync-writer"), start("async-writer")]
         readers = [start("sync-reader", planted), start("async-reader", planted)]
         apps = writers + readers
-        advance(apps, "readers", 50)
+
+        wait_for_transactions(apps, "readers", 50)
         with suspended(directory):  # This shows that the transactions do use the cache.
-            advance(apps, "readers", 10)
+            wait_for_transactions(apps, "readers", 10)
+
         for _ in range(2):  # The first kill meets full caches, and the second one meets commits.
             kill_node(directory)
             set_write_share(writers, 0.3)
-            advance(writers, "writers", 40)
-            advance(readers, "readers", 20)
-        calls = {call.name: call for app in apps for call in map(Call._make, app("load.stop()"))}
+            wait_for_transactions(writers, "writers", 40)
+            wait_for_transactions(readers, "readers", 20)
+
+        calls = {}
+        for app in apps:
+            for fields in app("load.stop()"):
+                call = Call(*fields)
+                calls[call.name] = call
         commits = sorted(db.scan(COMMITS), key=lambda row: row.revision)
 
+    # The table COMMITS has the writers in log order. All other finished transactions must be read-only.
     committed = [calls.pop(row.key) for row in commits]
-    others = [call for call in calls.values() if call.ended_ns != math.inf]
-    assert not any(call.writes for call in others), "an acknowledged commit is missing"
-    check([_FIRST, *committed], others)
+    read_only = [call for call in calls.values() if call.ended_ns != math.inf]
+    assert not any(call.writes for call in read_only), "an acknowledged commit is missing"
+    check([_INITIAL_WRITE, *committed], read_only)
 
 
 def test_transactions_are_strictly_serializable_while_the_node_is_killed(tmp_path):

@@ -1,4 +1,10 @@
-"""A shared store's cache of rows, with real node processes."""
+"""Each process that uses a shared store caches rows, and must still see every write.
+
+A shared store runs its node in a separate process, to which every application attaches. `is_cached` reads a
+row, and returns whether it is then cached.
+
+An `App` is an application in another process. `app("...")` evaluates an expression there, on its store `db`.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +26,21 @@ from tests.support.releases import check_out
 pytestmark = pytest.mark.integration
 
 
+def is_in_cache(db, key):
+    """Return whether the row is cached already. Unlike `is_cached`, this does not read it first."""
+    return db.transport.peek("t", key, False) is not MISS
+
+
 def test_a_cached_row_needs_no_node_and_is_the_callers_own(tmp_path):
     with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
         db.put("t", "a", [1])
         wait_until(lambda: is_cached(db, "a") and is_cached(db, "absent"), "the rows are cached")
+
         with suspended(tmp_path):
             db.get("t", "a").value.append(2)
-            assert (db.get("t", "a").value, db.get("t", "absent")) == ([1], None)
+            assert db.get("t", "a").value == [1]
+            assert db.get("t", "absent") is None
+
         with pytest.raises(BadInput):
             db.get("t", 1)
     with pytest.raises(Unavailable):
@@ -50,6 +64,7 @@ def change_after_a_scan(tx):
 def test_a_writer_keeps_its_own_rows(tmp_path):
     with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
         wait_until(lambda: is_cached(db, "a"), "the row is cached")
+
         for write in (
             lambda: db.put("t", "a", 5, expires_in=3600),
             lambda: db.increment("t", "a"),
@@ -58,37 +73,44 @@ def test_a_writer_keeps_its_own_rows(tmp_path):
             lambda: db.delete("t", "a"),
         ):
             write()
-            assert db.transport.peek("t", "a", False) is not MISS
+            assert is_in_cache(db, "a")
             assert db.get("t", "a") == next(db.scan("t"), None)  # A scan is never cached.
+
         with pytest.raises(ConditionFailed):
             db.put("t", "a", 9, if_revision=1)
         assert db.get("t", "a") is None
 
 
 async def test_tasks_that_share_a_frame_keep_their_own_rows(tmp_path):
+    """Concurrent writes are appended to the log as one frame. Each row's last write must be cached."""
     async with neumann.open(tmp_path, shared=True, timeout_s=60) as db:
-        while any(db.transport.peek("t", key, False) is MISS for key in "abc"):
+        while not all(is_in_cache(db, key) for key in "abc"):
             await db.get_many("t", list("abc"))
+
         for keys in ("a", "abc", "abcab"):
             await asyncio.gather(*(db.put("t", key, number) for number, key in enumerate(keys)))
-            assert all(db.transport.peek("t", key, False) is not MISS for key in "abc")
+            assert all(is_in_cache(db, key) for key in "abc")
             rows = await db.get_many("t", list("abc"))
             assert [row for row in rows if row] == [row async for row in db.scan("t")]
 
 
 def test_a_writer_works_beside_release_0_5_0_in_both_roles(tmp_path):
-    """The later `open` runs the node process, and that release neither sends nor expects stamps."""
+    """The later `open` with settings runs the node process, but a script without settings never takes over.
+
+    A stamp in the response to a write lets the writer cache its row. Release 0.5.0 neither sends nor expects
+    stamps.
+    """
     (tmp_path / "old").mkdir()
     before = f"import sys; sys.path.insert(0, {str(check_out(tmp_path / 'old', '0.5.0').directory)!r})"
     data = tmp_path / "data"
     with App(data, before=before, shared=True, timeout_s=60) as old:
         old.opened()
-        for settings, has_stamps in ({}, False), ({"shared": True}, True):  # A script never takes over.
+        for settings, has_stamps in ({}, False), ({"shared": True}, True):
             with neumann.sync.open(data, timeout_s=60, **settings) as db:
                 wait_until(lambda db=db: is_cached(db, "a"), "the row is cached")
                 count = old("db.increment('t', 'a')")
                 assert db.increment("t", "a") == count + 1
-                assert (db.transport.peek("t", "a", False) is not MISS) == has_stamps
+                assert is_in_cache(db, "a") == has_stamps
                 assert old("db.increment('t', 'a')") == db.get("t", "a").value == count + 2
         old("db.close()")
 
@@ -97,6 +119,7 @@ def test_a_stale_read_does_not_keep_the_rows_of_a_dead_node(tmp_path):
     with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
         db.put("t", "a", 1)
         wait_until(lambda: is_cached(db, "a"), "the row is cached")
+
         os.kill(node_pid(tmp_path), signal.SIGKILL)
         db.put("t", "a", 2)
         assert db.get("t", "a", stale=True).value == 2
@@ -111,8 +134,9 @@ def test_the_cache_can_be_turned_off(tmp_path):
 
 async def test_a_task_that_polls_a_cached_row_lets_others_run(tmp_path):
     async with neumann.open(tmp_path, shared=True, timeout_s=60) as db:
-        while db.transport.peek("t", "flag", False) is MISS:
+        while not is_in_cache(db, "flag"):
             await db.get("t", "flag")
+
         writer = asyncio.create_task(db.put("t", "flag", 1))
         while await db.get("t", "flag") is None:
             pass
@@ -120,6 +144,10 @@ async def test_a_task_that_polls_a_cached_row_lets_others_run(tmp_path):
 
 
 def test_a_daemon_keeps_the_descriptors_that_it_opens_after_closing_all(tmp_path):
+    """A forked child closes all descriptors, reuses their numbers for /dev/null, and uses the store.
+
+    It exits with 0 if those descriptors still refer to /dev/null.
+    """
     before = """
 import gc, os
 from tests.embedded.driving import is_cached
@@ -138,6 +166,7 @@ def daemonize():
     with App(tmp_path, before=before, shared=True, timeout_s=60) as app:
         app.opened()("db.put('t', 'a', 1)")
         wait_until(lambda: app("is_cached(db, 'a')"), "the row is cached")
+
         assert app("daemonize()") == 0
         assert app("db.get('t', 'a').value") == 2
         app("db.close()")
@@ -147,5 +176,6 @@ def test_ready_asks_the_node_and_not_the_cache(tmp_path):
     with neumann.sync.open(tmp_path, shared=True, timeout_s=60) as db:
         for _ in range(20):
             db.ready()
+
         with suspended(tmp_path), pytest.raises(Unavailable):
             db.ready(0.1)

@@ -1,4 +1,12 @@
-"""An `atexit` handler from before the `open` finds the last upload done, and the store still open."""
+"""A program may delete its data directory in an `atexit` handler, and still lose no write.
+
+Handlers run in reverse order of registration. One that was registered before `open` therefore runs after the
+store's own handler: the last upload is done, and the store is still open.
+
+`run_job` (see jobs.py) runs its lines as a program that never closes the store, and returns the errors that
+it has logged. CLEANUP registers the deletion, OPEN opens `db`, and WRITE leaves the row "k" waiting for its
+upload.
+"""
 
 import gc
 import os
@@ -30,7 +38,8 @@ LAST_HANDLER = """
 import atexit, signal, neumann
 atexit.register(lambda: (print('"exiting"', flush=True), signal.pause()))
 """
-"""Keeps an App between the store's own handler and its closing."""
+"""Makes a worker reply "exiting" and pause, between the store's own exit handler and its closing."""
+# A store with `protect`, and an in-process and a shared store with an `archive_command`.
 EVERY_KIND = pytest.mark.parametrize("kind", ["protect", "command", "shared command"])
 
 
@@ -47,8 +56,8 @@ def test_an_async_store_needs_no_event_loop_for_it(tmp_path):
 
 def test_short_runs_continue_each_other_and_take_backups(tmp_path):
     for number in range(1, 4):
-        count = f"assert db.update('t', 'runs', lambda count: (count or 0) + 1) == {number}"
-        assert run_job(tmp_path, "protect", CLEANUP, OPEN, count) == []
+        check_run_number = f"assert db.update('t', 'runs', lambda count: (count or 0) + 1) == {number}"
+        assert run_job(tmp_path, "protect", CLEANUP, OPEN, check_run_number) == []
     assert any(backup.verified for backup in neumann.Repository(tmp_path / "repo").list().backups)
 
 
@@ -60,14 +69,14 @@ def test_writes_before_a_pause_are_archived(tmp_path):
 
 @EVERY_KIND
 def test_a_write_between_the_upload_and_the_cleanup_is_reported(tmp_path, kind):
-    late = "atexit.register(lambda: db.put('t', 'late', 1))"
-    assert reports_missing_writes(run_job(tmp_path, kind, CLEANUP, late, OPEN, WRITE))
+    late_write = "atexit.register(lambda: db.put('t', 'late', 1))"
+    assert reports_missing_writes(run_job(tmp_path, kind, CLEANUP, late_write, OPEN, WRITE))
 
 
 @EVERY_KIND
 def test_a_handler_that_writes_and_closes_loses_nothing(tmp_path, kind):
-    late = "atexit.register(lambda: (db.put('t', 'late', 1), db.close()))"
-    assert run_job(tmp_path, kind, CLEANUP, late, OPEN, WRITE) == []
+    late_write = "atexit.register(lambda: (db.put('t', 'late', 1), db.close()))"
+    assert run_job(tmp_path, kind, CLEANUP, late_write, OPEN, WRITE) == []
     assert is_uploaded(tmp_path / "repo", "late")
 
 
@@ -77,8 +86,8 @@ def test_a_cleanup_from_after_the_open_is_reported(tmp_path, kind):
 
 
 def test_an_async_store_that_has_lost_its_directory_earlier_is_reported(tmp_path):
-    lose = "os.rename(data, data + '.moved')\nwhile threading.active_count() > 1: time.sleep(0.01)"
-    assert reports_missing_writes(run_job(tmp_path, "protect", ASYNC_JOB, lose))
+    lose_directory = "os.rename(data, data + '.moved')\nwhile threading.active_count() > 1: time.sleep(0.01)"
+    assert reports_missing_writes(run_job(tmp_path, "protect", ASYNC_JOB, lose_directory))
 
 
 @EVERY_KIND
@@ -92,14 +101,16 @@ def work():
 thread = threading.Thread(target=work, daemon=True)
 atexit.register(lambda: (stop.set(), thread.join()))
 """
+
     assert run_job(tmp_path, kind, writer, OPEN, WRITE, "thread.start()") == []
     assert is_uploaded(tmp_path / "repo", "late")
 
 
 @EVERY_KIND
 def test_an_outage_is_reported_before_the_cleanup(tmp_path, kind):
-    last = "atexit.register(lambda: (logging.disable(), shutil.rmtree(data, ignore_errors=True)))"
-    lines = last, OPEN, "db.wait_protected()", break_repository(tmp_path), WRITE
+    """The cleanup turns logging off, so only an earlier report can appear."""
+    silent_cleanup = "atexit.register(lambda: (logging.disable(), shutil.rmtree(data, ignore_errors=True)))"
+    lines = silent_cleanup, OPEN, "db.wait_protected()", break_repository(tmp_path), WRITE
     assert reports_missing_writes(run_job(tmp_path, kind, *lines))
 
 
@@ -122,8 +133,8 @@ def test_a_close_after_the_cleanup_is_no_error(tmp_path, kind):
 
 
 def test_a_second_async_store_of_the_directory_uploads_too(tmp_path):
-    first = "first = wait(neumann.open(data, **settings))"
-    assert run_job(tmp_path, "shared command", first, CLEANUP, ASYNC_JOB) == []
+    open_first = "first = wait(neumann.open(data, **settings))"
+    assert run_job(tmp_path, "shared command", open_first, CLEANUP, ASYNC_JOB) == []
     assert is_uploaded(tmp_path / "repo", "k")
 
 
@@ -135,8 +146,9 @@ def write():
     db.put("t", "late", 1)
 atexit.register(write)
 """
-    other = "neumann.sync.open(data + '-other', shared=True, timeout_s=60)"
-    assert run_job(tmp_path, "shared command", CLEANUP, OPEN, WRITE, handler, other) == []
+    open_other = "neumann.sync.open(data + '-other', shared=True, timeout_s=60)"
+
+    assert run_job(tmp_path, "shared command", CLEANUP, OPEN, WRITE, handler, open_other) == []
     assert is_uploaded(tmp_path / "repo", "late")
 
 
@@ -146,8 +158,8 @@ def test_a_write_of_a_handler_that_cannot_be_archived_is_an_error(tmp_path):
 
 
 def test_a_killed_node_process_is_restarted_for_its_archive_command(tmp_path):
-    kill = "os.kill(int(open(data + '/lock').read()), 9)"
-    assert run_job(tmp_path, "shared command", CLEANUP, OPEN, "db.wait_protected()", WRITE, kill) == []
+    kill_node = "os.kill(int(open(data + '/lock').read()), 9)"
+    assert run_job(tmp_path, "shared command", CLEANUP, OPEN, "db.wait_protected()", WRITE, kill_node) == []
     assert is_uploaded(tmp_path / "repo", "k")
 
 
@@ -161,13 +173,17 @@ def test_the_node_replaces_nothing_that_a_slow_cleanup_has_deleted(tmp_path):
 
 @pytest.mark.parametrize("error", ["FileNotFoundError", "PermissionError"])
 def test_only_a_missing_file_counts_as_part_of_the_cleanup(tmp_path, error):
-    """A real cleanup hits a temporary file of the node only once in some hundred runs."""
+    """A real cleanup hits a temporary file of the node only once in some hundred runs, so this injects it."""
     fail = f"async def fail(): db.transport.inner.node.fail({error}())"
     handler = "atexit.register(lambda: db.transport.wait(fail()))"
-    assert bool(run_job(tmp_path, "command", fail, handler, OPEN, WRITE)) == (error == "PermissionError")
+
+    errors = run_job(tmp_path, "command", fail, handler, OPEN, WRITE)
+
+    assert bool(errors) == (error == "PermissionError")
 
 
 def test_close_removes_the_handler(tmp_path):
+    """A handler that stayed registered would keep the store's runner alive."""
     with neumann.sync.open(tmp_path) as db:
         runner = weakref.ref(db.transport.runner)
     del db
@@ -176,44 +192,55 @@ def test_close_removes_the_handler(tmp_path):
 
 
 @pytest.fixture
-def start(tmp_path):
-    """Starts workers of one store, which stop in their last handler."""
+def start_worker(tmp_path):
+    """A function that starts a process with the store open, which then evaluates expressions on `db`.
+
+    After `sys.exit()`, such a worker pauses in LAST_HANDLER.
+    """
     with ExitStack() as stack:
 
-        def start(kind):
+        def start_worker(kind):
             worker = App(tmp_path / "data", before=LAST_HANDLER, **settings_for(kind, tmp_path))
             return stack.enter_context(worker)
 
-        yield start
+        yield start_worker
 
 
-def test_of_workers_that_exit_together_one_uploads(tmp_path, start):
-    workers = [start("shared command") for _ in range(4)]
+def test_of_workers_that_exit_together_one_uploads(tmp_path, start_worker):
+    workers = [start_worker("shared command") for _ in range(4)]
     for number, worker in enumerate(workers):
         worker.opened()(f"db.put('t', 'k{number}', 1)")
     for worker in workers:
         worker.send("sys.exit()")
+
     assert [worker.reply() for worker in workers] == ["exiting"] * 4
     assert all(is_uploaded(tmp_path / "repo", f"k{number}") for number in range(4))
 
 
-def test_a_close_beside_an_exiting_worker_is_the_last(tmp_path, start):
-    exiting, closing = start("shared command").opened(), start("shared command").opened()
+def test_a_close_beside_an_exiting_worker_is_the_last(tmp_path, start_worker):
+    exiting = start_worker("shared command").opened()
+    closing = start_worker("shared command").opened()
     closing("db.wait_protected()")
+
+    # A worker that exits leaves the upload to the one that still uses the store.
     exiting("db.put('t', 'k', 1)")
     exiting.send("sys.exit()")
     assert exiting.reply() == "exiting"
     assert not is_uploaded(tmp_path / "repo", "k")
+
+    # That one is now the last user, although the first process still exists.
     closing("db.close()")
     assert is_uploaded(tmp_path / "repo", "k")
 
 
 @pytest.mark.parametrize("stop_signal", [None, signal.SIGKILL, signal.SIGTERM])
-def test_the_upload_outlasts_a_short_outage_and_its_node_process(tmp_path, start, capfd, stop_signal):
-    worker = start("protect").opened()
+def test_the_upload_outlasts_a_short_outage_and_its_node_process(tmp_path, start_worker, capfd, stop_signal):
+    worker = start_worker("protect").opened()
     worker("db.wait_protected()")
     wait_until(lambda: worker("bool(db.status().protection.last_verification)"), "a backup is verified")
     capfd.readouterr()  # The warning of the first start has this test's name in its paths.
+
+    # The worker exits during an outage.
     outage = Outage(tmp_path / "repo")
     worker("db.put('t', 'k', 1)")
     worker.send("sys.exit()")
@@ -221,6 +248,7 @@ def test_the_upload_outlasts_a_short_outage_and_its_node_process(tmp_path, start
     if stop_signal is not None:
         os.kill(node_pid(tmp_path / "data"), stop_signal)
     outage.end()
+
     assert worker.reply() == "exiting"
     assert is_uploaded(tmp_path / "repo", "k")
 

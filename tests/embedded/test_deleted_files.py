@@ -1,4 +1,7 @@
-"""No reader keeps a table file open after a merge has deleted it, or its disk space would never be freed."""
+"""No reader keeps a table file open after a merge has deleted it, or its disk space would never be freed.
+
+Each test reads in one way, and then deletes all rows and compacts the store.
+"""
 
 import asyncio
 import gc
@@ -17,7 +20,10 @@ ROWS = 300
 
 @pytest.fixture
 async def db(tmp_path):
-    """A quiet program never runs the garbage collector, so a reference cycle would keep files open too."""
+    """A store that keeps old files as briefly as it can, in a process without garbage collection.
+
+    A quiet program never runs the garbage collector, so a reference cycle would keep files open too.
+    """
     settings = {"keep_newest": 1, "keep_hourly_days": 0, "keep_age_min_s": 0, "cache_bytes_max": 0}
     async with neumann.open(tmp_path / "data", **settings) as db:
         gc.disable()
@@ -34,7 +40,11 @@ async def query(db):
 
 
 async def failed_query(db):
-    for sql in "SELECT nothing(n) FROM t", "SELECT * FROM t", "SELECT json('{' || n) FROM t":
+    for sql in (
+        "SELECT nothing(n) FROM t",  # an unknown function
+        "SELECT * FROM t",  # more than `rows_max` rows
+        "SELECT json('{' || n) FROM t",  # malformed JSON
+    ):
         with suppress(NeumannError):
             await db.query(sql, rows_max=1)
             pytest.fail(f"{sql} has succeeded")
@@ -76,28 +86,37 @@ async def expiry(db):
 async def test_a_reader_closes_its_files(db, tmp_path, read):
     await db.batch([neumann.Put("t", str(n), {"n": n}) for n in range(ROWS)])
     await db.compact()
+
     await read(db)
-    await delete_and_check(db, tmp_path)
+
+    await compact_and_expect_files_released(db, tmp_path)
 
 
 async def test_a_slow_scrub_leaves_a_deleted_file(db, tmp_path, monkeypatch):
     for part in range(10):
         await db.batch([neumann.Put("t", f"{part}/{n}", os.urandom(200_000)) for n in range(10)])
     await db.compact()
+
+    # Start a scrub, the background check of all files, and slow it down once it reads table files.
     scrub = db.node.replica.scrub
     monkeypatch.setattr(scrub, "_bytes_per_s", lambda: 200_000 if "tables" in scrub.progress.scope else 0)
     scrub.request()
     while "tables" not in scrub.progress.scope:
         await asyncio.sleep(0.02)
-    await delete_and_check(db, tmp_path)
+
+    await compact_and_expect_files_released(db, tmp_path)
 
 
-async def delete_and_check(db, directory):
+async def compact_and_expect_files_released(db, directory):
+    """Replace all table files. Within five seconds, the old ones must be deleted and no longer open."""
     old_files = list(directory.glob("data/store/*.table"))
+    assert old_files
     await db.delete_all("t")
     await db.compact()
+
     for _ in range(250):
-        if not (any(map(os.path.exists, old_files)) or deleted_table_files(os.getpid(), directory)):
+        any_exists = any(map(os.path.exists, old_files))
+        if not any_exists and not deleted_table_files(os.getpid(), directory):
             return
         await asyncio.sleep(0.02)
     pytest.fail(f"still open: {deleted_table_files(os.getpid(), directory)}")

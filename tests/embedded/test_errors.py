@@ -1,4 +1,4 @@
-"""Errors and verdicts name their real cause."""
+"""The errors and the status of a store name the real cause, such as a full disk or a lost quorum."""
 
 import asyncio
 import subprocess
@@ -9,19 +9,20 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import BadInput, Unavailable
-from tests.embedded.driving import run
+from tests.embedded.driving import run_program
 from tests.support.apps import cluster_settings
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
 
-def on_tmpfs(tmp_path, options, code):
-    """The output of a program whose working directory is a file system in a mount namespace of its own."""
+def run_on_tmpfs(tmp_path, options, code):
+    """Run Python code in a new tmpfs with these mount options, in its own namespace. Return its output."""
     script = f'mount -t tmpfs -o {options} none "$1" && cd "$1" && exec "$0" -c "$2"'
     command = ["unshare", "-rm", "sh", "-c", script, sys.executable, tmp_path, code]
     if subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode:
         pytest.skip("needs a mount namespace")
+
     done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -36,7 +37,7 @@ for shared in (False, True):
     except neumann.NeumannError as error:
         print(error.code)
 """
-    assert on_tmpfs(tmp_path, "ro", code).split() == ["refused", "refused"]
+    assert run_on_tmpfs(tmp_path, "ro", code).split() == ["refused", "refused"]
 
 
 def test_a_single_store_names_its_full_disk(tmp_path):
@@ -58,14 +59,20 @@ while errors < 3:
         print(error, flush=True)
 os._exit(0)
 """
-    for line in on_tmpfs(tmp_path, "size=16m", code).splitlines():
-        assert "leader" not in line and ("full" in line or "space" in line), line
+    errors = run_on_tmpfs(tmp_path, "size=16m", code).splitlines()
+
+    assert errors
+    for error in errors:
+        assert "leader" not in error
+        assert "full" in error or "space" in error
 
 
 def test_a_path_that_can_not_be_resolved(tmp_path, monkeypatch):
+    """A relative path in a deleted working directory is refused, and so is a path with a NUL byte."""
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")
     (tmp_path / "gone").rmdir()
+
     for call in (neumann.open, neumann.Repository):
         for path in ("data", f"{tmp_path}/a\0b"):
             with pytest.raises(BadInput):
@@ -77,6 +84,7 @@ async def test_a_watch_ends_when_its_shared_store_is_closed(tmp_path):
         waiting = asyncio.ensure_future(anext(db.watch("t")))
         await db.put("other", "k", 1)
         await db.get("other", "k")
+
     with pytest.raises(Unavailable, match="not open"):
         await asyncio.wait_for(waiting, 60)
 
@@ -95,8 +103,11 @@ def test_the_status_without_a_quorum_is_down(tmp_path):
         for status in (db.status(), asyncio.run(remote_status())):
             assert status.verdict == "DOWN"
             assert status.remedy
+
+        # The verdict changes while the second member runs, and again after it has stopped.
         with neumann.sync.open(tmp_path / "b", **settings["b"]):
             wait_until(lambda: db.status().verdict != "DOWN", "the cluster has formed")
+
         wait_until(lambda: db.status().verdict == "DOWN", "the quorum is lost")
         assert asyncio.run(remote_status()).verdict == "DOWN"
 
@@ -110,4 +121,4 @@ def work():
     print(*Prefetcher(None, 4).each(lambda _, name: name.upper(), "abc"))
 threading.Thread(target=work).start()
 """
-    assert run(code).stdout == "A B C\n"
+    assert run_program(code).stdout == "A B C\n"

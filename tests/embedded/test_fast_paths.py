@@ -1,4 +1,9 @@
-"""The shortcuts of an in-process store give up neither linearizability nor the event loop."""
+"""The fast paths of an in-process store stay linearizable, and do not block the event loop.
+
+A read may run in any thread without a Raft round: `read_now` returns the row, or COLD if the caller must take
+the ordinary path. A "lone" write, which has no other write in flight, is synced directly on the event loop
+once the disk has proved fast. Concurrent writes share their syncs.
+"""
 
 from __future__ import annotations
 
@@ -33,29 +38,40 @@ from neumann.storage.store.store import COLD
 
 pytestmark = pytest.mark.integration
 
+WARM_UP_WRITES = 30  # After these, the store has measured the disk as fast.
+WRITES_PER_YIELD = 8  # A lone writer lets other tasks run after this many writes; see neumann/node/direct.py.
+
 
 async def test_another_thread_never_sees_rows_of_a_frame_that_is_being_applied(tmp_path, monkeypatch):
-    seen, apply_data = [], applier.apply_data
+    seen = {}
+    apply_data = applier.apply_data
 
-    def observed(*arguments):
+    def apply_and_read(*arguments):
         result = apply_data(*arguments)
-        seen.extend(read_now(db.node.replica, f"t\0{key}", may_block=True) for key in ("new", "gone", "old"))
+        for key in ("new", "gone", "old"):
+            seen.setdefault(key, read_now(db.node.replica, f"t\0{key}", may_block=True))
         return result
 
     async with neumann.open(tmp_path) as db:
         await db.batch([Put("t", "gone", 1), Put("t", "old", 1)])
         old = await db.get("t", "old")
-        monkeypatch.setattr(applier, "apply_data", observed)
+        monkeypatch.setattr(applier, "apply_data", apply_and_read)
         await db.batch([Put("t", "new", 1), neumann.Delete("t", "gone")])
-    assert seen[:2] == [COLD, COLD]
-    assert seen[2][1] == old.revision
+
+    # Only the row that the batch does not touch can be read meanwhile.
+    assert seen["new"] == COLD
+    assert seen["gone"] == COLD
+    _value, revision, _time_ns = seen["old"]
+    assert revision == old.revision
 
 
 def test_a_read_in_another_thread_sees_every_acknowledged_write(tmp_path):
-    acknowledged, stale, reads = [0], [], []
+    """Each batch writes the next number to two rows. Reads must neither lag nor go backward."""
+    acknowledged = 0  # None stops the reader.
+    stale, reads = [], []
 
     def read():
-        while (least := acknowledged[0]) is not None:
+        while (least := acknowledged) is not None:
             first, second = (db.get("t", key).value for key in "ab")
             reads.append(first)
             if not least <= first <= second:
@@ -69,12 +85,13 @@ def test_a_read_in_another_thread_sees_every_acknowledged_write(tmp_path):
         try:
             for number in range(1, 150):
                 db.batch([Put("t", "a", number), Put("t", "b", number)])
-                acknowledged[0] = number
+                acknowledged = number
         finally:
-            acknowledged[0] = None
+            acknowledged = None
             reader.join()
+
     assert not stale
-    assert len(set(reads)) > 1
+    assert len(set(reads)) > 1, "the reader did not run during the writes"
 
 
 async def test_polling_a_row_lets_other_tasks_run(tmp_path):
@@ -85,28 +102,40 @@ async def test_polling_a_row_lets_other_tasks_run(tmp_path):
             assert time.monotonic() < deadline
 
 
-@pytest.mark.parametrize(("fast_s", "is_on_loop"), [(60.0, True), (0.0, False)])
+@pytest.mark.parametrize(
+    ("fast_s", "is_on_loop"),
+    [
+        pytest.param(60.0, True, id="every disk counts as fast"),
+        pytest.param(0.0, False, id="no disk counts as fast"),
+    ],
+)
 async def test_only_a_fast_disk_is_synced_on_the_loop(tmp_path, monkeypatch, fast_s, is_on_loop):
-    threads, fdatasync = [], os.fdatasync
+    threads = []  # The thread of each sync of the log.
+    fdatasync = os.fdatasync
 
-    def observed(fd):
+    def recording_fdatasync(fd):
         if os.readlink(f"/proc/self/fd/{fd}").endswith(".wal"):
             threads.append(threading.current_thread())
         fdatasync(fd)
 
     monkeypatch.setattr(io_thread, "_FAST_S", fast_s)
     async with neumann.open(tmp_path) as db:
-        monkeypatch.setattr(os, "fdatasync", observed)
+        monkeypatch.setattr(os, "fdatasync", recording_fdatasync)
         for number in range(1, 25):
             await db.put("t", "k", number)
             assert len(threads) == number  # synced before it is acknowledged
         await db.put("t", "large", "x" * 10_000)
-        assert (threads[-2] is threading.current_thread()) == is_on_loop
-        assert threading.current_thread() not in (threads[0], threads[-1])
+
+        first, *_, last_small, large = threads
+        loop_thread = threading.current_thread()
+        assert (last_small is loop_thread) == is_on_loop
+        assert first is not loop_thread  # The disk's speed was not known yet.
+        assert large is not loop_thread
 
 
 async def test_a_write_to_a_stalled_disk_ends_after_timeout_s(tmp_path, monkeypatch):
-    resumed, fdatasync = threading.Event(), os.fdatasync
+    resumed = threading.Event()
+    fdatasync = os.fdatasync
     async with neumann.open(tmp_path, timeout_s=0.2) as db:
         monkeypatch.setattr(os, "fdatasync", lambda fd: resumed.wait(60) and fdatasync(fd))
         try:
@@ -119,26 +148,29 @@ async def test_a_write_to_a_stalled_disk_ends_after_timeout_s(tmp_path, monkeypa
 
 @pytest.fixture
 def fast_disk(monkeypatch):
-    """Any disk counts as fast after some writes. Returns the list of the log's syncs."""
-    syncs, fdatasync = [], os.fdatasync
+    """Makes any disk count as fast after some writes. It is a list with one item per sync of the log."""
+    syncs = []
+    fdatasync = os.fdatasync
 
-    def observed(fd):
+    def recording_fdatasync(fd):
         if os.readlink(f"/proc/self/fd/{fd}").endswith(".wal"):
             syncs.append(fd)
         fdatasync(fd)
 
     monkeypatch.setattr(io_thread, "_FAST_S", 60.0)
-    monkeypatch.setattr(os, "fdatasync", observed)
+    monkeypatch.setattr(os, "fdatasync", recording_fdatasync)
     return syncs
 
 
-async def _write_alone(db):
-    for number in range(30):
+async def warm_up(db):
+    """Write the values 0 to 29 to the row "k", one at a time."""
+    for number in range(WARM_UP_WRITES):
         await db.put("t", "k", number)
 
 
 async def test_a_lone_writer_rarely_suspends_but_lets_other_tasks_run(tmp_path, fast_disk):
-    gaps, writes = [], 0
+    writes = 0
+    gaps = []  # The number of writes between two turns of the observer.
 
     async def observe():
         while True:
@@ -147,18 +179,20 @@ async def test_a_lone_writer_rarely_suspends_but_lets_other_tasks_run(tmp_path, 
             gaps.append(writes - before)
 
     async with neumann.open(tmp_path) as db:
-        await _write_alone(db)
+        await warm_up(db)
         observer = asyncio.create_task(observe())
         while writes < 80:
             await db.put("t", "k", writes)
             writes += 1
         observer.cancel()
-    assert max(gaps) == 8
+
+    assert max(gaps) == WRITES_PER_YIELD
 
 
 async def test_concurrent_writers_share_syncs_after_a_lone_one(tmp_path, fast_disk):
     async with neumann.open(tmp_path) as db:
-        await _write_alone(db)
+        await warm_up(db)
+        # In the first round, some writes still take the lone path. After that, each round is one sync.
         for syncs_max in (8, 1, 1):
             fast_disk.clear()
             revisions = await asyncio.gather(*(db.put("t", str(n), n) for n in range(20)))
@@ -166,44 +200,57 @@ async def test_concurrent_writers_share_syncs_after_a_lone_one(tmp_path, fast_di
             assert 1 <= len(fast_disk) <= syncs_max
 
 
-@pytest.mark.parametrize(("call", "possible"), [("pwrite", {29}), ("fdatasync", {29, "unknown"})])
+@pytest.mark.parametrize(
+    ("call", "possible_values"),
+    [
+        pytest.param("pwrite", {WARM_UP_WRITES - 1}, id="write fails, so the old value stays"),
+        pytest.param("fdatasync", {WARM_UP_WRITES - 1, "unknown"}, id="sync fails, so either value"),
+    ],
+)
 @pytest.mark.parametrize(
     ("error", "raised"),
-    [(OSError(errno.EIO, "I/O error"), OutcomeUnknown), (KeyboardInterrupt, KeyboardInterrupt)],
+    [
+        pytest.param(OSError(errno.EIO, "I/O error"), OutcomeUnknown, id="I/O error"),
+        pytest.param(KeyboardInterrupt, KeyboardInterrupt, id="Ctrl-C"),
+    ],
 )
 async def test_a_lone_write_that_fails_stops_the_node(
-    tmp_path, monkeypatch, fast_disk, call, possible, error, raised
+    tmp_path, monkeypatch, fast_disk, call, possible_values, error, raised
 ):
-    usual = getattr(os, call)
+    real_call = getattr(os, call)
 
     def failing(*arguments):
         if threading.current_thread() is threading.main_thread():
             raise error
-        return usual(*arguments)
+        return real_call(*arguments)
 
     async with neumann.open(tmp_path) as db:
-        await _write_alone(db)
+        await warm_up(db)
         replica = db.node.replica
         with monkeypatch.context() as patch:
             patch.setattr(os, call, failing)
             with pytest.raises(raised):
                 await db.put("t", "k", "unknown")
+
         assert replica.has_ended
         assert read_now(replica, "t\0k") is COLD
         with pytest.raises(NeumannError):
             await db.put("t", "k", "refused")
+
     async with neumann.open(tmp_path) as db:
-        assert (await db.get("t", "k")).value in possible
+        assert (await db.get("t", "k")).value in possible_values
 
 
 async def test_a_lone_write_is_refused_like_any_other(tmp_path, fast_disk):
     async with neumann.open(tmp_path, value_bytes_max=100) as db:
-        await _write_alone(db)
+        await warm_up(db)
         index = await db.index()
         for key, value, error in [("", 1, BadInput), ("k", "x" * 200, TooLarge)]:
             with pytest.raises(error):
                 await db.put("t", key, value)
-            assert await db.put("t", "k", 1) == (index := index + 1)
+            index += 1
+            assert await db.put("t", "k", 1) == index  # The refused write has used no index.
+
         await db.node.admin.run("pause")
         with pytest.raises(Paused):
             await db.put("t", "k", 2)
@@ -212,15 +259,18 @@ async def test_a_lone_write_is_refused_like_any_other(tmp_path, fast_disk):
 async def test_lone_writes_agree_with_a_model_across_segments_snapshots_and_restarts(
     tmp_path, monkeypatch, fast_disk
 ):
-    chance, model, lone = random.Random(0), {}, []
+    rng = random.Random(0)
+    model = {}  # (value, revision) by key
+    lone_writes = []  # One item for each lone write.
     commit_alone = Raft.commit_alone
-    monkeypatch.setattr(Raft, "commit_alone", lambda *arguments: lone.append(commit_alone(*arguments)))
+    monkeypatch.setattr(Raft, "commit_alone", lambda *arguments: lone_writes.append(commit_alone(*arguments)))
+
     for _ in range(2):
         async with neumann.open(tmp_path, interval_entries=150, segment_bytes_max="64 KiB") as db:
             assert {row.key: (row.value, row.revision) async for row in db.scan("t")} == model
             for _ in range(400):
-                key, value = str(chance.randrange(200)), "x" * chance.choice([1, 100, 3000, 5000])
-                match chance.randrange(4):
+                key, value = str(rng.randrange(200)), "x" * rng.choice([1, 100, 3000, 5000])
+                match rng.randrange(4):
                     case 0:
                         await db.delete("t", key)
                         model.pop(key, None)
@@ -229,22 +279,26 @@ async def test_lone_writes_agree_with_a_model_across_segments_snapshots_and_rest
                             await db.put("t", key, value, if_absent=True)
                     case _:
                         model[key] = value, await db.put("t", key, value)
+
                 row = await db.get("t", key)
                 assert (row and (row.value, row.revision)) == model.get(key)
                 invariants.check(db.node.replica.raft)
-    assert len(lone) > 200
+
+    assert len(lone_writes) > 200, "too few of the 800 calls took the fast path"
 
 
 def test_threads_share_syncs(tmp_path, monkeypatch, fast_disk):
-    observed = os.fdatasync
-    monkeypatch.setattr(os, "fdatasync", lambda fd: time.sleep(0.001) or observed(fd))  # also on tmpfs
+    fdatasync = os.fdatasync
+    monkeypatch.setattr(os, "fdatasync", lambda fd: time.sleep(0.001) or fdatasync(fd))  # also on tmpfs
     with neumann.sync.open(tmp_path) as db, ThreadPoolExecutor(16) as pool:
         for number in range(30):
             db.put("t", "k", number)
+
         fast_disk.clear()
         revisions = set(pool.map(lambda number: db.put("t", str(number), number), range(400)))
+
         assert len(revisions) == 400
-        assert len(fast_disk) < 300
+        assert len(fast_disk) < 300  # clearly fewer syncs than writes
 
 
 def test_closing_the_sync_store_ends_every_write(tmp_path, fast_disk):
@@ -263,12 +317,14 @@ def test_closing_the_sync_store_ends_every_write(tmp_path, fast_disk):
                 time.sleep(0.01)
         for writer in writers:
             writer.result(timeout=30)
+
     with neumann.sync.open(tmp_path) as db:
         assert all(db.get("t", key).revision >= revision for key, revision in acknowledged.items())
 
 
 def test_a_call_that_the_loop_never_responds_to_ends_with_the_loop():
-    thread, started = LoopThread("test"), threading.Event()
+    thread = LoopThread("test")
+    started = threading.Event()
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(thread.call, lambda reply: started.set())
         assert started.wait(30)
@@ -277,6 +333,8 @@ def test_a_call_that_the_loop_never_responds_to_ends_with_the_loop():
 
 
 async def test_each_concurrent_write_gets_its_own_outcome_in_order(tmp_path):
+    """Two puts compete for each key, and the even one comes first. A few odd ones have an invalid key."""
+
     def put(number):
         key = "" if number % 100 == 7 else str(number // 2)
         return db.put("t", key, number, if_absent=True)
@@ -284,6 +342,7 @@ async def test_each_concurrent_write_gets_its_own_outcome_in_order(tmp_path):
     async with neumann.open(tmp_path) as db:
         results = await asyncio.gather(*map(put, range(1000)), return_exceptions=True)
         rows = {row.value: row.revision async for row in db.scan("t")}
+
     assert rows == {number: results[number] for number in range(0, 1000, 2)}
     assert sorted(rows.values()) == results[::2]
     refused = [BadInput if number % 100 == 7 else ConditionFailed for number in range(1, 1000, 2)]
@@ -294,9 +353,11 @@ async def test_concurrent_writes_above_the_limit_are_refused(tmp_path):
     async with neumann.open(tmp_path, proposal_bytes_max="1 MiB") as db:
         puts = (db.put("t", str(number), "x" * 1000) for number in range(1000))
         results = await asyncio.gather(*puts, return_exceptions=True)
-        written = sum(isinstance(one, int) for one in results)
+
+        written = sum(isinstance(result, int) for result in results)
+        # About this many writes, with their overhead, fit into the limit.
         assert 750 < written < 850
-        assert all(isinstance(one, BackPressure) for one in results[written:])
+        assert all(isinstance(result, BackPressure) for result in results[written:])
         assert len([row async for row in db.scan("t")]) == written
         await db.put("t", "later", 1)
 

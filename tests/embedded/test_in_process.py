@@ -1,4 +1,8 @@
-"""The in-process store inside other people's programs: vendored, threaded, short-lived, not on Linux."""
+"""The in-process store works inside other programs: vendored, threaded, short-lived, or not on Linux.
+
+Such a store runs its node in the application's process, and starts helper processes for work such as
+snapshots. `run_program` runs source code in a new interpreter, and `Cluster` runs real servers.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +26,17 @@ from neumann import Put
 from neumann.env.disk import RealDisk
 from neumann.errors import ConfigError
 from neumann.runtime import real_env
-from tests.embedded.driving import run
+from tests.embedded.driving import run_program
 from tests.node.replica.expiring import Clock
 from tests.support.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[2]
+F_FULLFSYNC = 51  # its value on macOS
 
 
 @pytest.mark.integration
 def test_helpers_find_a_vendored_package(tmp_path):
+    """The interpreter has no installed packages, so only the program's `sys.path` leads to neumann."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "bare"], check=True)
     code = """
 import sys
@@ -43,10 +49,10 @@ with neumann.sync.open("data") as db:
 """
     libraries = Path(msgpack.__file__).parents[1]
     environ = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    assert (
-        run(code, ROOT, libraries, python=tmp_path / "bare/bin/python", cwd=tmp_path, env=environ).stdout
-        == "1\n"
-    )
+
+    done = run_program(code, ROOT, libraries, python=tmp_path / "bare/bin/python", cwd=tmp_path, env=environ)
+
+    assert done.stdout == "1\n"
 
 
 @pytest.mark.integration
@@ -69,17 +75,18 @@ def test_stores_in_one_program_spawn_at_the_same_time(tmp_path):
 def test_callbacks_of_the_sync_store_run_in_the_calling_thread(tmp_path):
     threads = []
 
-    def note(value=None):
+    def record_thread(value=None):
         threads.append(threading.current_thread())
         with ThreadPoolExecutor(1) as other:  # another thread is served meanwhile
             other.submit(db.put, "other", "k", 1).result(30)
         return 1
 
     with neumann.sync.open(tmp_path) as db:
-        db.batch(Put("t", key, note()) for key in "ab")
-        db.update("t", "a", note)
-        assert db.delete_all("t", progress=note) == 2
-    assert threads == [threading.current_thread()] * 4
+        db.batch(Put("t", key, record_thread()) for key in "ab")
+        db.update("t", "a", record_thread)
+        assert db.delete_all("t", progress=record_thread) == 2
+
+    assert threads == [threading.current_thread()] * 4  # two puts, one update and one progress report
 
 
 @pytest.mark.integration
@@ -90,6 +97,7 @@ async def test_open_deletes_overdue_rows(tmp_path, monkeypatch):
         await db.batch([Put("t", f"{n}", n, expires_in=5) for n in range(2500)])
         await db.put("t", "later", 1, expires_in=1000)
         await db.put("t", "0", "rewritten")
+
     clock.passed_s = 6
     async with neumann.open(tmp_path) as db:
         assert [row.key async for row in db.scan("t")] == ["0", "later"]
@@ -112,28 +120,32 @@ def test_the_directory_of_a_cluster_member_needs_its_peers(tmp_path):
         member = cluster.leader()
         member.stop()
         before = {path: path.read_bytes() for path in member.data.glob("raft/*") if path.is_file()}
+
         for node_id in (member.id, "embedded"):
             with pytest.raises(ConfigError) as refused, neumann.sync.open(member.data, node_id=node_id):
                 pass
             assert refused.value.detail == {"key": "[node] peers"}
             assert "new-timeline" not in str(refused.value)
+
         assert before == {path: path.read_bytes() for path in before}
 
 
 @pytest.mark.integration
 def test_a_server_on_an_embedded_directory_announces_its_address(tmp_path):
-    """The store had none, and a node that is added later could not join."""
+    """Bug: the embedded store had no address, and a node that was added later could not join."""
     with Cluster(tmp_path, ids=("n1",)) as cluster:
         server = cluster["n1"]
         server.write_config({}, {})
         with neumann.sync.open(server.data, node_id="n1") as db:
             db.put("t", "k", 1)
+
         cluster.start()
         cluster.wait_for(
             lambda status: status["members"][0]["address"] == server.address, "it has an address"
         )
 
 
+# Removes what macOS lacks from this interpreter, and from the child processes that neumann starts.
 LIKE_MACOS = """
 import os, socket, time
 os.process_cpu_count = os.cpu_count  # as Python 3.13 defines it without sched_getaffinity
@@ -166,7 +178,9 @@ for run, protect in enumerate(("", "backups")):
 print(neumann.Repository("backups").restore("restored", until="latest").rows)
 """
     (tmp_path / "backups").mkdir()
-    assert run(code, cwd=tmp_path).stdout == "1\n2\n2\n"
+
+    # The program prints the number of rows after each run, and in the restore.
+    assert run_program(code, cwd=tmp_path).stdout == "1\n2\n2\n"
 
 
 @pytest.mark.integration
@@ -182,29 +196,39 @@ with neumann.sync.open("data", shared=True) as db, neumann.sync.open("data") as 
     db.put("t", "k", 1)
     print(script.get("t", "k").value)
 """
-    assert run(code, cwd=long).stdout == "1\n"
+    assert run_program(code, cwd=long).stdout == "1\n"
 
 
-@pytest.mark.parametrize(("failure", "fallbacks"), [(0, 0), (errno.ENOTSUP, 2), (errno.EIO, None)])
-def test_full_fsync_is_used_where_it_exists(tmp_path, monkeypatch, failure, fallbacks):
+@pytest.mark.parametrize(
+    ("error_number", "fsync_count"),
+    [
+        pytest.param(0, 0, id="supported"),
+        pytest.param(errno.ENOTSUP, 2, id="unsupported, so fsync is used"),
+        pytest.param(errno.EIO, None, id="an I/O error is raised"),
+    ],
+)
+def test_full_fsync_is_used_where_it_exists(tmp_path, monkeypatch, error_number, fsync_count):
+    """On macOS, only `fcntl(F_FULLFSYNC)` flushes the drive's cache. This fakes that call."""
     requests, fsyncs = [], []
 
-    def control(fd, request):
+    def fake_fcntl(fd, request):
         requests.append(request)
-        if failure:
-            raise OSError(failure, os.strerror(failure))
+        if error_number:
+            raise OSError(error_number, os.strerror(error_number))
 
     file = RealDisk().open(str(tmp_path / "file"), write=True, create=True)
     monkeypatch.delattr(os, "fdatasync")
     monkeypatch.setattr(os, "fsync", fsyncs.append)
-    monkeypatch.setattr("neumann.env.disk._FULL_SYNC", 51)
-    monkeypatch.setattr(fcntl, "fcntl", control)
-    if fallbacks is None:
+    monkeypatch.setattr("neumann.env.disk._FULL_SYNC", F_FULLFSYNC)
+    monkeypatch.setattr(fcntl, "fcntl", fake_fcntl)
+
+    if fsync_count is None:
         with pytest.raises(OSError):
             file.sync()
         assert not fsyncs
     else:
         file.sync()
         RealDisk().sync_dir(str(tmp_path))
-        assert (requests, len(fsyncs)) == ([51, 51], fallbacks)
+        assert requests == [F_FULLFSYNC, F_FULLFSYNC]
+        assert len(fsyncs) == fsync_count
     file.close()

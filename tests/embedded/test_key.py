@@ -1,4 +1,8 @@
-"""A command that reaches an encrypted store uses its key, or refuses."""
+"""A command that backs up an encrypted store uses its key, or refuses. It writes no clear text by accident.
+
+A local command (`--data-dir`) can find the store's key file, and a remote one (`--admin`) cannot. An
+encrypted repository keeps all its files in the subdirectory `encrypted`.
+"""
 
 from __future__ import annotations
 
@@ -30,59 +34,71 @@ def names_in(directory):
 
 
 def test_no_client_writes_clear_text_unless_that_is_requested(tmp_path, monkeypatch):
-    data, key, address = tmp_path / "data", tmp_path / "key", f"127.0.0.1:{free_ports(1)[0]}"
+    data = tmp_path / "data"
+    key = tmp_path / "key"
+    address = f"127.0.0.1:{free_ports(1)[0]}"
     repo, other, plain = (tmp_path / name for name in ("repo", "other", "plain"))
     for directory in (repo, other, plain):
         directory.mkdir()
     create_key_file(str(key))
 
-    def admin(*words):
+    def exit_code_of(*words):
         return run_admin(words, {}, monkeypatch).code
 
     settings = {"protect": repo, "encryption_key_file": key, "backup_every": 0, "admin_listen": address}
     with neumann.sync.open(data, **settings) as db:
         db.put("t", "k", 1)
         wait_until(lambda: db.status().verdict == "SAFE", "the store is protected")
-        local, remote = ("--data-dir", data), ("--admin", f"http://{address}")
+        local = ("--data-dir", data)
+        remote = ("--admin", f"http://{address}")
 
-        assert admin("backup-create", "--repo", other, *remote) == WrongKey.exit_code
-        assert admin("wal-receive", other, "--once", *remote) == WrongKey.exit_code
-        assert admin("wal-receive", other, "--once", *local) == WrongKey.exit_code
+        # These callers do not have the key, so they write nothing to a new repository.
+        assert exit_code_of("backup-create", "--repo", other, *remote) == WrongKey.exit_code
+        assert exit_code_of("wal-receive", other, "--once", *remote) == WrongKey.exit_code
+        assert exit_code_of("wal-receive", other, "--once", *local) == WrongKey.exit_code
         with neumann.sync.open(data) as script, pytest.raises(WrongKey):
             script.backup(other)
         assert not names_in(other)
-        assert admin("backup-create", "--repo", other, *local) == 0
-        assert admin("backup-pin", "latest", "--repo", other, *local) == 0
+
+        # A local backup uses the key.
+        assert exit_code_of("backup-create", "--repo", other, *local) == 0
+        assert exit_code_of("backup-pin", "latest", "--repo", other, *local) == 0
         assert names_in(other) == ["encrypted"]
 
-        assert admin("backup-create", "--repo", plain, "--encryption-key-file", "", *local) == 0
-        assert admin("backup-create", "--repo", plain, *local) == WrongKey.exit_code
-        assert admin("backup-create", "--repo", plain, *remote) == 0  # as in earlier releases
+        # Clear text can be requested. After that, the key does not fit that repository.
+        assert exit_code_of("backup-create", "--repo", plain, "--encryption-key-file", "", *local) == 0
+        assert exit_code_of("backup-create", "--repo", plain, *local) == WrongKey.exit_code
+        assert exit_code_of("backup-create", "--repo", plain, *remote) == 0  # as in earlier releases
         assert Repository(plain).list().backups
 
+        # Even if the store's own repository has lost its files, it starts again only with the key.
         (repo / "encrypted").rename(tmp_path / "lost")
-        assert admin("backup-create", "--init", "--repo", repo, *remote) == WrongKey.exit_code
-        assert admin("backup-create", "--init", "--repo", repo, *local) == 0
+        assert exit_code_of("backup-create", "--init", "--repo", repo, *remote) == WrongKey.exit_code
+        assert exit_code_of("backup-create", "--init", "--repo", repo, *local) == 0
         assert names_in(repo) == ["encrypted"]
         db.put("t", "later", 2)
+
     with Repository(repo, encryption_key_file=key).open_at(until="latest") as past:
         assert past.get("t", "later").value == 2
 
 
 def test_a_leader_stops_using_a_data_key_that_was_replaced(tmp_path):
+    """A command creates the repository again, with a new data key, while the leader has the old one."""
     repo, key = tmp_path / "repo", f"{tmp_path}/key"
     repo.mkdir()
     create_key_file(key)
     history = Cluster.fresh(SimDisk(), "/n1").manifest.history
 
-    def start():
+    def open_repository():
         backend = Backends(RealDisk()).repository(str(repo), key)
         ensure_history(backend, history, is_new=True)
         return backend
 
-    leader = start()
+    leader = open_repository()
     shutil.rmtree(repo / "encrypted")
-    command = start()
+    command = open_repository()
+
+    # The leader's first attempt fails. After that, the command can read what it writes.
     with pytest.raises(Unavailable):
         ensure_history(leader, history)
     assert not ensure_history(leader, history)
@@ -91,6 +107,7 @@ def test_a_leader_stops_using_a_data_key_that_was_replaced(tmp_path):
 
 
 def is_refused(target, protect, *, is_local=False, **status):
+    """Return whether a clear-text backup to `target` is refused, given the node's `protect` and status."""
     backends = Backends(RealDisk())
     status = StatusView.from_json(leader_status(protect={"place": str(protect)}) | status)
     try:
@@ -102,12 +119,15 @@ def is_refused(target, protect, *, is_local=False, **status):
 
 @pytest.mark.parametrize("content", ["wal", "encrypted", "lost+found"])
 def test_the_repository_of_a_released_node_shows_whether_it_has_a_key(tmp_path, content):
-    own, new = tmp_path / "own", tmp_path / "new"
-    (own / content).mkdir(parents=True)
-    for target in (own, new):
-        assert is_refused(target, own, served_by="embedded") == (content != "wal")
-        assert is_refused(target, own, served_by="n1", is_local=True) == (content != "wal")
-        assert not is_refused(target, own, served_by="n1")
+    """An earlier release reports no key file, so only a repository with `wal` counts as clear text."""
+    own_repository, new_repository = tmp_path / "own", tmp_path / "new"
+    (own_repository / content).mkdir(parents=True)
+    may_have_key = content != "wal"
+
+    for target in (own_repository, new_repository):
+        assert is_refused(target, own_repository, served_by="embedded") == may_have_key
+        assert is_refused(target, own_repository, served_by="n1", is_local=True) == may_have_key
+        assert not is_refused(target, own_repository, served_by="n1")
 
 
 def test_a_server_with_a_key_refuses_clear_text_only_in_its_own_repository(tmp_path):

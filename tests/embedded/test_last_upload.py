@@ -1,4 +1,7 @@
-"""The last `close` of a protected store without peers, during an outage of its repository."""
+"""The last `close` of a store with `protect` and without peers uploads its writes, or raises Unavailable.
+
+`Outage` makes the repository unwritable until its `end`.
+"""
 
 import asyncio
 
@@ -22,21 +25,21 @@ def write_in_outage(db, repository):
 async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
     """The stores run concurrently, because each retries for its full time."""
 
-    def blocking(name, raised):
+    def close_sync_store_in_outage(name, block_error):
         with neumann.sync.open(tmp_path / name, protect=tmp_path / f"{name}-repo") as db:
             write_in_outage(db, tmp_path / f"{name}-repo")
-            if raised:
-                raise raised
+            if block_error:
+                raise block_error
 
-    async def never_reachable(name, raised):
+    async def close_without_repository(name, block_error):
         async with neumann.open(tmp_path / name) as db:
             await db.put("t", "k", 1)
         (tmp_path / f"{name}-repo").touch()
         async with neumann.open(tmp_path / name, protect=tmp_path / f"{name}-repo"):
-            if raised:
-                raise raised
+            if block_error:
+                raise block_error
 
-    async def cancelled(name):
+    async def close_again_after_cancellation(name):
         db = await neumann.open(tmp_path / name, protect=tmp_path / f"{name}-repo")
         await db.wait_protected()
         Outage(tmp_path / f"{name}-repo")
@@ -45,23 +48,27 @@ async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
             await asyncio.wait_for(db.close(), 0.5)
         await db.close()
 
-    own = KeyError(), KeyError()
+    block_errors = KeyError(), KeyError()
     errors = await asyncio.gather(
-        asyncio.to_thread(blocking, "a", None),
-        never_reachable("b", None),
-        cancelled("e"),
-        asyncio.to_thread(blocking, "c", own[0]),
-        never_reachable("d", own[1]),
+        asyncio.to_thread(close_sync_store_in_outage, "a", None),
+        close_without_repository("b", None),
+        close_again_after_cancellation("e"),
+        asyncio.to_thread(close_sync_store_in_outage, "c", block_errors[0]),
+        close_without_repository("d", block_errors[1]),
         return_exceptions=True,
     )
+
+    # If the block has succeeded, `close` raises, and the write is still in the directory.
     for name, error in zip("abe", errors[:3], strict=True):
         assert isinstance(error, Unavailable)
         assert error.detail["data_dir"] == str(tmp_path / name)
         assert "wait_protected" in error.remedy
         async with neumann.open(tmp_path / name, shared=False) as db:
             assert await db.get("t", "k")
-    assert tuple(errors[3:]) == own
-    assert all(error.__notes__ for error in own)
+
+    # Otherwise, the block's own error is raised, with a note.
+    assert tuple(errors[3:]) == block_errors
+    assert all(error.__notes__ for error in block_errors)
 
 
 async def test_close_outlasts_a_short_outage_and_ignores_one_without_writes(tmp_path):
@@ -69,6 +76,8 @@ async def test_close_outlasts_a_short_outage_and_ignores_one_without_writes(tmp_
     db = await neumann.open(data, protect=repository)
     while not (await db.status()).protection.last_verification:
         await asyncio.sleep(0.02)
+
+    # `close` keeps trying until the outage ends.
     outage = Outage(repository)
     await db.put("t", "k", 1)
     closing = asyncio.create_task(db.close())
@@ -78,6 +87,7 @@ async def test_close_outlasts_a_short_outage_and_ignores_one_without_writes(tmp_
     await closing
     assert is_uploaded(repository, "k")
 
+    # Without a new write, there is nothing to upload.
     Outage(repository)
     async with db:
         assert await db.get("t", "k")

@@ -1,4 +1,18 @@
-"""`restore_if_missing` with a directory that is left from an earlier run."""
+"""What `restore_if_missing` does with a data directory that is left from an earlier run.
+
+It compares the directory with the repository. An OUTDATED or EMPTY one is moved to `aside/` and restored, and
+any other is KEPT. A directory with a write that the repository lacks must be kept.
+
+Each test starts in a working directory with these contents:
+
+    A              wrote the row "a", on timeline 1
+    B              was then restored from the repository and wrote "b", on timeline 2
+    blank          a copy of A from before its first write
+    repo           the repository, with both rows
+    repo-before-B  the repository as A left it
+
+Any other name is a new directory.
+"""
 
 import contextlib
 import os
@@ -29,13 +43,14 @@ from tests.support.polling import wait_until
 pytestmark = pytest.mark.integration
 
 
-def start(name, protect="repo", **settings):
+def open_store(name, protect="repo", **settings):
+    """Open the directory with `protect` and `restore_if_missing`."""
     return neumann.sync.open(name, protect=protect, restore_if_missing=True, **settings)
 
 
-def run(name, *rows, **settings):
-    """Open the store, write these rows, and return all keys."""
-    with start(name, **settings) as db:
+def run_on(name, *rows, **settings):
+    """Open the store as `open_store` does, write these rows, close it, and return all its keys."""
+    with open_store(name, **settings) as db:
         for key in rows:
             db.put("t", key, 1)
         return keys(db)
@@ -44,7 +59,7 @@ def run(name, *rows, **settings):
 @contextlib.contextmanager
 def in_conflict(name):
     """Open a store whose `close` may report that `latest` lacks its writes."""
-    db = start(name)
+    db = open_store(name)
     try:
         yield db
     finally:
@@ -62,12 +77,14 @@ def timeline_of(name):
 
 
 def write_locally(name, *rows):
+    """Write these rows without `protect`, so that the repository does not get them."""
     with neumann.sync.open(name) as db:
         for key in rows:
             db.put("t", key, 1)
 
 
 def decision(name, node_id="embedded"):
+    """Return how the directory compares with the repository, without changing either."""
     return compare(
         file_env(), config_of(os.path.abspath(name), node_id, {"protect": os.path.abspath("repo")})
     )
@@ -77,14 +94,22 @@ def copy(source, target):
     shutil.copytree(source, target, ignore=shutil.ignore_patterns(".run"), dirs_exist_ok=True)
 
 
+def delete_archived_log(timeline_number):
+    """Delete the log of one timeline from the repository, as its expiry would."""
+    for name in os.listdir("repo/wal"):
+        if name.startswith(f"{timeline_number:08}-") and ".wal" in name:
+            os.unlink(f"repo/wal/{name}")
+
+
 @pytest.fixture(scope="module")
 def template(tmp_path_factory):
+    """The directories that the module's docstring lists. They are built once, and copied for each test."""
     root = tmp_path_factory.mktemp("leftover")
     write_locally(root / "blank")
     copy(root / "blank", root / "A")
-    run(root / "A", "a", protect=root / "repo")
+    run_on(root / "A", "a", protect=root / "repo")
     copy(root / "repo", root / "repo-before-B")
-    run(root / "B", "b", protect=root / "repo")
+    run_on(root / "B", "b", protect=root / "repo")
     return root
 
 
@@ -94,43 +119,54 @@ def ran_on_a_and_then_on_b(template, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def forget_b():
+def roll_repository_back_to_a():
     shutil.rmtree("repo")
     os.rename("repo-before-B", "repo")
 
 
 def test_an_outdated_directory_is_set_aside_and_restored():
-    assert (decision("A"), decision("B")) == (Leftover.OUTDATED, Leftover.KEPT)
-    with start("A") as db:
+    assert decision("A") is Leftover.OUTDATED
+    assert decision("B") is Leftover.KEPT
+
+    with open_store("A") as db:
         db.put("t", "again", 1)
         assert keys(db) == ["a", "again", "b"]
         wait_until(lambda: db.status().protection.last_verification, "the first backup is verified")
         copy("A", "crashed")
     assert len(os.listdir("A/aside")) == 1
-    assert run("B", "last") == ["a", "again", "b", "last"]
+
+    # Now B is the outdated one. After its next run, so is a copy of the running A.
+    assert run_on("B", "last") == ["a", "again", "b", "last"]
     assert decision("crashed") is Leftover.OUTDATED
 
 
 def test_a_directory_with_a_write_that_the_repository_lacks_is_kept(caplog):
-    forget_b()
+    roll_repository_back_to_a()
     write_locally("A", "local")
-    run("C", "c")
+    run_on("C", "c")
+
     with in_conflict("A") as db:
-        assert any(one.levelname == "ERROR" and timeline_of("C") in one.message for one in caplog.records)
+        errors = [record.message for record in caplog.records if record.levelname == "ERROR"]
+        assert any(timeline_of("C") in error for error in errors)
         assert keys(db) == ["a", "local"]
     assert not os.path.exists("A/aside")
 
 
 def test_a_directory_is_kept_if_the_repository_has_lost_its_write_but_not_the_log_around_it():
-    run("C")
+    # C restores. B then runs twice more, and writes a row in the first of these runs.
+    run_on("C")
     for rows in (["late"], []):
         with contextlib.suppress(Unavailable), neumann.sync.open("B", protect="repo") as db:
             for key in rows:
                 db.put("t", key, 1)
     os.unlink("B/raft/rivals")  # as if it had not seen C
+
+    # Delete the newest segment with a client's write, except for the last segment.
     archive = Catalog(RealDisk(), os.path.abspath("repo/wal"))
     *earlier, _ = archive.segments(read_identity(RealDisk(), Paths(os.path.abspath("B"))).timeline)
-    os.unlink(next(one.path for one in reversed(earlier) if any(client_writes(archive, one))))
+    with_write = next(segment for segment in reversed(earlier) if any(client_writes(archive, segment)))
+    os.unlink(with_write.path)
+
     assert decision("B") is Leftover.KEPT
 
 
@@ -141,125 +177,148 @@ def test_a_directory_is_kept_if_a_copy_has_archived_other_writes_at_its_indexes(
 
 def test_a_copy_is_told_from_the_original_after_their_log_has_expired():
     write_locally("blank", "other")
-    for name in os.listdir("repo/wal"):
-        if name.startswith("00000001-") and ".wal" in name:
-            os.unlink(f"repo/wal/{name}")
-    assert (decision("A"), decision("blank")) == (Leftover.OUTDATED, Leftover.KEPT)
+    delete_archived_log(timeline_number=1)
+
+    assert decision("A") is Leftover.OUTDATED
+    assert decision("blank") is Leftover.KEPT
 
 
 def test_a_script_that_only_reads_does_not_keep_an_outdated_directory():
     with neumann.sync.open("A", shared=True) as script:
-        assert run("A") == ["a", "b"]
+        assert run_on("A") == ["a", "b"]
         with pytest.raises(WrongHistory):
             keys(script)
 
 
 def test_a_stray_writer_beside_an_idle_store_replaces_nothing():
+    # Another instance writes while B runs. Not even a restart of B's node process replaces B.
     with in_conflict("B") as db:
-        run("stray", "stray")
+        run_on("stray", "stray")
         pid = node_pid("B")
         os.kill(pid, signal.SIGKILL)
         wait_until(lambda: node_pid("B") not in (0, pid), "the node process is restarted")
         assert keys(db) == ["a", "b"]
     assert decision("B") is Leftover.KEPT
+
+    # An operator can decide against B.
     copy("repo", "undecided")
     retire(timeline_of("B"))
     assert decision("B") is Leftover.OUTDATED
 
+    # After the opposite decision, B stays until a successor has run.
     shutil.rmtree("repo")
     os.rename("undecided", "repo")
     retire(timeline_of("stray"))
     assert decision("B") is Leftover.KEPT
-    assert run("successor") == ["a", "b"]
+    assert run_on("successor") == ["a", "b"]
     assert decision("B") is Leftover.OUTDATED
 
 
 def test_an_ancestor_and_a_sibling_are_replaced_after_a_run_without_writes():
     neumann.Repository("repo").restore("sibling", until="latest")
     assert decision("sibling") is Leftover.KEPT
-    assert run("reader") == ["a", "b"]
-    assert decision("B") is decision("sibling") is Leftover.OUTDATED
+
+    assert run_on("reader") == ["a", "b"]
+    assert decision("B") is Leftover.OUTDATED
+    assert decision("sibling") is Leftover.OUTDATED
+
     write_locally("sibling", "local")
     assert decision("sibling") is Leftover.KEPT
 
 
 def test_a_restored_directory_that_never_ran_is_replaced_if_its_parent_has_continued():
     neumann.Repository("repo").restore("child", until="latest")
-    run("B", "later")
-    assert run("child") == ["a", "b", "later"]
+    run_on("B", "later")
+    assert run_on("child") == ["a", "b", "later"]
 
 
 def test_a_restore_to_an_earlier_time_elsewhere_undoes_only_uploaded_writes():
     neumann.Repository("repo").restore("C", until_index=1)
-    assert run("C", "c") == ["c"]
-    assert run("B") == ["c"]
+    assert run_on("C", "c") == ["c"]
+    assert run_on("B") == ["c"]
+
     write_locally("A", "local")
     assert decision("A") is Leftover.KEPT
 
 
-@pytest.mark.parametrize("settings", [{"shared": True}, {"value_bytes_max": "4 MiB", "shared": True}])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        pytest.param({"shared": True}, id="shared"),
+        pytest.param({"value_bytes_max": "4 MiB", "shared": True}, id="with other settings"),
+    ],
+)
 def test_an_early_reader_does_not_prevent_the_restore(settings):
+    """An "early reader" opens the new directory without `restore_if_missing`, before the application does."""
     with neumann.sync.open("new", **settings) as reader:
         assert keys(reader) == []
-        assert run("new") == ["a", "b"]
+        assert run_on("new") == ["a", "b"]
 
 
 def test_an_early_reader_with_the_same_protect_does_not_prevent_the_restore():
     write_locally("new")
     with neumann.sync.open("new", protect="repo"):
-        assert run("new") == ["a", "b"]
+        assert run_on("new") == ["a", "b"]
 
 
 def test_the_store_of_an_early_reader_is_not_served_during_an_outage():
     write_locally("new")
     open("unreadable", "w").close()
     with pytest.raises(Unavailable):
-        start("new", protect="unreadable")
+        open_store("new", protect="unreadable")
 
 
 def test_the_store_of_an_early_reader_does_not_become_a_cluster():
     with neumann.sync.open("new", node_id="a"):
         pass
     with pytest.raises(RefusedByState):
-        start("new", **cluster_settings("a", "b")["a"])
+        open_store("new", **cluster_settings("a", "b")["a"])
 
 
 def test_a_directory_that_was_just_restored_to_an_earlier_time_is_kept():
     neumann.Repository("repo").restore("B", until_index=1)
-    assert run("B") == []
+    assert run_on("B") == []
 
 
 def test_a_directory_that_never_held_a_row_counts_as_empty():
     assert decision("blank") is Leftover.EMPTY
     write_locally("foreign")
-    assert run("foreign") == ["a", "b"]
+    assert run_on("foreign") == ["a", "b"]
 
 
 def test_an_empty_directory_is_restored_after_a_failure_that_followed_setting_it_aside():
     with neumann.sync.open("foreign") as db:
         db.snapshot()
     set_aside(file_env(), os.path.abspath("foreign"))
-    assert run("foreign") == ["a", "b"]
+    assert run_on("foreign") == ["a", "b"]
 
 
 @pytest.mark.parametrize(
-    ("name", "repository", "count"),
-    [("new", "unmounted/repo", 1), ("blank", "unmounted/repo", 1), ("new", "repo", 0), ("B", "repo", 0)],
+    ("name", "repository", "warning_count"),
+    [
+        pytest.param("new", "unmounted/repo", 1, id="new without backups"),
+        pytest.param("blank", "unmounted/repo", 1, id="blank without backups"),
+        pytest.param("new", "repo", 0, id="new with backups"),
+        pytest.param("B", "repo", 0, id="B with backups"),
+    ],
 )
-def test_only_an_empty_start_logs_that_it_found_no_backups(name, repository, count, tmp_path, caplog):
-    run(name, protect=tmp_path / repository)
+def test_only_an_empty_start_logs_that_it_found_no_backups(name, repository, warning_count, tmp_path, caplog):
+    run_on(name, protect=tmp_path / repository)
     warnings = [record.getMessage() for record in caplog.records if record.name == "neumann.empty_start"]
-    assert len(warnings) == count
+    assert len(warnings) == warning_count
     assert all(str(tmp_path / repository) in warning for warning in warnings)
 
 
 def test_rows_of_another_cluster_are_refused():
     write_locally("foreign", "row")
     with pytest.raises(WrongHistory):
-        start("foreign")
+        open_store("foreign")
+
+    # The store is unharmed. It is still refused after its row is deleted.
     with neumann.sync.open("foreign") as db:
         assert keys(db) == ["row"]
         db.delete("t", "row")
+
     with pytest.raises(WrongHistory):
         decision("foreign")
 
@@ -267,8 +326,10 @@ def test_rows_of_another_cluster_are_refused():
 def test_an_unreadable_repository_does_not_prevent_the_start():
     shutil.rmtree("repo")
     open("repo", "w").close()
-    with start("A") as db:
+
+    with open_store("A") as db:
         assert keys(db) == ["a"]
+        # End the outage, so that `close` can upload.
         os.unlink("repo")
         os.rename("repo-before-B", "repo")
 
@@ -280,7 +341,9 @@ def test_a_member_of_a_cluster_is_never_compared():
         neumann.sync.open("a", **settings["a"]) as db,
     ):
         db.put("t", "k", 1)
-    assert decision("a", "a") is decision("b", "b") is Leftover.KEPT
+
+    assert decision("a", node_id="a") is Leftover.KEPT
+    assert decision("b", node_id="b") is Leftover.KEPT
 
 
 def test_a_learner_that_is_only_in_the_log_is_another_member():
@@ -291,58 +354,67 @@ def test_a_learner_that_is_only_in_the_log_is_another_member():
     ):
         wait_until(lambda: os.path.exists("b/raft/vote"), "the learner has joined")
         db.index()
-    assert decision("a", "a") is Leftover.KEPT
+
+    assert decision("a", node_id="a") is Leftover.KEPT
 
 
 def test_the_restore_and_the_comparison_use_the_key():
     create_key_file("key")
     settings = {"protect": "encrypted", "encryption_key_file": "key"}
-    run("first", "1", **settings)
+    run_on("first", "1", **settings)
+
     with pytest.raises(WrongKey):
-        start("second", protect="encrypted")
-    assert run("second", "2", **settings) == ["1", "2"]
-    assert run("first", **settings) == ["1", "2"]
+        open_store("second", protect="encrypted")
+    assert run_on("second", "2", **settings) == ["1", "2"]
+    assert run_on("first", **settings) == ["1", "2"]
 
 
 def test_rows_that_expire_while_a_script_reads_do_not_make_a_directory_diverge(tmp_path):
-    with start("B") as db:
+    with open_store("B") as db:
         for key in ("once", "twice", "twice"):
             db.increment("t", key, expires_in=3600)
-    run("C", "c")
+    run_on("C", "c")
+
+    # A day later, a script opens B. The node deletes the expired rows, which leaves "a" and "b".
     (tmp_path / "sitecustomize.py").write_text(SHIFTED_CLOCK)
     script = "import neumann.sync\nwith neumann.sync.open('B') as db: assert len(list(db.scan('t'))) == 2"
     tomorrow = os.environ | {"PYTHONPATH": str(tmp_path), "AHEAD_S": str(DAY_S)}
     subprocess.run([sys.executable, "-c", script], env=tomorrow, check=True)
+
     assert decision("B") is Leftover.OUTDATED
 
 
 @pytest.mark.parametrize("writer", ["B", "sibling"])
 def test_a_restored_directory_that_starts_late_hides_no_write_whose_log_has_expired(writer):
+    # "late" is restored now, but does not run yet. Another directory writes a row and takes a backup.
     neumann.Repository("repo").restore("late", until="latest")
-    with start(writer) as db:
+    with open_store(writer) as db:
         db.put("t", "later", 1)
         db.wait_protected()
         db.backup(os.path.abspath("repo"))
-    run(writer)
+    run_on(writer)
+
+    # The log of that row expires, so only the backup has it.
     archive = Catalog(RealDisk(), os.path.abspath("repo/wal"))
     segments = archive.segments(max(archive.timelines))
-    written = max(one.first_index for one in segments if archive.scan(one, bodies=False).entries)
+    with_entries = [segment for segment in segments if archive.scan(segment, bodies=False).entries]
+    last_written_index = max(segment.first_index for segment in with_entries)
     for segment in segments:
-        if segment.first_index <= written:
+        if segment.first_index <= last_written_index:
             os.unlink(segment.path)
+
     assert decision("late") is Leftover.OUTDATED
     with pytest.raises(Unavailable), neumann.sync.open("late", protect="repo") as db:
         db.put("t", "stale", 1)
-    assert run("new") == ["a", "b", "later"]
+    assert run_on("new") == ["a", "b", "later"]
 
 
 def test_a_restore_to_an_earlier_time_stands_after_the_undone_log_has_expired():
-    run("B", "mistake")
+    run_on("B", "mistake")
     neumann.Repository("repo").restore("C", until_index=1)
-    run("C", "c")
-    for name in os.listdir("repo/wal"):
-        if name.startswith("00000002-") and ".wal" in name:
-            os.unlink(f"repo/wal/{name}")
+    run_on("C", "c")
+    delete_archived_log(timeline_number=2)
+
     assert decision("B") is Leftover.OUTDATED
     write_locally("B", "local")
     assert decision("B") is Leftover.KEPT

@@ -1,4 +1,8 @@
-"""Real programs in the life cycles that applications have. Each keeps its writes and leaves no process."""
+"""Real programs in the life cycles that applications have. Each keeps its writes and leaves no process.
+
+A program is PRELUDE, which opens `db` and writes once, and then the code of one Cycle. It prints the key of
+each acknowledged write. `SETTINGS` is empty for an in-process store, which no other process can use.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,8 @@ import neumann.sync
 
 pytestmark = pytest.mark.integration
 
-# The first process adopts all descendants of the program, and ends after the last one.
+# The first process adopts all descendants of the program, and ends after the last one. So a process that
+# is left behind makes the test time out. The exit code is the program's, or 128 plus its fatal signal.
 PRELUDE = """
 import ctypes, os, sys
 
@@ -66,7 +71,10 @@ write(db)
 
 
 class Cycle(NamedTuple):
-    """What a program does after its first write. `kind` is the store that CI runs it on."""
+    """What a program does after its first write.
+
+    `kind` is the store that CI runs it on. The other kinds run in the release tier.
+    """
 
     kind: str
     program: str
@@ -76,13 +84,15 @@ class Cycle(NamedTuple):
 
 CYCLES = {
     "exit without close": Cycle("in-process", ""),
-    "uncaught exception": Cycle("in-process", "1 / 0", 1),
-    "SIGTERM raised again": Cycle("protected", "write(db); signal.raise_signal(signal.SIGTERM)", 143),
-    "SIGKILL": Cycle("in-process", "signal.raise_signal(signal.SIGKILL)", 137),
+    "uncaught exception": Cycle("in-process", "1 / 0", exit_code=1),
+    "SIGTERM raised again": Cycle(
+        "protected", "write(db); signal.raise_signal(signal.SIGTERM)", exit_code=128 + signal.SIGTERM
+    ),
+    "SIGKILL": Cycle("in-process", "signal.raise_signal(signal.SIGKILL)", exit_code=128 + signal.SIGKILL),
     "SIGTERM to the node too": Cycle(
         "protected",
         "write(db); os.kill(node_pid(), signal.SIGTERM); signal.raise_signal(signal.SIGTERM)",
-        143,
+        exit_code=128 + signal.SIGTERM,
     ),
     "Ctrl-C in a write": Cycle(
         "in-process",
@@ -170,13 +180,17 @@ def keys(directory):
 def test_every_acknowledged_write_is_kept_and_no_process_is_left(cycle, kind, tmp_path):
     data = tmp_path / cycle.directory
     command = [sys.executable, "-c", PRELUDE + cycle.program, data, json.dumps(KINDS[kind])]
-    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, process_group=0) as first:
+
+    with subprocess.Popen(
+        command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, process_group=0
+    ) as reaper:
         try:
-            acknowledged = set(first.communicate(timeout=150)[0].split())
+            acknowledged = set(reaper.communicate(timeout=150)[0].split())
         except subprocess.TimeoutExpired:
-            os.killpg(first.pid, signal.SIGKILL)
+            os.killpg(reaper.pid, signal.SIGKILL)
             raise
-    assert first.returncode == cycle.exit_code
+
+    assert reaper.returncode == cycle.exit_code
     assert acknowledged
     if kind == "protected":
         restored = tmp_path / "restored"

@@ -1,4 +1,9 @@
-"""The applications of a shared store do not restart it after its directory is gone."""
+"""The applications of a shared store do not restart it after its data directory is gone.
+
+A shared store runs its node in a separate process, to which every application attaches. An application
+restarts that process when it dies, which after a loss would serve an empty or outdated store. Losing only
+sockets or lock files is harmless. LOSSES has the functions that damage a directory, by name.
+"""
 
 import os
 import signal
@@ -31,7 +36,7 @@ def refuses(db):
 
 
 @pytest.mark.parametrize(
-    ("loss", "number"),
+    ("loss", "resume_signal"),
     [
         ("deleted", signal.SIGCONT),
         ("replaced", signal.SIGCONT),
@@ -39,23 +44,28 @@ def refuses(db):
         ("emptied", signal.SIGKILL),
     ],
 )
-def test_the_store_is_not_started_again(tmp_path, loss, number):
+def test_the_store_is_not_started_again(tmp_path, loss, resume_signal):
+    """The directory is lost while the node process is suspended. The process then continues, or is killed."""
     data = tmp_path / "data"
     db = neumann.sync.open(data, shared=True, timeout_s=1)
     db.put("t", "k", 1)
-    os.kill(pid := node_pid(data), signal.SIGSTOP)
+
+    pid = node_pid(data)
+    os.kill(pid, signal.SIGSTOP)
     for name in local.SOCKETS:  # Sockets can't be copied.
         (data / ".run" / name).unlink()
     LOSSES[loss](data)
-    left = files_in(data).keys()
-    os.kill(pid, number)
+    files_after_loss = files_in(data).keys()
+    os.kill(pid, resume_signal)
+
     wait_until(lambda: refuses(db), "calls fail")
     with pytest.raises(StorageFailed) as raised:
         db.close()
     assert raised.value.detail == {"lost_directory": str(data)}
+
     # The process may have created its sockets again, and removes them only after it has reported the loss.
     wait_until(lambda: not command_line(pid), "the node process has ended")
-    assert files_in(data).keys() == left
+    assert files_in(data).keys() == files_after_loss
 
 
 @pytest.mark.parametrize("at_exit", [False, True])
@@ -63,9 +73,11 @@ def test_a_close_right_after_the_loss_was_noticed_reports_it(tmp_path, monkeypat
     """Bug: `close` cleared the error if the thread that had recorded it was still ending."""
     db = neumann.sync.open(tmp_path / "data", shared=True)
     db.put("t", "k", 1)
-    hold, is_ending = Attachment._hold, threading.Event()
+    hold = Attachment._hold
+    is_ending = threading.Event()
 
     def end_after_detach(self, *names):
+        """Delay the thread's last call, which has no names, until the application leaves."""
         if not names:
             is_ending.set()
             self._leaving.wait(60)
@@ -74,10 +86,13 @@ def test_a_close_right_after_the_loss_was_noticed_reports_it(tmp_path, monkeypat
     monkeypatch.setattr(Attachment, "_hold", end_after_detach)
     delete_under_node(tmp_path / "data")
     assert is_ending.wait(60)
+
     if at_exit:
         caplog.clear()
-        _detach_all()
-        assert any(isinstance(one, StorageFailed) for record in caplog.records for one in record.args)
+        _detach_all()  # the exit handler
+        assert any(
+            isinstance(argument, StorageFailed) for record in caplog.records for argument in record.args
+        )
     with pytest.raises(StorageFailed):
         db.close()
 
@@ -96,7 +111,7 @@ def in_child():
 """
     with App(tmp_path / "data", before=before, shared=True, timeout_s=1).opened() as app:
         delete_under_node(app.data)
-        assert app("in_child()") == 3
+        assert app("in_child()") == 3  # The child's put has raised.
     assert not (tmp_path / "data").exists()
 
 
@@ -123,11 +138,16 @@ def test_deleted_sockets_come_back(tmp_path):
 def test_a_node_that_is_killed_while_it_moves_its_log_is_restarted(tmp_path):
     with neumann.sync.open(tmp_path, shared=True) as db:
         db.put("t", "k", 1)
-        os.kill(pid := node_pid(tmp_path), signal.SIGSTOP)
+        pid = node_pid(tmp_path)
+        os.kill(pid, signal.SIGSTOP)
+
+        # Leave the files as in the middle of an installation: the journal says where the log belongs.
         (tmp_path / names.SCRATCH).mkdir(exist_ok=True)
-        move = f"{names.SCRATCH}/wal", "raft/wal"
-        (tmp_path / move[1]).rename(tmp_path / move[0])
+        scratch_wal = f"{names.SCRATCH}/wal"
+        (tmp_path / "raft/wal").rename(tmp_path / scratch_wal)
+        move = (scratch_wal, "raft/wal")
         install = journal.encode(journal.Journal("install", (), (move,), ()))
         write_durable(RealDisk(), names.Paths(str(tmp_path)).journal, install)
+
         os.kill(pid, signal.SIGKILL)
         assert db.get("t", "k").value == 1

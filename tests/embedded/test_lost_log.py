@@ -19,15 +19,19 @@ def test_the_remedy_restores_a_backup(tmp_path):
         db.put("t", "a", 1)
         db.wait_protected()
         backup = db.backup(repo)
+
+    # The data directory and the archived log are lost.
     shutil.rmtree(data)
     for path in repo.glob("wal/*.wal*"):
         path.unlink()
     with pytest.raises(NotFound) as refused:
         neumann.sync.open(data, protect=repo, restore_if_missing=True)
 
+    # The error's remedy has two commands. After them, the store works and is protected again.
     listing, restore = re.findall(r"neumann-admin ([^;]+)", refused.value.remedy)
     assert backup.id in admin(*shlex.split(listing)).out
     assert admin(*shlex.split(restore)).code == 0
+
     with neumann.sync.open(data, protect=repo, restore_if_missing=True) as db:
         db.put("t", "b", 1)
     with neumann.sync.open(tmp_path / "next", protect=repo, restore_if_missing=True) as db:

@@ -1,4 +1,12 @@
-"""A store whose disk was rolled back to an image, and the directories that only look like one."""
+"""A store whose disk was rolled back to an image, and the directories that only look like one.
+
+An "old image" is on the repository's newest timeline, and the archive continues its whole log. With
+`restore_if_missing`, it is moved to `aside/` and restored. A directory that has a write of its own is KEPT.
+
+Most tests run in virtual time, on simulated machines and a simulated bucket. An `Instance` is one run of the
+application: its `open`, `wait_protected` and `close` return an error or None, `end` kills it, and `link` is
+its connection to the bucket. `disk.fork()` takes an image.
+"""
 
 import asyncio
 import contextlib
@@ -42,7 +50,7 @@ pytestmark = pytest.mark.integration
 PATHS = Paths(DATA_DIR)
 
 
-class App:
+class SimulatedApp:
     """A simulated application. It runs without the campaign's checker, which allows no second writer."""
 
     def __init__(self, loop):
@@ -52,6 +60,7 @@ class App:
         self._random = world.random
 
     async def open(self, *rows, machine=None, is_down=False):
+        """Start an instance and write these rows. With `is_down`, it cannot reach the bucket."""
         instance = Instance(machine or self.machine, self.bucket, self._random)
         instance.link.is_down = is_down
         assert await instance.open() is None
@@ -60,61 +69,68 @@ class App:
         return instance
 
     async def open_idle(self, *rows):
-        """Returns when the first backup is done, and the whole log is uploaded."""
+        """Open and write. Return when the first backup is done, and the whole log is uploaded."""
         instance = await self.open(*rows)
         await asyncio.sleep(10)
         assert await instance.wait_protected(30) is None
         return instance
 
     async def run(self, *rows, machine=None):
-        """Write these rows, and return all keys."""
+        """Open, write these rows and close. Return all keys of the store."""
         instance = await self.open(*rows, machine=machine)
-        found = await instance.keys(ROWS)
+        all_keys = await instance.keys(ROWS)
         assert await instance.close() is None
         instance.end()
-        return found
+        return all_keys
 
     async def roll_back_after(self, *rows):
+        """Take an image, run with these writes, and put the image back."""
         image = self.machine.disk.fork()
         await self.run(*rows)
         self.machine.disk = image
 
     def compare(self, storage=None):
+        """Return how the machine's directory compares with the bucket."""
         storage = storage or Storage(self.bucket.objects)
         env = self.bucket.file_env(self.machine.disk, self.machine.clock, storage, self._random)
         return leftover.compare(env, config_of(DATA_DIR, NODE_ID, {"protect": self.bucket.location}))
 
 
 def simulated(test):
-    """Run an async test with an App as its first argument."""
+    """Run an async test with a SimulatedApp as its first argument."""
 
     def run(**params):
         with SimLoop() as loop:
-            loop.run(test(App(loop), **params), 1000)
+            loop.run(test(SimulatedApp(loop), **params), 1000)
 
     run.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
     return run
 
 
-def restore_in(remedy):
-    """The arguments of the restore that a remedy prints."""
+def restore_arguments_in(remedy):
+    """Return the arguments of the restore command in a remedy."""
     [command] = re.findall(r"neumann-admin (restore [^;]*)", remedy)
     return shlex.split(command)
 
 
-async def conflict_of(instance):
-    """The remedy of the first status that is not SAFE."""
+async def wait_for_conflict(instance):
+    """Wait for the first status that is not SAFE, and return its remedy."""
     while (status := await instance.status())["verdict"] == "SAFE":
         await asyncio.sleep(0.05)
     return status["remedy"]
 
 
-@pytest.mark.parametrize("before", [["old"], []])
-@pytest.mark.parametrize("later", [["later"], []])
+@pytest.mark.parametrize(
+    "before", [pytest.param(["old"], id="image has a row"), pytest.param([], id="image is empty")]
+)
+@pytest.mark.parametrize(
+    "later", [pytest.param(["later"], id="later write"), pytest.param([], id="no later write")]
+)
 @simulated
 async def test_an_old_image_is_set_aside_and_restored(app, before, later):
     await app.run(*before)
     await app.roll_back_after(*later)
+
     assert await app.run("new") == {*before, *later, "new"} == app.bucket.latest().rows
     assert len(app.machine.disk.list(PATHS.aside)) == 1
 
@@ -128,6 +144,7 @@ async def test_an_image_of_a_running_store_on_a_later_timeline_is_restored(app):
     assert await instance.wait_protected(30) is None
     instance.end()
     assert app.compare() is Leftover.KEPT
+
     app.machine.disk = image
     assert await app.run() == {"first", "old", "later"}
 
@@ -137,6 +154,7 @@ async def test_an_image_with_a_write_of_its_own_is_kept(app):
     await app.run("old")
     await app.roll_back_after(*"abcdefgh")
     (await app.open("own", is_down=True)).end()
+
     assert app.compare() is Leftover.KEPT
 
 
@@ -145,8 +163,10 @@ async def test_an_image_is_refused_if_the_repository_has_lost_a_later_timeline(a
     await app.run("old")
     await app.roll_back_after("later")
     await app.run("last", machine=app.other)
+    # Delete the log of timeline 2, and the table files of all backups.
     for key in [key for key in app.bucket.objects if "wal/00000002-" in key or key.endswith(".table")]:
         del app.bucket.objects[key]
+
     with pytest.raises(ArchiveGap):
         app.compare()
 
@@ -157,7 +177,9 @@ async def test_a_corrupt_log_is_not_an_old_image(app, damage):
     """The archive continues what is readable, but lacks the last write."""
     instance = await app.open_idle("old")
     path = f"{PATHS.wal}/{max(filter(names.parse_segment, app.machine.disk.list(PATHS.wal)))}"
-    offset = intact_frames(read_file(app.machine.disk, path), path).bytes
+    later_frames_offset = intact_frames(read_file(app.machine.disk, path), path).bytes
+
+    # Of the frames after that offset, one is uploaded and one is not.
     await instance.put("uploaded", 0)
     assert await instance.wait_protected(30) is None
     instance.link.is_down = True
@@ -170,28 +192,41 @@ async def test_a_corrupt_log_is_not_an_old_image(app, damage):
     if damage == "lost file":
         disk.unlink(path)
     elif damage == "zeros":
-        write_durable(disk, path, bytes(data[:offset].ljust(len(data), b"\0")))
+        write_durable(disk, path, bytes(data[:later_frames_offset].ljust(len(data), b"\0")))
     else:
-        data[
-            {"segment header": 20, "frame header": offset + 30, "frame body": offset + HEADER_BYTES}[damage]
-        ] ^= 1
+        position = {
+            "segment header": 20,
+            "frame header": later_frames_offset + 30,
+            "frame body": later_frames_offset + HEADER_BYTES,
+        }[damage]
+        data[position] ^= 1
         write_durable(disk, path, bytes(data))
+
     assert app.compare() is Leftover.KEPT
 
 
 async def idle_beside_a_clone(app, *rows):
+    """Start a store, and let a copy of its disk write on another machine. Return the original's instance."""
     production = await app.open_idle(*rows)
     app.other.disk = app.machine.disk.fork()
     await app.run("of the clone", machine=app.other)
     return production
 
 
-@pytest.mark.parametrize(("rows", "state"), [(["own"], Leftover.KEPT), ([], Leftover.EMPTY)])
+@pytest.mark.parametrize(
+    ("rows", "state"),
+    [
+        pytest.param(["own"], Leftover.KEPT, id="has a row"),
+        pytest.param([], Leftover.EMPTY, id="never held a row"),
+    ],
+)
 @simulated
 async def test_a_clone_replaces_an_idle_store_only_if_that_never_held_a_row(app, rows, state):
     production = await idle_beside_a_clone(app, *rows)
-    await conflict_of(production)
+    await wait_for_conflict(production)
     production.end(loses_power=True)
+
+    # The directory has noted that it saw a copy of itself.
     assert seen_rivals.read(app.machine.disk, PATHS) == {COPY}
     assert app.compare() is state
 
@@ -200,7 +235,8 @@ async def test_a_clone_replaces_an_idle_store_only_if_that_never_held_a_row(app,
 async def test_a_note_that_cannot_be_written_does_not_hide_the_conflict(app):
     production = await idle_beside_a_clone(app, "own")
     write_durable(app.machine.disk, PATHS.rivals, b"corrupt")
-    assert restore_in(await conflict_of(production))
+
+    assert restore_arguments_in(await wait_for_conflict(production))
     production.end()
     assert app.compare() is Leftover.KEPT
 
@@ -208,6 +244,7 @@ async def test_a_note_that_cannot_be_written_does_not_hide_the_conflict(app):
 @pytest.mark.parametrize("is_noticed_before_close", [True, False])
 @simulated
 async def test_close_names_the_restore_after_a_rollback(app, is_noticed_before_close):
+    # Five uploaded writes are rolled back.
     instance = await app.open_idle("old")
     image = app.machine.disk.fork()
     for key in "abcde":
@@ -216,6 +253,7 @@ async def test_close_names_the_restore_after_a_rollback(app, is_noticed_before_c
     instance.end()
     app.machine.disk = image
 
+    # The image starts without the bucket, and writes. The link returns before or during `close`.
     instance = await app.open("since", is_down=True)
     instance.link.is_down = not is_noticed_before_close
     await asyncio.sleep(5)
@@ -224,9 +262,10 @@ async def test_close_names_the_restore_after_a_rollback(app, is_noticed_before_c
     instance.link.is_down = False
     error = await instance.close()
     instance.end()
+
     assert type(error) is Unavailable
     assert error.detail.keys() == {"data_dir", "repository"}
-    assert restore_in(error.remedy)
+    assert restore_arguments_in(error.remedy)
     assert app.bucket.restore(app.machine.disk, LATEST).rows == {"old", *"abcde"}
 
 
@@ -236,10 +275,16 @@ async def test_latest_uses_a_newer_local_snapshot_only_if_it_continues_the_archi
     config = app.machine.config
     app.machine.config = replace(config, snapshot=replace(config.snapshot, interval_entries=10))
     await app.run("old")
-    await (app.roll_back_after if is_rolled_back else app.run)("later")
+    if is_rolled_back:
+        await app.roll_back_after("later")
+    else:
+        await app.run("later")
+
+    # These writes reach a local snapshot, but not the bucket.
     instance = await app.open(*(f"since {number}" for number in range(50)), is_down=True)
     await asyncio.sleep(5)
     instance.end()
+
     rows = app.bucket.restore(app.machine.disk, LATEST).rows
     assert "later" in rows
     assert ("since 0" in rows) is not is_rolled_back
@@ -254,9 +299,12 @@ async def test_a_corrupt_archive_takes_no_row_from_an_image(app):
     assert await instance.wait_protected(30) is None
     instance.end()
     app.machine.disk = image
+
+    # Corrupt the archived copy of a row that the image has.
     objects = app.bucket.objects
     [key] = (key for key in objects if b"in the image" in objects[key])
     objects[key] = objects[key].replace(b"in the image", b"in the imagE")
+
     instance = await app.open()
     assert "in the image" in await instance.keys(ROWS)
     instance.end()
@@ -268,7 +316,9 @@ async def test_the_check_costs_an_ordinary_start_no_request(app, has_parts, monk
     await app.run("old")
     objects = {key: data for key, data in app.bucket.objects.items() if has_parts or names.PART not in key}
     with_check, without_check = Storage(dict(objects)), Storage(dict(objects))
+
     assert app.compare(with_check) is Leftover.KEPT
+    # `_is_continued` is the check for an old image.
     monkeypatch.setattr(standing, "_is_continued", lambda *_: False)
     app.compare(without_check)
     assert with_check.requests == without_check.requests
@@ -290,19 +340,21 @@ def test_the_restore_that_close_prints_brings_the_later_writes_back(tmp_path, mo
     monkeypatch.chdir(tmp_path)
     create_key_file("key")
 
-    def run(key):
+    def write_and_list(key):
         with neumann.sync.open("my data", protect="repo", encryption_key_file="key") as db:
             db.put("t", key, 1)
             return keys(db)
 
-    run("old")
+    write_and_list("old")
     take_image("my data")
-    run("later")
+    write_and_list("later")
     roll_back("my data")
+
     with pytest.raises(Unavailable) as refused:
-        run("since")
-    must([BIN / "neumann-admin", *restore_in(refused.value.remedy)])
-    assert run("new") == ["later", "new", "old"]
+        write_and_list("since")
+
+    must([BIN / "neumann-admin", *restore_arguments_in(refused.value.remedy)])
+    assert write_and_list("new") == ["later", "new", "old"]
 
 
 def test_the_first_image_of_a_store_that_has_grown_into_a_cluster_is_kept(tmp_path, monkeypatch):
@@ -312,12 +364,14 @@ def test_the_first_image_of_a_store_that_has_grown_into_a_cluster_is_kept(tmp_pa
     with neumann.sync.open("a", node_id="a", **protected) as db:
         db.put("t", "old", 1)
     take_image("a")
+
     with (
         neumann.sync.open("a", **members["a"], **protected, wait_s=0),
         neumann.sync.open("b", **members["b"], **protected, wait_s=120) as db,
     ):
         db.put("t", "later", 1)
         db.wait_protected(timeout_s=120)
+
     roll_back("a")
     db = neumann.sync.open("a", node_id="a", **protected)
     try:
@@ -333,6 +387,7 @@ def test_release_0_11_opens_a_store_that_has_noted_a_copy(tmp_path):
     with neumann.sync.open(data, **settings) as db:
         db.put("t", "key", "kept")
     seen_rivals.record(RealDisk(), Paths(data), [COPY])
+
     script = f"""
 import neumann.sync
 with neumann.sync.open({data!r}, **{settings!r}) as db:

@@ -1,4 +1,8 @@
-"""`open` waits while its node replays its own log, in virtual time."""
+"""`open` waits while its node replays its own log, for as long as the replay advances.
+
+`@simulated` runs a test in virtual time, and passes it a simulated cluster. `wait_for_replay` is the wait
+inside `open`. `slowness` is the factor by which the host is slowed down.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -18,23 +22,34 @@ pytestmark = pytest.mark.integration
 ROWS = 60
 
 
-async def restart_with_a_slow_replay(it, nodes=1, slowness=500, is_one_batch=False):
-    """Each write in the log has a condition on another block of a table file, and the disk is slow."""
-    await it.start(nodes=nodes)
-    for host in it.world.hosts:
+async def restart_with_a_slow_replay(cluster, nodes=1, slowness=500, is_one_batch=False):
+    """Crash and restart the last host with a log that is slow to replay. Return that host.
+
+    Each write in the log has a condition on another block of a table file, and the disk is slow.
+    """
+    await cluster.start(nodes=nodes)
+
+    # Turn off automatic snapshots, which would shorten the replay.
+    for host in cluster.world.hosts:
         await host.stop()
         rare = replace(host.config.snapshot, interval_entries=10**6, interval_bytes=10**9)
         host.config = replace(host.config, snapshot=rare)
         await host.boot()
         await asyncio.sleep(10)
+
+    # Write a table file with one row in each block.
     value = command.pack_value(bytes(host.node.replica.manifest.block_bytes))
     for number in range(ROWS):
-        await it.call("write", command.encode_put("t", str(number), value))
-    await it.call("snapshot")
+        await cluster.call("write", command.encode_put("t", str(number), value))
+    await cluster.call("snapshot")
+
+    # Log a conditional put for each row, as one entry or as many.
     puts = [(command.PUT, "t", str(number), (command.ABSENT,), b"\1") for number in range(ROWS)]
-    for batch in [puts] if is_one_batch else ([put] for put in puts):
-        await it.call("write", command.encode_batch(batch))
+    batches = [puts] if is_one_batch else [[put] for put in puts]
+    for batch in batches:
+        await cluster.call("write", command.encode_batch(batch))
     await asyncio.sleep(1)
+
     host.crash(loses_power=False)
     host.pace = Pace()
     await host.boot()
@@ -43,33 +58,36 @@ async def restart_with_a_slow_replay(it, nodes=1, slowness=500, is_one_batch=Fal
 
 
 @simulated
-async def test_a_replay_may_take_longer_than_a_request(it):
-    host = await restart_with_a_slow_replay(it)
-    loop, last = asyncio.get_running_loop(), host.node.replica.raft.last.index
+async def test_a_replay_may_take_longer_than_a_request(cluster):
+    host = await restart_with_a_slow_replay(cluster)
+    loop = asyncio.get_running_loop()
+    last_index = host.node.replica.raft.last.index
     began_s = loop.time()
+
     await host.process.call(wait_for_replay(host.node))
-    assert host.node.replica.applier.applied_index >= last
+
+    assert host.node.replica.applier.applied_index >= last_index
     assert loop.time() - began_s > 2 * REQUEST_TIMEOUT_S
 
 
 @simulated
-async def test_a_single_entry_may_take_longer_than_a_request(it):
-    host = await restart_with_a_slow_replay(it, slowness=30_000, is_one_batch=True)
-    last = host.node.replica.raft.last.index
+async def test_a_single_entry_may_take_longer_than_a_request(cluster):
+    host = await restart_with_a_slow_replay(cluster, slowness=30_000, is_one_batch=True)
+    last_index = host.node.replica.raft.last.index
     await host.process.call(wait_for_replay(host.node))
-    assert host.node.replica.applier.applied_index >= last
+    assert host.node.replica.applier.applied_index >= last_index
 
 
 @simulated
-async def test_a_stalled_replay_ends_the_wait(it):
-    host = await restart_with_a_slow_replay(it, slowness=10**9)
+async def test_a_stalled_replay_ends_the_wait(cluster):
+    host = await restart_with_a_slow_replay(cluster, slowness=10**9)
     with pytest.raises(Unavailable):
         await host.process.call(wait_for_replay(host.node))
 
 
 @simulated
-async def test_a_store_that_is_no_longer_needed_ends_the_wait(it):
-    host = await restart_with_a_slow_replay(it)
+async def test_a_store_that_is_no_longer_needed_ends_the_wait(cluster):
+    host = await restart_with_a_slow_replay(cluster)
     stop = asyncio.Event()
     stop.set()
     with pytest.raises(Unavailable):
@@ -77,13 +95,16 @@ async def test_a_store_that_is_no_longer_needed_ends_the_wait(it):
 
 
 @simulated
-async def test_a_member_of_a_cluster_reports_progress_until_it_has_replayed(it):
-    host = (await restart_with_a_slow_replay(it, nodes=3)).node.host
+async def test_a_member_of_a_cluster_reports_progress_until_it_has_replayed(cluster):
+    host = (await restart_with_a_slow_replay(cluster, nodes=3)).node.host
     while host.replica is None:
         await asyncio.sleep(0.1)
-    last, steps = host.replica.raft.last.index, set()
+    last_index = host.replica.raft.last.index
+
+    steps = set()  # The distinct reports of progress.
     while readiness.problem(host, is_embedded=True):
         steps.add(host.formation.progress.steps(host.replica))
         await asyncio.sleep(1)
-    assert host.replica.applier.applied_index >= last
+
+    assert host.replica.applier.applied_index >= last_index
     assert len(steps) > 10

@@ -1,4 +1,4 @@
-"""The examples of embedding.md and monitoring.md."""
+"""The examples in docs/guides/embedding.md and monitoring.md work, with a directory in place of S3."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.integration
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", ["embedding", "monitoring"])
 def test_the_blocks_in_order(page, tmp_path):
-    """A reader runs them in one directory."""
+    """A reader runs the code blocks from top to bottom in one directory, and each must succeed."""
     here = ["env", "-C", tmp_path, f"PATH={BIN}:/usr/bin:/bin"]
     for block in blocks(DOCS / f"guides/{page}.md"):
         text = block.text.replace("s3://backups/app", "backups")
@@ -31,19 +31,23 @@ def test_the_blocks_in_order(page, tmp_path):
 
 def test_a_clone_has_the_rows_and_leaves_production_alone(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    [program] = [one.text for one in blocks(DOCS / "guides/embedding.md") if "as_new_cluster" in one.text]
+    [program] = [
+        block.text for block in blocks(DOCS / "guides/embedding.md") if "as_new_cluster" in block.text
+    ]
     with neumann.sync.open("data", protect="backups", restore_if_missing=True) as production:
         production.put("cities", "bern", "before")
         production.wait_protected()
+
         exec(program.replace("s3://backups/app", "backups"), {})
         with neumann.sync.open("clone") as clone:
             assert clone.get("cities", "bern").value == "before"
             clone.put("cities", "staging", 1)
         production.put("cities", "bern", "after")
+
     with neumann.Repository("backups").open_at("latest") as latest:
         assert latest.get("cities", "bern").value == "after"
         assert latest.get("cities", "staging") is None
-    assert len(list(tmp_path.glob("backups/wal/*.history"))) == 1
+    assert len(list(tmp_path.glob("backups/wal/*.history"))) == 1  # The clone has started no timeline here.
 
 
 @pytest.mark.release

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import neumann
-from tests.embedded.driving import run
+from tests.embedded.driving import run_program
 from tests.support import remotes
 from tests.support.cluster import must
 from tests.support.pages import DOCS, blocks
@@ -17,11 +17,13 @@ from tests.support.releases import ROOT
 
 pytestmark = pytest.mark.release("procedures")
 
+# The two programs of that section of the guide.
 CELL, STREAMLIT_APP = (
     block.text
     for block in blocks(DOCS / "guides/applications.md")
     if block.section == "Notebooks and Streamlit"
 )
+# Runs each of its arguments as a cell, in one kernel.
 RUN_CELLS = """
 import sys
 from jupyter_client import KernelManager
@@ -39,6 +41,7 @@ finally:
     client.stop_channels()
     kernel.shutdown_kernel()
 """
+# Runs shop/app.py twice, and prints the text that it shows.
 RUN_STREAMLIT = """
 import os, sys
 from streamlit.testing.v1 import AppTest
@@ -49,6 +52,7 @@ for _ in range(2):
     assert not app.run().exception, app.exception
     print(app.text[0].value)
 """
+# Backs up one row to each location in its arguments, and prints how many rows a restore has.
 BUNDLED_PROGRAM = """
 import sys
 import neumann.sync
@@ -62,8 +66,8 @@ with neumann.sync.open("data") as db:
 
 
 def run_in(home, code, *arguments):
-    """The user's own kernels and settings must have no effect."""
-    return run(code, *arguments, cwd=home, env={**os.environ, "HOME": str(home)})
+    """Run the code with another home, so that the user's own kernels and settings have no effect."""
+    return run_program(code, *arguments, cwd=home, env={**os.environ, "HOME": str(home)})
 
 
 def test_the_cell_runs_again_with_other_arguments_and_close_releases_the_directory(tmp_path):
@@ -72,9 +76,11 @@ def test_the_cell_runs_again_with_other_arguments_and_close_releases_the_directo
     count = 'print(db.update("counters", "runs", lambda count: (count or 0) + 1))'
     restore = 'db.close(); report = neumann.Repository("backups").restore("data", until="latest")'
     cells = unprotected, count, CELL, count, CELL, count, restore, CELL, count, "db.close()"
+
     done = run_in(tmp_path, RUN_CELLS, *cells)
+
     assert done.stdout.split() == ["1", "2", "3", "4"]
-    assert "wait_protected" not in done.stderr
+    assert "wait_protected" not in done.stderr  # No warning about a dropped handle.
 
 
 def test_a_notebook_shows_the_warning_about_a_dropped_handle(tmp_path):
@@ -83,19 +89,24 @@ def test_a_notebook_shows_the_warning_about_a_dropped_handle(tmp_path):
 
 
 def test_the_streamlit_application_runs_beside_its_own_modules_and_restarts_with_other_arguments(tmp_path):
-    (shop := tmp_path / "shop").mkdir()
+    shop = tmp_path / "shop"
+    shop.mkdir()
+    # These modules of the project have names from the standard library.
     for name in ("types", "email", "secrets"):
         (shop / f"{name}.py").write_text("Money = int")
     unprotected = STREAMLIT_APP.replace(', protect="backups"', "")
     assert unprotected != STREAMLIT_APP
+
     for app, counts in ((unprotected, ["1", "2"]), (STREAMLIT_APP, ["3", "4"])):
         (shop / "app.py").write_text(f"{app}\nsnapshot = store().snapshot()")  # It needs a helper process.
         assert run_in(tmp_path, RUN_STREAMLIT).stdout.split() == counts
+
     with neumann.Repository(tmp_path / "backups").open_at("latest") as past:
         assert past.get("counters", "runs").value == 4
 
 
 def test_the_results_of_pandas(tmp_path):
+    """A NumPy float64 is accepted. Other NumPy scalars are refused, with the advice to call `.item()`."""
     code = """
 import dataclasses, pandas, pytest, neumann.sync
 Score = dataclasses.make_dataclass("Score", [("mean", float), ("total", int)])
@@ -123,6 +134,7 @@ def test_a_bundle_backs_up_to_s3_and_over_ssh(tmp_path, program_dir):
     must([*here, *build], timeout_s=1000)
     # Only ssh needs this library. It stands for one that ssh cannot use, such as another OpenSSL.
     (program_dir / "app/_internal/libgssapi_krb5.so.2").write_text("incompatible")
+
     with remotes.store() as s3, remotes.ssh_host(tmp_path) as ssh:
         locations = f"s3://{remotes.BUCKET}/backups", f"{remotes.ALIAS}:{tmp_path}/remote"
         rows = must([*here, program_dir / "app/app", *locations], {**s3.environ, **ssh.environ})

@@ -1,4 +1,8 @@
-"""An application tells a rejoin from a lost log, even before its node process has reported the rejoin."""
+"""An application tells a rejoin from a lost log, even before its node process has reported the rejoin.
+
+In a rejoin, a member moves its state to `aside/` and gets it again from its cluster. `DirectoryGuard` records
+the phases that the node process reports ("ready", "waiting"), and its `check` raises if the log is lost.
+"""
 
 import shutil
 from contextlib import nullcontext
@@ -27,7 +31,8 @@ from neumann.format.names import Paths
 )
 def test_a_missing_log_is_a_loss_unless_the_node_is_rejoining(tmp_path, events, is_lost):
     """Bug: `close` just after a rejoin reported a lost directory, and advised a restore."""
-    root, directory = str(tmp_path), DirectoryGuard()
+    root = str(tmp_path)
+    guard = DirectoryGuard()
 
     def join():
         (tmp_path / "raft/wal").mkdir(parents=True)
@@ -36,14 +41,16 @@ def test_a_missing_log_is_a_loss_unless_the_node_is_rejoining(tmp_path, events, 
 
     actions = {
         "join": join,
-        "ready": lambda: directory.record(root, READY),
-        "waiting": lambda: directory.record(root, WAITING),
+        "ready": lambda: guard.record(root, READY),
+        "waiting": lambda: guard.record(root, WAITING),
         "rejoin": lambda: swap.set_aside(RealDisk(), Paths(root), "rejoin", 0),
         "repair": lambda: (tmp_path / "aside/2027-01-01T000000Z/snapshot").mkdir(parents=True),
         "delete-log": (tmp_path / "raft/wal/segment").unlink,
         "delete-raft": lambda: shutil.rmtree(tmp_path / "raft"),
     }
+
     for event in ["join", *events.split()]:
         actions[event]()
+
     with pytest.raises(StorageFailed) if is_lost else nullcontext():
-        directory.check(root)
+        guard.check(root)

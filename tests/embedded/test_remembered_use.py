@@ -1,4 +1,7 @@
-"""A directory remembers that it is shared and protected, whatever opens it next."""
+"""A data directory remembers that it is shared and protected, whatever opens it next.
+
+A "script" is an `open` without settings. A Django cache on the directory opens it too.
+"""
 
 import os
 import re
@@ -12,13 +15,14 @@ import neumann
 import neumann.sync
 from neumann.contrib import django
 from neumann.errors import ConfigError
-from tests.embedded.driving import keys, run
+from tests.embedded.driving import keys, run_program
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(autouse=True)
 def in_a_new_directory(tmp_path, monkeypatch, no_node_process_is_left):
+    """Run in `tmp_path`. Close the stores of Django caches before conftest.py checks for node processes."""
     monkeypatch.chdir(tmp_path)
     yield
     while django._stores:
@@ -38,24 +42,30 @@ def test_the_application_starts_while_a_script_has_its_store_open():
             script.put("t", "during", 1)
             assert keys(db) == ["before", "during"]
         script.put("t", "later", 1)
+
     assert archived_keys() == ["before", "during", "later"]
     assert isinstance(neumann.open("data", shared=False), neumann.EmbeddedStore)
 
 
 def test_each_open_without_protect_warns_once_until_protection_is_ended(caplog):
     def warnings_of(key, **settings):
+        """Open the store with these settings, write the key, and return the logged warnings."""
         caplog.clear()
         with neumann.sync.open("data", **settings) as db:
             db.put("t", key, 1)
         return [record.message for record in caplog.records if record.levelname == "WARNING"]
 
+    # While a protected node runs, a script attaches to it, and its write is archived.
     with neumann.sync.open("data", protect="repo") as db:
         db.wait_protected()
         assert not any(".protected" in text for text in warnings_of("attached"))
+
+    # After that, each `open` without `protect` warns, and its write is not archived.
     (warning,) = warnings_of("script")
     assert warnings_of("in process", shared=False) == [warning]
     assert archived_keys() == ["attached"]
 
+    # The commands that the warning quotes end the protection.
     environment = {**os.environ, "PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
     with neumann.sync.open("data"):
         for command in re.findall("`(.*?)`", warning):
@@ -83,14 +93,16 @@ caches["default"].set("ann", 1)
 caches["pages"].set("home", bytes(2 << 20))
 caches["default"].set("bob", 1)
 """
-    run(code, cwd=tmp_path)
+
+    run_program(code, cwd=tmp_path)
     assert len(archived_keys("sessions")) == 2
 
 
 def test_a_cache_that_opened_the_directory_first_follows_the_restore(tmp_path):
     with neumann.sync.open("data", protect="repo") as db:
-        db.put("django_cache", ":1:visits", 7)
+        db.put("django_cache", ":1:visits", 7)  # Django's key for "visits"
     shutil.rmtree("data")
+
     code = """
 import neumann.sync
 from neumann.contrib.django import NeumannCache
@@ -99,4 +111,4 @@ print(cache.get("visits"))
 with neumann.sync.open("data", protect="repo", restore_if_missing=True):
     print(cache.get("visits"), cache.incr("visits"))
 """
-    assert run(code, cwd=tmp_path).stdout.split() == ["None", "7", "8"]
+    assert run_program(code, cwd=tmp_path).stdout.split() == ["None", "7", "8"]

@@ -1,4 +1,7 @@
-"""`open` with `require_backups`, while the volume of the repository is not mounted."""
+"""With `require_backups`, `open` refuses to start an empty store while its repository has no backups.
+
+The tests imitate a volume that is not mounted: `repo` is missing until they copy `volume` there.
+"""
 
 import shutil
 

@@ -1,4 +1,7 @@
-"""A job that opens its store for a moment: its table files are merged, and it logs no warning."""
+"""A job that opens its store only briefly still gets its table files merged, and logs no warning.
+
+Its next run starts either on the directory that it has "kept", or on a "new" one that is restored.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +35,7 @@ def manifest_of(directory: Path) -> Manifest:
 @pytest.mark.parametrize("directory", ["kept", "new"])
 def test_the_next_run_finishes_a_compaction(tmp_path, directory):
     repo = tmp_path / "repo"
+    # Each backup writes a table file, and FAN files make a merge due. The run ends before it is installed.
     with neumann.sync.open(tmp_path / "kept", protect=repo, backup_every=0) as db:
         for number in range(FAN):
             db.put("t", f"row{number}", number)
@@ -39,6 +43,7 @@ def test_the_next_run_finishes_a_compaction(tmp_path, directory):
         db.delete("t", f"row{FAN - 1}")
         rows = list(db.scan("t"))
     assert len(manifest_of(tmp_path / "kept").tables) == FAN
+
     with neumann.sync.open(tmp_path / directory, protect=repo, backup_every=0, restore_if_missing=True) as db:
         if directory == "kept":  # a restored store takes its one backup automatically
             db.backup(repo)
@@ -53,17 +58,21 @@ def test_a_kept_directory_is_replaced_after_its_log_has_expired(tmp_path):
             db.put("t", directory, 1)
             db.wait_protected()
             wait_until(lambda: db.status().protection.window, "the timeline has its own base")
+
+    # Expire all that is possible. The first call marks the files, and the second deletes them WAIT_NS later.
     with opened(str(repo), "") as (_, repository):
         assert verify(repository, ONE_BACKUP).ok
         expire(repository, Keep(0, 0, 0), lambda: 0, confirm=True)
         expire(repository, Keep(0, 0, 0), lambda: WAIT_NS, confirm=True)
-    assert not list(repo.glob("wal/00000001-*.wal*"))
+    assert not list(repo.glob("wal/00000001-*.wal*"))  # the log of the kept directory's timeline
+
     with neumann.sync.open(tmp_path / "kept", protect=repo, restore_if_missing=True) as db:
         assert [row.key for row in db.scan("t")] == ["kept", "other"]
 
 
 def test_the_first_example_of_the_readme_prints_no_warning(tmp_path):
     example = next(block for block in blocks(DOCS.parent / "README.md") if block.language == "python")
+
     done = subprocess.run(
         [sys.executable, "-c", example.text], cwd=tmp_path, capture_output=True, text=True, check=True
     )

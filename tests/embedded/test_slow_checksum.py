@@ -22,6 +22,10 @@ with neumann.sync.open("data", timeout_s=60, **{settings}) as db:
 def test_one_warning(tmp_path, settings):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['google_crc32c.cext'] = None")
     program = PROGRAM.format(settings=settings)
+
     ended = run(["env", "-C", tmp_path, f"PYTHONPATH={tmp_path}", sys.executable, "-c", program])
-    assert (ended.code, ended.out) == (0, "1\n"), ended.err
-    assert len([line for line in ended.err.splitlines() if "crc32c" in line]) == 1, ended.err
+
+    assert ended.code == 0, ended.err
+    assert ended.out == "1\n", ended.err
+    warnings = [line for line in ended.err.splitlines() if "crc32c" in line]
+    assert len(warnings) == 1, ended.err

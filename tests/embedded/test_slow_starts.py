@@ -1,4 +1,12 @@
-"""How long `open` and `close` wait for a slow repository."""
+"""How long `open` and `close` wait for a slow repository, in virtual time.
+
+`open` compares an existing directory with the repository, and gives up on a silent one after COMPARE_S.
+`close` has SHUTDOWN_S for its upload, and gets "overtime" for unfinished backup work once its log is
+uploaded.
+
+An instance is one run of a simulated application. Its `open` and `close` return an error or None, and
+`link.read_s` delays its reads from the repository.
+"""
 
 import asyncio
 from random import Random
@@ -15,7 +23,10 @@ from tests.sim.loop import SimLoop
 
 
 def after_runs_on_two_machines(script):
-    """Run `script(world, outdated, current, empty)`, whose last arguments are machines."""
+    """Run `script(world, outdated, current, empty)`, whose last arguments are machines.
+
+    The application has run and written on `outdated`, then on `current`, and never on `empty`.
+    """
 
     async def main():
         for machine in world.machines[:2]:
@@ -41,7 +52,7 @@ def test_a_slow_link_does_not_revive_an_outdated_directory():
         instance = world.start(outdated)
         instance.link.read_s = COMPARE_S - 1
         assert await instance.open() is None
-        assert await instance.keys(ROWS) == world.checker.promised
+        assert await instance.keys(ROWS) == world.checker.promised  # the writes of both runs
 
     after_runs_on_two_machines(script)
 
@@ -59,6 +70,7 @@ def test_a_current_directory_and_a_silent_repository_get_no_more_time(is_current
 @pytest.mark.integration
 @pytest.mark.parametrize("end", ["close", "upload_before_exit"])
 def test_overtime_covers_the_first_look_for_rivals(end, monkeypatch):
+    """The search for other instances in the repository, the "rivals", takes longer than SHUTDOWN_S here."""
     decide = Rivals._decide
 
     def decide_slowly(rivals):

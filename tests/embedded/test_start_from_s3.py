@@ -1,4 +1,7 @@
-"""`restore_if_missing` with a bucket that fails for a moment, or has a long log."""
+"""`restore_if_missing` with an S3 bucket that fails for a moment, or has a long log.
+
+`serving` runs a local S3 server on a directory. It calls its `is_failing` for each request.
+"""
 
 import asyncio
 import shutil
@@ -19,13 +22,17 @@ from tests.support.bucket import LOCATION, serving
 from tests.support.environment import environment
 from tests.support.memory_backend import MemoryBackend, Storage
 
-TRIES = 4
+BOTOCORE_ATTEMPTS = 4
 """So many requests fail before botocore gives up."""
-PARENT, OWN = Timeline(1, 9), Timeline(2, 5)
+
+# The timeline of the directory, and the one from which it was restored. Each has a number and a random part.
+OWN = Timeline(2, 5)
+PARENT = Timeline(1, 9)
 
 
 @pytest.fixture(scope="module")
 def two_runs(tmp_path_factory):
+    """A directory with `bucket`, and the data of two successive runs: `outdated` and `current`."""
     root = tmp_path_factory.mktemp("two-runs")
     for name in ("outdated", "current"):
         with neumann.sync.open(root / name, protect=root / "bucket", restore_if_missing=True) as db:
@@ -34,10 +41,16 @@ def two_runs(tmp_path_factory):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("module", "step"), [(leftover, "open_log"), (lifecycle, "restore_latest")])
+@pytest.mark.parametrize(
+    ("module", "step"),
+    [
+        pytest.param(leftover, "open_log", id="during the comparison"),
+        pytest.param(lifecycle, "restore_latest", id="during the restore"),
+    ],
+)
 def test_a_short_outage_does_not_revive_an_outdated_directory(two_runs, tmp_path, monkeypatch, module, step):
     shutil.copytree(two_runs, tmp_path, ignore=shutil.ignore_patterns(".run"), dirs_exist_ok=True)
-    failures = iter([True] * (TRIES + 1))
+    failures = iter([True] * (BOTOCORE_ATTEMPTS + 1))
     function = getattr(module, step)
 
     def begin_outage(*arguments, **options):
@@ -48,43 +61,50 @@ def test_a_short_outage_does_not_revive_an_outdated_directory(two_runs, tmp_path
     monkeypatch.setattr(botocore.endpoint, "time", SimpleNamespace(sleep=lambda seconds: None))  # no backoff
     process = SimpleNamespace(file_env=file_env, io_thread=RealIoThread)
     config = config_of(str(tmp_path / "outdated"), NODE_ID, {"protect": LOCATION})
+
     with serving(tmp_path / "bucket") as bucket, environment(bucket.environ):
         asyncio.run(lifecycle._replace_leftover(process, config, may_compare=True))
-    assert not any(failures)
+
+    assert not any(failures), "the outage has not used up its failures"
     with neumann.sync.open(tmp_path / "outdated") as db:
         assert db.get(TABLE, "last run").value == "current"
 
 
 @pytest.mark.parametrize(
-    ("other", "is_newest"),
+    ("other_file", "is_newest"),
     [
-        ("Thumbs.db", True),
-        (names.retired_name(PARENT), True),
-        (names.retired_name(OWN), False),
-        (names.history_name(Timeline(2, 4)), False),
-        (names.history_name(Timeline(2, 6)), False),
-        (names.segment_name(Timeline(3, 1), 1), False),
+        pytest.param("Thumbs.db", True, id="unrelated file"),
+        pytest.param(names.retired_name(PARENT), True, id="parent is retired"),
+        pytest.param(names.retired_name(OWN), False, id="itself is retired"),
+        pytest.param(names.history_name(Timeline(2, 4)), False, id="sibling that sorts before"),
+        pytest.param(names.history_name(Timeline(2, 6)), False, id="sibling that sorts after"),
+        pytest.param(names.segment_name(Timeline(3, 1), 1), False, id="successor"),
     ],
 )
-def test_a_sibling_a_successor_or_a_retirement_may_have_replaced_a_timeline(other, is_newest):
+def test_a_sibling_a_successor_or_a_retirement_may_have_replaced_a_timeline(other_file, is_newest):
     log = [names.segment_name(timeline, index) for timeline in (PARENT, OWN) for index in range(1, 50)]
-    listed = [*log, names.history_name(PARENT), names.history_name(OWN), other]
+    listed = [*log, names.history_name(PARENT), names.history_name(OWN), other_file]
     backend = MemoryBackend(storage=Storage({f"wal/{name}": b"" for name in listed}))
+
     assert leftover._is_newest(backend, OWN) is is_newest
 
 
 @pytest.mark.integration
 def test_a_start_lists_the_old_log_at_most_four_times(tmp_path):
-    write_aged(tmp_path / "bucket", 1500, 100, rows_a_segment=1)
+    write_aged(tmp_path / "bucket", segments=1500, per_backup=100, rows_a_segment=1)
     add_part(tmp_path / "bucket")
-    old = sorted(tmp_path.glob("bucket/wal/*.wal"))[1200]
+    old_segment = sorted(tmp_path.glob("bucket/wal/*.wal"))[1200]
     backups = set(tmp_path.glob("bucket/snapshots/*"))
     listings = []
 
     def count_until_the_first_backup():
-        """Its verification lists the log too, and may overtake `wait_protected`."""
+        """Record how often the old segment was listed so far, and let the request succeed.
+
+        This stops at the first new backup, whose verification lists the log too and may overtake
+        `wait_protected`.
+        """
         if set(tmp_path.glob("bucket/snapshots/*")) == backups:
-            listings.append(bucket.listed[f"wal/{old.name}"])
+            listings.append(bucket.listed[f"wal/{old_segment.name}"])
         return False
 
     with serving(tmp_path / "bucket") as bucket, environment(bucket.environ):
@@ -93,4 +113,5 @@ def test_a_start_lists_the_old_log_at_most_four_times(tmp_path):
             assert db.get(TABLE, PART_KEY) is not None
             db.put(TABLE, "new", 1)
             db.wait_protected(timeout_s=120)
+
     assert 0 < max(listings) <= 4

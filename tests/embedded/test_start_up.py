@@ -1,4 +1,4 @@
-"""The node process starts whatever else happens in its interpreter."""
+"""The node process of a shared store starts whatever else happens in its interpreter."""
 
 import pytest
 
@@ -6,6 +6,7 @@ import neumann.sync
 
 pytestmark = pytest.mark.integration
 
+# As sitecustomize.py, this prints like a monitoring agent, and collects garbage when the directory is opened.
 AGENT = """
 import gc, sys
 print("agent started", flush=True)
@@ -17,6 +18,7 @@ def test_output_and_garbage_collections_do_not_disturb_the_node_process(tmp_path
     """Bug: a collection before the first application had attached closed the control socket."""
     (tmp_path / "sitecustomize.py").write_text(AGENT.format(data=str(tmp_path / "data")))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+
     with neumann.sync.open(tmp_path / "data", shared=True) as db:
         index = db.put("t", "k", 1)
         assert db.snapshot()["index"] > index

@@ -1,4 +1,8 @@
-"""How many nodes an `open` with `restore_if_missing` starts."""
+"""An `open` with `restore_if_missing` restores an empty directory first, so it starts its node only once.
+
+If its first check misses the backups, it needs a second start. The test runs in virtual time, in a `World` of
+simulated machines that share one repository.
+"""
 
 from random import Random
 
@@ -28,16 +32,20 @@ def test_an_empty_directory_is_restored_before_its_node_starts(backups_appear_la
 
     async def main():
         world = World(loop, Random(0))
+        # A run on one machine fills the repository.
         first = world.start(world.machines[0])
         assert await world.open(first)
         await world.write(first)
         rows = await first.keys(ROWS)
         await world.close(first)
+
+        # The next run starts on an empty machine.
         monkeypatch.setattr(Instance, "running", count_start)
         if backups_appear_late:
             monkeypatch.setattr(lifecycle, "check_repository", miss_backups_at_first)
         second = world.start(world.machines[1])
         assert await world.open(second)
+
         assert await second.keys(ROWS) == rows
         assert len(started) == node_starts
         await world.close(second)

@@ -23,11 +23,12 @@ MORNING = datetime(2024, 1, 15, 9, 30, tzinfo=UTC)
     ("tool", "first_clock"), [("freezegun", "real"), ("freezegun", "stopped"), ("time-machine", "stopped")]
 )
 def test_an_application(tmp_path, tool, first_clock):
+    """stopped_clock_app.py has the assertions. `first_clock` is the clock during its first use of a store."""
     ended = run(["env", "-C", tmp_path, sys.executable, APPLICATION, tool, first_clock])
     assert (ended.code, ended.err) == (0, "")
 
 
-def work(queue):
+def run_due_jobs(queue):
     done = []
     queue.work(lambda job: done.append(job.value), until_empty=True)
     return done
@@ -47,11 +48,11 @@ def test_a_job_is_due_after_exactly_its_delay(tmp_path):
         for _ in range(20):  # The node rounds each time differently.
             queue.put("now")
             queue.put("later", delay_s=60)
-            assert work(queue) == ["now"]
+            assert run_due_jobs(queue) == ["now"]
             clock.shift(59)
-            assert work(queue) == []
+            assert run_due_jobs(queue) == []
             clock.shift(1)
-            assert work(queue) == ["later"]
+            assert run_due_jobs(queue) == ["later"]
 
 
 def test_a_store_that_is_open_already_keeps_its_connection(tmp_path):
@@ -60,10 +61,13 @@ def test_a_store_that_is_open_already_keeps_its_connection(tmp_path):
         transport = db.transport.inner
         loop = db.transport.runner.thread.loop
         link = transport.link_to_follow(loop)
+
         with freezegun.freeze_time(MORNING):
             for number in range(20):
                 db.put("t", "k", number)
-        assert transport.link_to_follow(loop) is link is not None
+
+        assert link is not None
+        assert transport.link_to_follow(loop) is link
 
 
 def test_a_node_on_an_event_loop_without_timers_is_refused_and_does_not_hang(tmp_path):

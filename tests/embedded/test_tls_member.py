@@ -1,4 +1,8 @@
-"""neumann-admin on a stopped embedded member with TLS, which has no configuration file."""
+"""`neumann-admin rejoin` works on a stopped embedded member with TLS, which has no configuration file.
+
+A rejoin discards a member's state, so that it gets the cluster's again. The command first asks the other
+members, and needs the member's certificate for that.
+"""
 
 import shlex
 import shutil
@@ -65,6 +69,6 @@ def test_the_printed_rejoin_works_as_long_as_the_members_can_be_asked(tmp_path):
             n3.ready(wait_s=60)
             assert n3.get("t", "k").value == 1
 
-    # A stopped cluster need not be asked, so a corrupt note does not matter.
+    # A stopped cluster need not be asked, so a corrupt record of the TLS settings does not matter.
     (tmp_path / "data of n3/.run/tls.json").write_text("[]")
     assert admin(*rejoin, "--yes").code == 0

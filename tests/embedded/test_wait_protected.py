@@ -1,4 +1,7 @@
-"""`wait_protected` on every kind of store."""
+"""`wait_protected` returns once the acknowledged writes are in the repository, and raises if they cannot be.
+
+`Outage` makes the repository unwritable until its `end`. The remedy of an error says what to do next.
+"""
 
 import asyncio
 import shutil
@@ -28,7 +31,8 @@ def test_an_in_process_store_waits_for_its_archive_command(tmp_path):
     with neumann.sync.open(tmp_path / "data", archive_command=f"cp %p {archive}/%f") as db:
         db.put("t", "k", 1)
         with pytest.raises(Unavailable):
-            db.wait_protected(timeout_s=0.2)
+            db.wait_protected(timeout_s=0.2)  # `cp` fails until the archive exists.
+
         archive.mkdir(parents=True)
         db.wait_protected()
         assert is_uploaded(tmp_path / "repo", "k")
@@ -40,17 +44,20 @@ def test_a_shared_store_raises_during_an_outage_and_returns_after_it(tmp_path):
         db.put("t", "before", 1)
         db.wait_protected()
         assert is_uploaded(repository, "before")
+
         outage = Outage(repository)
         db.put("t", "during", 1)
         with pytest.raises(Unavailable):
             db.wait_protected(timeout_s=1)
+
         outage.end()
         db.wait_protected()
         assert is_uploaded(repository, "during")
 
 
 async def test_the_leader_a_follower_and_a_client_wait_for_the_writes_of_others(tmp_path):
-    settings, repository = cluster_settings("a", "b"), tmp_path / "repo"
+    settings = cluster_settings("a", "b")
+    repository = tmp_path / "repo"
     async with (
         neumann.open(tmp_path / "a", **settings["a"], protect=repository, wait_s=0) as a,
         neumann.open(tmp_path / "b", **settings["b"], protect=repository) as b,
@@ -66,6 +73,7 @@ def test_a_conflict_ends_the_wait_with_its_remedy(tmp_path):
     def start(name):
         return neumann.sync.open(tmp_path / name, protect=tmp_path / "repo", restore_if_missing=True)
 
+    # The old instance writes after a new one has restored. The outer error is that of its `close`.
     with pytest.raises(Unavailable), start("old") as old:
         old.put("t", "shared", 1)
         old.wait_protected()
@@ -75,6 +83,7 @@ def test_a_conflict_ends_the_wait_with_its_remedy(tmp_path):
             old.put("t", "late", 1)
             with pytest.raises(Unavailable) as refusal:
                 old.wait_protected(timeout_s=3600)
+
     assert "neumann-admin timeline-retire" in refusal.value.remedy
 
 
@@ -85,8 +94,11 @@ def test_a_copy_on_the_same_timeline_ends_the_wait_with_its_remedy(tmp_path):
     shutil.copytree(tmp_path / "original", tmp_path / "copy", ignore=shutil.ignore_patterns(".run"))
     with neumann.sync.open(tmp_path / "original", protect=repo) as db:
         db.put("t", "original", 1)
+
+    # The original has continued, so the copy's log differs. The outer error is that of its `close`.
     with pytest.raises(Unavailable), neumann.sync.open(tmp_path / "copy", protect=repo) as db:
         db.put("t", "copy", 1)
         with pytest.raises(Unavailable) as refusal:
             db.wait_protected(timeout_s=3600)
+
     assert OWN_REPOSITORY in refusal.value.remedy

@@ -1,4 +1,4 @@
-"""One running instance of an example web service."""
+"""Runs an example web service under uvicorn or gunicorn, for the tests of the guides and examples."""
 
 from __future__ import annotations
 
@@ -18,7 +18,11 @@ from tests.support.process import command_line
 
 
 class Instance:
-    """A web server with its workers, in a process group of their own."""
+    """A web server with its workers, in a process group of their own. Leaving the `with` block kills them.
+
+    `command` is run with `python -m` in the parent of the data directory, with a free port for `{port}`. It
+    can import the modules in that parent and in docs/examples/web.
+    """
 
     def __init__(self, data, command, environ):
         (self.port,) = free_ports(1)
@@ -41,6 +45,7 @@ class Instance:
         )
 
     def stop(self):
+        """Send SIGTERM, without waiting for the server to end."""
         self.process.terminate()
 
     def wait(self):
@@ -53,12 +58,13 @@ class Instance:
         self.wait()
 
     def workers(self):
+        """Return the process ids of the server's workers."""
         pid = self.process.pid
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         return [child for child in map(int, children) if "resource_tracker" not in command_line(child)]
 
     def request(self, method, path):
-        """The body of a successful response, or None."""
+        """Return the decoded JSON body of a successful response, or None after any failure."""
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=30)) as connection:
             try:
                 connection.request(method, path)
@@ -68,4 +74,10 @@ class Instance:
                 return None
 
     def wait_safe(self):
-        wait_until(lambda: (self.request("GET", "/ready") or {}).get("verdict") == "SAFE", "it is SAFE", 120)
+        """Wait until the service reports the verdict SAFE for its store."""
+
+        def is_safe():
+            status = self.request("GET", "/ready") or {}
+            return status.get("verdict") == "SAFE"
+
+        wait_until(is_safe, "it is SAFE", 120)

@@ -54,8 +54,9 @@ def test_a_store_holds_its_directory_until_it_closes_and_keeps_its_rows(tmp_path
 
 
 def test_a_new_store_is_small(tmp_path: Path) -> None:
-    """Bug: each store reserved 64 MiB for its log. Thirty tests with a store each filled /tmp, and took a
-    second each.
+    """Bug: each store reserved 64 MiB for its log.
+
+    Thirty tests with a store each filled /tmp, and took a second each.
     """
     with neumann.sync.open(str(tmp_path / "data")) as db:
         db.put("t", "k", "v")
