@@ -1,4 +1,9 @@
-"""`scripts/bench [NAME ...] [--quick] [--json FILE]`: runs benchmarks, and prints the ratios first."""
+"""`scripts/bench [NAME ...] [--quick] [--json FILE]`: runs benchmarks, and prints the ratios first.
+
+`catalog.py` lists the benchmarks. Most measure neumann ("ours") and a peer ("theirs"), such as etcd or
+sqlite3, in alternating rounds. Each gets a `Stage` with the options of the run, and returns its figures and
+their ratios. The exit status is 1 if a benchmark failed, or if none gave a result.
+"""
 
 from __future__ import annotations
 
@@ -28,17 +33,19 @@ FAILURES = (LoadFailed, StartFailed, OSError)  # a TimeoutError is an OSError
 """The errors of a benchmark that may succeed on another machine."""
 
 
-def listing(known: dict[str, Benchmark]) -> str:
+def describe_benchmarks(catalog: dict[str, Benchmark]) -> str:
+    """Return the part of `--help` that describes each benchmark, group by group."""
     lines = []
     for heading, names in GROUPS.items():
-        lines += ["", f"{heading}:", *(f"  {name:24} {known[name].description}" for name in names)]
+        lines += ["", f"{heading}:", *(f"  {name:24} {catalog[name].description}" for name in names)]
     return "\n".join(lines)
 
 
-def arguments(known: dict[str, Benchmark]) -> argparse.Namespace:
+def parse_arguments(catalog: dict[str, Benchmark]) -> argparse.Namespace:
+    """Parse the command line, and exit with a usage error if its options do not fit together."""
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
-        description=f"Measure neumann, beside a peer where there is one.\n{listing(known)}",
+        description=f"Measure neumann, beside a peer where there is one.\n{describe_benchmarks(catalog)}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
@@ -68,7 +75,8 @@ def arguments(known: dict[str, Benchmark]) -> argparse.Namespace:
     parser.add_argument("--profile", type=Path, metavar="DIR", help="cProfile our nodes; slows them")
     parser.add_argument("--directory", type=Path, help="for data (the system's temporary one)")
     options = parser.parse_args()
-    if unknown := [name for name in options.names if name not in known]:
+
+    if unknown := [name for name in options.names if name not in catalog]:
         parser.error(f"no benchmark is called {unknown[0]!r}; --help lists them")
     if options.rounds is not None and options.rounds < 1:
         parser.error("--rounds must be at least 1")
@@ -80,52 +88,60 @@ def arguments(known: dict[str, Benchmark]) -> argparse.Namespace:
 
 
 def exit_on_signal(number: int, _frame: object) -> None:
-    """Exit with an exception, so that the servers are stopped too.
+    """Exit by raising SystemExit, so that the servers are stopped too.
 
-    An event loop raises it between two callbacks. Elsewhere it could drop the next step of a task, and
-    `asyncio.run` would then wait for that task forever."""
+    In an event loop, the exception is raised between two callbacks. At any other point it could drop the next
+    step of a task, and `asyncio.run` would then wait for that task forever.
+    """
+    status = 128 + number  # as a shell reports a process that a signal has ended
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
-        sys.exit(128 + number)
-    loop.call_soon_threadsafe(sys.exit, 128 + number)
+        sys.exit(status)
+    loop.call_soon_threadsafe(sys.exit, status)
+
+
+def stage_of(options: argparse.Namespace, root: Path) -> Stage:
+    """Return the settings that every benchmark gets. Their data goes below `root`."""
+    return Stage(
+        root,
+        rounds=options.rounds or (2 if options.quick else 3),
+        seconds=2.0 if options.quick else 5.0,
+        warmup_s=0.5 if options.quick else 1.0,
+        sides=(options.only,) if options.only else (OURS, THEIRS),
+        profile=options.profile and options.profile.resolve(),
+        quick=options.quick,
+        large=options.large,
+        megabytes=options.megabytes,
+        keep=options.keep and options.keep.resolve(),
+        prepare=options.prepare,
+        against=options.against,
+        combination=options.combination,
+    )
 
 
 def main() -> int:
-    known = benchmarks()
-    options = arguments(known)
+    catalog = benchmarks()
+    options = parse_arguments(catalog)
+    all_names = [name for name, benchmark in catalog.items() if not benchmark.is_part_of_another]
+    default_names = MAIN if options.quick else all_names
+
     # An installed program has its bytecode. Without it, most of a short command's time is compilation.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     signal.signal(signal.SIGTERM, exit_on_signal)
     root = Path(tempfile.mkdtemp(prefix="neumann-bench-", dir=options.directory))
-    rounds, seconds, warmup_s = (2, 2.0, 0.5) if options.quick else (3, 5.0, 1.0)
-    sides = (options.only,) if options.only else (OURS, THEIRS)
-    profile = options.profile and options.profile.resolve()
-    stage = Stage(
-        root,
-        options.rounds or rounds,
-        seconds,
-        warmup_s,
-        sides,
-        profile,
-        options.quick,
-        options.large,
-        options.megabytes,
-        options.keep and options.keep.resolve(),
-        options.prepare,
-        options.against,
-        options.combination,
-    )
+    stage = stage_of(options, root)
+
     try:
         machine = describe(root)
         if machine["file_system"] == "tmpfs":
             print(f"bench: {root} is in memory: fdatasync costs nothing; see --directory", file=sys.stderr)
         report = Report(options.json)
-        every = [name for name, one in known.items() if not one.is_part_of_another]
-        for name in options.names or (MAIN if options.quick else every):
-            report.run(name, known[name].measure, stage)
+        for name in options.names or default_names:
+            report.run(name, catalog[name].measure, stage)
     finally:
         shutil.rmtree(root, ignore_errors=True)
+
     print_results(report.results, machine)
     for line in report.failures:
         print(f"bench: {line}", file=sys.stderr)
@@ -133,7 +149,10 @@ def main() -> int:
 
 
 class Report:
-    """The results so far; `file` always has all of them. A benchmark that fails does not lose the others."""
+    """Runs benchmarks and collects their results, so that one failure does not lose the others.
+
+    The JSON `file` is rewritten after each benchmark.
+    """
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
@@ -149,8 +168,9 @@ class Report:
         except FAILURES as error:
             self.failures.append(f"{name} failed: {error}")
             print(self.failures[-1], file=sys.stderr)
+
         if self._file is not None:
-            self._file.write_text(json.dumps([one.to_json() for one in self.results], indent=2) + "\n")
+            self._file.write_text(json.dumps([result.to_json() for result in self.results], indent=2) + "\n")
 
 
 def print_results(results: Sequence[Result | Measured], machine: dict[str, object]) -> None:

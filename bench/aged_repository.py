@@ -1,4 +1,25 @@
-"""Seconds and requests of commands, and of a run without a volume, on a month-old repository on S3."""
+"""Seconds and requests of commands, and of a run without a volume, on a month-old repository on S3.
+
+It shows whether recovery gets slower as a repository grows older. Three repositories are generated, and
+served by an S3 mock with a latency of 30 ms. Each has a day of log after its last backup, and ends with an
+unsealed segment:
+
+    old            30 days (4 with --quick), with one segment a minute
+    new            the same for two days
+    long_segments  the writes of `old`, in the longer segments of `archive_timeout = 300`
+
+A "run without a volume" is an application that starts with an empty disk: it restores its store, writes one
+row and closes (harness/short_run.py). An earlier release (--against) is the only peer, and does only that
+run.
+
+Figures:
+    COMMAND_s, COMMAND_requests     the time and the S3 requests of a `neumann-admin` command
+    drill_in_parallel               the most requests that `drill` had in flight
+    RUN_open_s, _write_s, _close_s  the steps of a run without a volume; see `_runs_of_this_release`
+    RUN_requests                    its S3 requests, also split into `open`, `close` and `listing`
+
+The main ratio is the time to restore `old` over that for `new`. At 1, age costs nothing.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +30,7 @@ import time
 from pathlib import Path
 
 from bench.harness.baseline import install, run_module
-from bench.harness.measured import Measured, Round, growth, progress, tell
+from bench.harness.measured import Measured, Round, growth, print_round, progress
 from bench.harness.short_run import KEEP_DAYS
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.backup.archive.log_keys import NO_END
@@ -28,51 +49,71 @@ from tests.support.relay import Direction, Relay
 from tests.support.releases import ROOT
 from tests.support.remotes import Store
 
-_DAY, _LATENCY_S = 1440, 0.03
-_ROWS_A_MINUTE, _LONG_SEGMENT_MINUTES = 20, 5
+_DAY_MINUTES = 1440
+_LATENCY_S = 0.03
+_ROWS_A_MINUTE = 20
+_LONG_SEGMENT_MINUTES = 5
 
 
 def measure(stage: Stage) -> Measured:
-    """A second repository is two days old. Both have a day of log after their last backup: 1,440 segments
-    and a part. A third has the writes of the old one in the longer segments of `archive_timeout = 300`.
-    An earlier release does only the short run without a volume."""
-    root, days = stage.root / "aged_repository", 4 if stage.quick else 30
-    progress(f"aged_repository: writing {days * _DAY:,} segments")
+    """Write the repositories, and time the commands and the runs in each round.
+
+    `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
+    """
+    root = stage.root / "aged_repository"
+    days = 4 if stage.quick else 30
+    progress(f"aged_repository: writing {days * _DAY_MINUTES:,} segments")
     _write_repository(root / "old", days)
-    _write_repository(root / "new", 2)
+    _write_repository(root / "new", days=2)
     _write_repository(root / "long_segments", days, _LONG_SEGMENT_MINUTES)
-    restore = ("wal-replay", "--node-id", "n1", "--to", str(root / "restored"))
-    recently = time_text(time_of(days * _DAY - 100))
-    commands = {
-        "restore": (*restore, "--until", "latest"),
-        "restore_name": (*restore, "--until-name", LAST_POINT),
-        "export": ("export", TABLE, "--until", recently),
-        "search": ("wal-search", "--key", "none", "--from", time_text(time_of((days - 1) * _DAY))),
-        "list": ("backup-list",),
-    }
+
+    commands = _commands(root, days)
     rounds: list[Round] = []
     with serving(root / "old", _LATENCY_S) as old, serving(root / "new", _LATENCY_S) as new:
         for number in range(1, stage.rounds + 1):
-            figures = _run(new, "restore_two_days_old", commands["restore"], root)
-            for name, words in commands.items():
-                figures |= _run(old, name, words, root)
+            figures = _time_command(new, "restore_two_days_old", commands["restore"], root)
+            for name, arguments in commands.items():
+                figures |= _time_command(old, name, arguments, root)
             if number == stage.rounds and (stage.quick or stage.large):  # it reads every segment
-                figures |= _run(old, "drill", ("drill",), root) | {"drill_in_parallel": old.peak}
+                figures |= _time_command(old, "drill", ("drill",), root) | {"drill_in_parallel": old.peak}
+
             sides = {OURS: figures | _runs_of_this_release(root)}
             if stage.against and THEIRS in stage.sides:
                 release = install(stage.root, stage.against).directory
                 sides[THEIRS] = _run_without_a_volume("run", release, root / "old")
             rounds.append(sides)
-            tell("aged_repository", number, stage.rounds, rounds[-1])
+            print_round("aged_repository", number, stage.rounds, rounds[-1])
+
     shutil.rmtree(root)
-    meaning = f"as long to restore after {days} days as after two"
-    ratio = growth("restore_s", "restore_two_days_old_s")
-    more = (("long_segments_open_ratio", "as long to open with archive_timeout = 300 as with the default"),)
-    return Measured("aged_repository", meaning, tuple(rounds), ratio, stage.against or "", more)
+    return Measured(
+        "aged_repository",
+        meaning=f"as long to restore after {days} days as after two",
+        rounds=tuple(rounds),
+        ratio_of=growth("restore_s", "restore_two_days_old_s"),
+        peer=stage.against or "",
+        more_ratios=(
+            ("long_segments_open_ratio", "as long to open with archive_timeout = 300 as with the default"),
+        ),
+    )
+
+
+def _commands(root: Path, days: int) -> dict[str, tuple[str, ...]]:
+    """Return the arguments of each timed `neumann-admin` command, by the name of its figures."""
+    restore = ("wal-replay", "--node-id", "n1", "--to", str(root / "restored"))
+    shortly_before_the_end = time_text(time_of(days * _DAY_MINUTES - 100))
+    start_of_last_day = time_text(time_of((days - 1) * _DAY_MINUTES))
+    return {
+        "restore": (*restore, "--until", "latest"),
+        "restore_name": (*restore, "--until-name", LAST_POINT),
+        "export": ("export", TABLE, "--until", shortly_before_the_end),
+        "search": ("wal-search", "--key", "none", "--from", start_of_last_day),
+        "list": ("backup-list",),
+    }
 
 
 def _write_repository(directory: Path, days: int, segment_minutes: int = 1) -> None:
-    segments_a_day = _DAY // segment_minutes
+    """Generate a repository with one backup a day, and with the records that a leader would keep there."""
+    segments_a_day = _DAY_MINUTES // segment_minutes
     write_aged(directory, days * segments_a_day, segments_a_day, _ROWS_A_MINUTE * segment_minutes)
     add_part(directory)
     add_records(directory, Keep.of(BackupConfig(keep_full_days=KEEP_DAYS)))
@@ -80,7 +121,10 @@ def _write_repository(directory: Path, days: int, segment_minutes: int = 1) -> N
 
 
 def _record_probe(directory: Path) -> None:
-    """Write the cache that a leader with `protect` keeps. It holds ETags, so this goes through a bucket."""
+    """Probe the repository as a leader with `protect` does, which leaves a cache of the findings in it.
+
+    A probe reads what a restore would need. Its cache holds ETags, so this goes through a bucket.
+    """
     [path] = directory.glob("wal/*.history")
     history = history_format.decode(path.read_bytes(), str(path))
     with serving(directory) as bucket, environment(bucket.environ), opened(LOCATION) as (_, repository):
@@ -90,6 +134,7 @@ def _record_probe(directory: Path) -> None:
 
 
 def _runs_of_this_release(root: Path) -> dict[str, float]:
+    """Time runs without a volume: on `old`, on `long_segments`, and one that waits for a backup."""
     long_segments = f"--archive-timeout={60 * _LONG_SEGMENT_MINUTES}"
     figures = _run_without_a_volume("run", ROOT, root / "old")
     figures |= _run_without_a_volume("long_segments", ROOT, root / "long_segments", long_segments)
@@ -98,7 +143,11 @@ def _runs_of_this_release(root: Path) -> dict[str, float]:
 
 
 def _run_without_a_volume(name: str, release: Path, repository: Path, *flags: str) -> dict[str, float]:
-    """The run writes to its repository, so it gets a copy. The names of its figures begin with `name`."""
+    """Time one run of the release in the directory `release`. The names of its figures begin with `name`.
+
+    The run writes to its repository, so it gets a copy. A TCP relay adds half of the latency in each
+    direction.
+    """
     scratch = repository.with_name("run")
     copy = shutil.copytree(repository, scratch / "repository", copy_function=_link_or_copy)
     with (
@@ -108,6 +157,8 @@ def _run_without_a_volume(name: str, release: Path, repository: Path, *flags: st
     ):
         figures = run_module(release, "bench.harness.short_run", scratch / "data", LOCATION, *flags)
     shutil.rmtree(scratch)
+
+    # The run reports when its open ended and its close began, so each request can be assigned to a step.
     opened_s, closing_s = figures.pop("opened_at_s"), figures.pop("closing_at_s")
     figures |= {
         "requests": bucket.requests,
@@ -119,17 +170,19 @@ def _run_without_a_volume(name: str, release: Path, repository: Path, *flags: st
 
 
 def _link_or_copy(source: str, target: str) -> None:
-    """Segments never change, but the bucket overwrites other files in place."""
+    """Hard-link a segment, which never changes. Copy other files, which the bucket overwrites in place."""
     if source.endswith(names.SEGMENT):
         os.link(source, target)
     else:
         shutil.copy(source, target)
 
 
-def _run(bucket: Bucket, name: str, words: tuple[str, ...], root: Path) -> dict[str, float]:
+def _time_command(bucket: Bucket, name: str, arguments: tuple[str, ...], root: Path) -> dict[str, float]:
+    """Run `neumann-admin` on the bucket, and return its time and its number of requests."""
     shutil.rmtree(root / "restored", ignore_errors=True)
     bucket.reset()
+
     started_s = time.perf_counter()
-    command = [str(BIN / "neumann-admin"), *words, "--repo", LOCATION, "--quiet"]
+    command = [str(BIN / "neumann-admin"), *arguments, "--repo", LOCATION, "--quiet"]
     subprocess.run(command, env=os.environ | bucket.environ, stdout=subprocess.DEVNULL, check=True)
     return {f"{name}_s": time.perf_counter() - started_s, f"{name}_requests": bucket.requests}

@@ -1,4 +1,16 @@
-"""Disk space of a store of 44 MB after 15 updates of each row and mass deletes, beside RocksDB."""
+"""Disk space of a store of 44 MB after 15 updates of each row and mass deletes, beside RocksDB.
+
+It measures space amplification. harness/aging.py loads a store, updates it 15 times over, deletes nine tenths
+of its rows and compacts it. The store's *age* is the number of updates for each row. This runs with uniform
+and with Zipfian keys, on neumann, on RocksDB if it is installed, and on the release that --against names.
+
+Figures:
+    KEYS_SIZE_PHASE        a size (`_SIZES`) in a phase (`_PHASES`), over that of a fresh load; 1 is ideal
+    KEYS_written_per_byte  the bytes written to disk for each byte of the updates
+    KEYS_written_ratio     those bytes over the earlier release's
+
+Without the prefix KEYS, a figure is that of the worse key distribution. Those are the printed ratios.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +23,9 @@ from bench.harness.stage import OURS, THEIRS, Stage
 from bench.harness.ycsb_workloads import RECORD_BYTES
 from tests.support.releases import ROOT
 
-_MEGABYTES, _QUICK_MEGABYTES, _LARGE_MEGABYTES = 44, 11, 220
+_MEGABYTES = 44
+_QUICK_MEGABYTES = 11
+_LARGE_MEGABYTES = 220
 _DISTRIBUTIONS = ("uniform", "zipfian")
 _PHASES = {
     "mean": "mean over all ages",
@@ -23,53 +37,73 @@ _SIZES = {"tables": "table files", "backup": "backup"}
 
 
 def measure(stage: Stage) -> Measured:
-    """One round is enough for bytes. Each printed ratio is that of the worse key distribution."""
-    default = _QUICK_MEGABYTES if stage.quick else _LARGE_MEGABYTES if stage.large else _MEGABYTES
-    records = (stage.megabytes or default) * 10**6 // RECORD_BYTES
+    """Age each store once. One round is enough for sizes.
 
-    def age(label: str, kind: str, release: Path) -> dict[str, float]:
-        def run(keys: str) -> dict[str, float]:
-            costs = baseline.run_module(
-                release, "bench.harness.aging", kind, stage.root / keys, records, keys
-            )
-            return {f"{keys}_{name}": value for name, value in costs.items()}
+    `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
+    """
+    records = _megabytes(stage) * 10**6 // RECORD_BYTES
 
-        progress(f"aged_store: {label}, {records:,} records")
-        with ThreadPoolExecutor() as pool:
-            uniform, zipfian = pool.map(run, _DISTRIBUTIONS)
-        return uniform | zipfian
-
-    ours = age("neumann", "neumann", ROOT) if OURS in stage.sides else {}
+    ours = _age(stage, records, label="neumann") if OURS in stage.sides else {}
     others = {}
     if THEIRS in stage.sides:
         if stage.against:
             release = baseline.install(stage.root, stage.against)
-            others[stage.against] = age(stage.against, "neumann", release.directory)
+            others[stage.against] = _age(stage, records, label=stage.against, release=release.directory)
         if "rocksdict" in peers.installed():
-            others["RocksDB"] = age("RocksDB", "rocksdb", ROOT)
+            others["RocksDB"] = _age(stage, records, label="RocksDB", kind="rocksdb")
     return _result(ours, others, stage.against)
 
 
+def _megabytes(stage: Stage) -> int:
+    if stage.megabytes:
+        return stage.megabytes
+    if stage.quick:
+        return _QUICK_MEGABYTES
+    return _LARGE_MEGABYTES if stage.large else _MEGABYTES
+
+
+def _age(
+    stage: Stage, records: int, *, label: str, kind: str = "neumann", release: Path = ROOT
+) -> dict[str, float]:
+    """Age one store for each key distribution, in parallel processes. `ROOT` is this checkout."""
+
+    def age_with(keys: str) -> dict[str, float]:
+        costs = baseline.run_module(release, "bench.harness.aging", kind, stage.root / keys, records, keys)
+        return {f"{keys}_{name}": value for name, value in costs.items()}
+
+    progress(f"aged_store: {label}, {records:,} records")
+    with ThreadPoolExecutor() as pool:
+        uniform, zipfian = pool.map(age_with, _DISTRIBUTIONS)
+    return uniform | zipfian
+
+
 def _result(ours: dict[str, float], others: dict[str, dict[str, float]], against: str | None) -> Measured:
+    """Derive the printed ratios from our figures, and from those of each peer in `others`."""
     if ours and against in others:
         for keys in _DISTRIBUTIONS:
             written = f"{keys}_written_per_byte"
             ours[f"{keys}_written_ratio"] = ours[written] / others[against][written]
+
     meanings = {
-        f"{size}_{phase}": f"the {what} of a fresh load, {when}"
-        for size, what in _SIZES.items()
-        for phase, when in _PHASES.items()
-    } | {
+        f"{size}_{phase}": f"the {size_text} of a fresh load, {phase_text}"
+        for size, size_text in _SIZES.items()
+        for phase, phase_text in _PHASES.items()
+    }
+    meanings |= {
         "directory_worst": "the data directory of a fresh load, worst age",
         "unpinned_worst": "the same without the snapshots of the backups",
         "written_per_byte": "the bytes of the updates are written to disk",
         "written_ratio": f"the bytes that {against} writes during the updates",
     }
+
+    # Each ratio is that of the worse key distribution. Its line also shows the peers' values.
     for name in meanings:
         for figures in (ours, *others.values()):
             if f"uniform_{name}" in figures:
                 figures[name] = max(figures[f"{keys}_{name}"] for keys in _DISTRIBUTIONS)
-        if beside := [f"{peer}: {figures[name]:.2f}" for peer, figures in others.items() if name in figures]:
-            meanings[name] += f" ({', '.join(beside)})"
+        of_peers = [f"{peer}: {figures[name]:.2f}" for peer, figures in others.items() if name in figures]
+        if of_peers:
+            meanings[name] += f" ({', '.join(of_peers)})"
+
     theirs = {f"{peer}_{name}": value for peer, figures in others.items() for name, value in figures.items()}
     return Measured.of_ratios("aged_store", meanings, [{OURS: ours, THEIRS: theirs}], ", ".join(others))

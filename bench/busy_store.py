@@ -1,4 +1,27 @@
-"""Recovery of a busy shop of 300,000 orders, beside Litestream; with --large, of 3,000,000."""
+"""Recovery of a busy shop of 300,000 orders, beside Litestream; with --large, of 3,000,000.
+
+The shop (tests/support/shop.py) is a model application, in which each *visit* makes ten writes. A restore
+takes longest just before the next backup is due, because it then has the most log to replay. So
+harness/shop_repositories.py prepares repositories with the same backup, and logs of different lengths after
+it:
+
+    NO_LOG    no log, which gives the fixed cost of each operation
+    RECORDED  a short log, written by real clients
+    LIMITED   the longest log that `backup_log_bytes = 32 MiB` allows
+    LONGEST   the longest log that the default settings allow
+    GROWN     a later backup, taken after the writes of LONGEST
+
+The peers are Litestream, which restores as many visits into SQLite, and the release that --against names.
+
+Figures, besides the ratios in `_MEANINGS`:
+    LOG_restore_s                 from the start of an application with an empty disk until its first get
+    longest_replay_us_per_write   the CPU time to replay one write
+    LOG_diff_*                    the cost of finding five mistaken updates at the end of that log, on S3
+    writers_us_per_write          the CPU time for each write of `history`, which lists the writers
+    history_us_per_write          the same for `history TABLE`
+
+The modules shop_costs, shop_deployment and shop_node add and explain further figures.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +33,7 @@ from bench.harness import shop_costs, shop_deployment, shop_node, shop_repositor
 from bench.harness.baseline import install
 from bench.harness.grown_store import TIMEOUT_S, copy_repository
 from bench.harness.load import Missing
-from bench.harness.measured import Measured, Round, progress, tell
+from bench.harness.measured import Measured, Round, print_round, progress
 from bench.harness.shop_repositories import GROWN, LIMITED, LONGEST, MISTAKES, NO_LOG, RECORDED, Shop
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.config import BackupConfig
@@ -19,7 +42,8 @@ from tests.support.cluster import BIN
 from tests.support.releases import ROOT
 from tests.support.shop import ORDERS, WRITES_PER_VISIT
 
-_ROWS, _LARGE_ROWS = 300_000, 3_000_000
+_ROWS = 300_000
+_LARGE_ROWS = 3_000_000
 _RECORDED_VISITS = 2000
 _QUICK_DIVISOR = 30
 """With --quick, the store and `backup_log_bytes` are this many times smaller."""
@@ -31,7 +55,9 @@ _MEANINGS = {
     "litestream_ratio": "as fast as Litestream, restore of the longest log with default settings",
     "writers_ratio": "the CPU time of `history TABLE` for each write, list of writers",
 }
-_RESTORE = """
+
+# These scripts run in processes of their own. `usage.of_script` measures each until it calls `done()`.
+_RESTORE_SCRIPT = """
 import neumann.sync
 with neumann.sync.open(
     {data!r}, protect={repo!r}, restore_if_missing=True, backup_every=0, timeout_s={timeout_s}
@@ -41,7 +67,7 @@ with neumann.sync.open(
     for key, revision in {revisions!r}.items():
         assert db.get({table!r}, key).revision == revision, key
 """
-_DIFF = """
+_DIFF_SCRIPT = """
 import neumann
 assert len(list(neumann.Repository({repo!r}).diff(*{bounds!r}))) == {count}
 done()
@@ -49,8 +75,13 @@ done()
 
 
 def measure(stage: Stage) -> Measured:
-    """Each round times every restore, and the releases take turns going first. The rest is measured once.
-    With --large, only restores and the deployment are timed."""
+    """Time every restore in each round, and measure the rest once.
+
+    With --large, only restores and the deployment are timed.
+
+    `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
+    """
+    # Prepare the repositories, or reuse those that --keep has kept.
     divisor = _QUICK_DIVISOR if stage.quick else 1
     rows = (_LARGE_ROWS if stage.large else _ROWS) // divisor
     backup_log_bytes = BackupConfig().backup_log_bytes // divisor
@@ -71,33 +102,32 @@ def measure(stage: Stage) -> Measured:
     releases = [(OURS, ROOT)]
     if stage.against and THEIRS in stage.sides:
         releases.append((THEIRS, install(stage.root, stage.against).directory))
+
+    # Time a planned deployment once, and the restores in each round. The releases take turns going first.
     deployment = shop_deployment.measure(root / GROWN, scratch, rows, visits)
     rounds.append({OURS: deployment})
-    tell("busy_store", 1, 1, rounds[-1])
+    print_round("busy_store", 1, 1, rounds[-1])
     for number in range(1, stage.rounds + 1):
-        sides = _restores(shop, releases if number % 2 else releases[::-1], scratch)
+        order = releases if number % 2 else releases[::-1]
+        sides = _time_restores(shop, order, scratch)
         figures = sides[OURS]
         figures["planned_ratio"] = deployment["planned_downtime_s"] / figures["longest_restore_s"]
         if THEIRS in sides:
             figures["against_ratio"] = sides[THEIRS]["longest_restore_s"] / figures["longest_restore_s"]
         if replica is not None:
-            used = shop_sqlite.restore(replica, scratch, visits)
-            figures |= {
-                "litestream_restore_s": used.wall_s,
-                "litestream_peak_mib": used.peak_mib,
-                "litestream_ratio": used.wall_s / figures["longest_restore_s"],
-                "limited_litestream_ratio": used.wall_s / figures["limited_restore_s"],
-            }
+            figures |= _compare_with_litestream(shop_sqlite.restore(replica, scratch, visits), figures)
         rounds.append(sides)
-        tell("busy_store", number, stage.rounds, rounds[-1])
+        print_round("busy_store", number, stage.rounds, rounds[-1])
+
     if not stage.large:
         progress("busy_store: diffs, histories and a running node")
-        rounds.append({OURS: _diff(shop, RECORDED, scratch) | _diff(shop, LONGEST, scratch)})
-        rounds.append({OURS: _histories(shop) | shop_node.measure(root / NO_LOG, scratch, rows)})
+        rounds.append({OURS: _measure_diff(shop, RECORDED, scratch) | _measure_diff(shop, LONGEST, scratch)})
+        rounds.append({OURS: _measure_history(shop) | shop_node.measure(root / NO_LOG, scratch, rows)})
     return Measured.of_ratios("busy_store", _MEANINGS, rounds, stage.against or "")
 
 
 def _litestream_replica(root: Path, rows: int, visits: int) -> Path | None:
+    """Return Litestream's replica of the shop after that many visits, or None if it is not installed."""
     try:
         shop_sqlite.prepare(root / "litestream", rows, visits)
     except Missing as error:
@@ -106,63 +136,86 @@ def _litestream_replica(root: Path, rows: int, visits: int) -> Path | None:
     return root / "litestream"
 
 
-def _restores(shop: Shop, releases: list[tuple[str, Path]], scratch: Path) -> dict[str, dict[str, float]]:
-    """The releases restore the longest log in the given order. The cost of a replay is that of a restore,
-    less that of one without log."""
-    fixed, limited = (_restore(shop, name, ROOT, scratch) for name in (NO_LOG, LIMITED))
-    longest = {side: _restore(shop, LONGEST, release, scratch) for side, release in releases}
+def _compare_with_litestream(litestream: usage.Usage, ours: dict[str, float]) -> dict[str, float]:
+    """Return the figures of Litestream's restore, and its time over that of our restores."""
+    return {
+        "litestream_restore_s": litestream.wall_s,
+        "litestream_peak_mib": litestream.peak_mib,
+        "litestream_ratio": litestream.wall_s / ours["longest_restore_s"],
+        "limited_litestream_ratio": litestream.wall_s / ours["limited_restore_s"],
+    }
+
+
+def _time_restores(
+    shop: Shop, releases: list[tuple[str, Path]], scratch: Path
+) -> dict[str, dict[str, float]]:
+    """Time one round of restores, and return the figures by side.
+
+    This checkout (`ROOT`) restores the two short logs. Then each of the `releases`, which are pairs of a side
+    and a directory, restores the longest log.
+    """
+    no_log = _time_restore(shop, NO_LOG, ROOT, scratch)
+    limited = _time_restore(shop, LIMITED, ROOT, scratch)
+    longest = {side: _time_restore(shop, LONGEST, release, scratch) for side, release in releases}
+
     sides = {
         side: {"longest_restore_s": used.wall_s, "longest_restore_cpu_s": used.cpu_s}
         for side, used in sorted(longest.items())
     }
+    replay_cpu_s = longest[OURS].cpu_s - no_log.cpu_s
     sides[OURS] |= {
         "longest_restore_peak_mib": longest[OURS].peak_mib,
-        "longest_replay_us_per_write": (longest[OURS].cpu_s - fixed.cpu_s) / shop.logs[LONGEST].writes * 1e6,
-        "no_log_restore_s": fixed.wall_s,
+        "longest_replay_us_per_write": replay_cpu_s / shop.logs[LONGEST].writes * 1e6,
+        "no_log_restore_s": no_log.wall_s,
         "limited_restore_s": limited.wall_s,
     }
     return sides
 
 
-def _restore(shop: Shop, name: str, release: Path, scratch: Path) -> usage.Usage:
-    """From the start of an application without a data directory until its first get has returned."""
-    copy_repository(shop.root / name, scratch / "repo")
+def _time_restore(shop: Shop, log_name: str, release: Path, scratch: Path) -> usage.Usage:
+    """Measure an application without a data directory, from its start until its first get has returned."""
+    copy_repository(shop.root / log_name, scratch / "repo")
     for table in scratch.rglob("*.table"):
         table.read_bytes()  # These are only linked, so the first restore alone would find them uncached.
     os.sync()
-    script = _RESTORE.format(
+
+    script = _RESTORE_SCRIPT.format(
         data=str(scratch / "data"),
         repo=str(scratch / "repo"),
         timeout_s=TIMEOUT_S,
         table=ORDERS,
-        revisions=shop.logs[name].revisions,
+        revisions=shop.logs[log_name].revisions,
     )
     used = usage.of_script(script, release)
     shutil.rmtree(scratch)
     return used
 
 
-def _diff(shop: Shop, name: str, scratch: Path) -> dict[str, float]:
-    """The diff of the mistake at the end of a log, from an S3 mock."""
-    copy_repository(shop.root / name, scratch / "repo", as_bucket=True)
-    script = _DIFF.format(repo=f"{buckets.LOCATION}/repo", bounds=shop.logs[name].mistake, count=MISTAKES)
+def _measure_diff(shop: Shop, log_name: str, scratch: Path) -> dict[str, float]:
+    """Measure the diff of the mistaken updates at the end of a log, which is read from an S3 mock."""
+    copy_repository(shop.root / log_name, scratch / "repo", as_bucket=True)
+    script = _DIFF_SCRIPT.format(
+        repo=f"{buckets.LOCATION}/repo", bounds=shop.logs[log_name].mistake, count=MISTAKES
+    )
     with buckets.serving(scratch) as bucket:
         used = usage.of_script(script, ROOT, bucket.environ)
     shutil.rmtree(scratch)
     return {
-        f"{name}_diff_backup_mb": bucket.table_bytes / 1e6,
-        f"{name}_diff_requests": bucket.requests,
-        f"{name}_diff_cpu_s": used.cpu_s,
+        f"{log_name}_diff_backup_mb": bucket.table_bytes / 1e6,
+        f"{log_name}_diff_requests": bucket.requests,
+        f"{log_name}_diff_cpu_s": used.cpu_s,
     }
 
 
-def _histories(shop: Shop) -> dict[str, float]:
-    """The CPU time of each command for the longest log, less that without log."""
+def _measure_history(shop: Shop) -> dict[str, float]:
+    """Measure `neumann-admin history` without a table, when it lists the writers, and for the orders."""
 
     def us_per_write(*table: str) -> float:
         command = [str(BIN / "neumann-admin"), "history", *table, "--from", str(shop.start), "--quiet"]
-        fixed, full = (usage.of_command([*command, "--repo", shop.root / name]) for name in (NO_LOG, LONGEST))
-        return (full.cpu_s - fixed.cpu_s) / shop.logs[LONGEST].writes * 1e6
+        no_log = usage.of_command([*command, "--repo", shop.root / NO_LOG])
+        longest = usage.of_command([*command, "--repo", shop.root / LONGEST])
+        return (longest.cpu_s - no_log.cpu_s) / shop.logs[LONGEST].writes * 1e6
 
-    writers, table = us_per_write(), us_per_write(ORDERS)
+    writers = us_per_write()
+    table = us_per_write(ORDERS)
     return {"writers_us_per_write": writers, "history_us_per_write": table, "writers_ratio": writers / table}

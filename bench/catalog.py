@@ -1,4 +1,8 @@
-"""Every benchmark by its name, in the groups that `scripts/bench --help` prints."""
+"""Every benchmark by its name, in the groups that `scripts/bench --help` prints.
+
+To add a benchmark, write `bench/NAME.py` with a function `measure(stage)`, or add a row to
+`cluster_loads.py`. Then list NAME in `GROUPS`.
+"""
 
 from __future__ import annotations
 
@@ -61,16 +65,28 @@ GROUPS = {
 
 @dataclass(frozen=True, slots=True)
 class Benchmark:
+    """One entry of the catalog.
+
+    Attributes:
+        description: The line that `--help` prints.
+        measure: Runs the benchmark with the options in a `Stage`, and returns its figures.
+        is_part_of_another: Another benchmark includes it, so a run of all benchmarks does not repeat it.
+    """
+
     description: str
     measure: Callable[[Stage], Result | Measured]
     is_part_of_another: bool = False
 
 
 def benchmarks() -> dict[str, Benchmark]:
-    loads = {one.name: Benchmark(one.description, one.measure) for one in CLUSTER_LOADS}
-    return {name: loads.get(name) or _from_module(name) for names in GROUPS.values() for name in names}
+    """Return all benchmarks by name, in the order of `GROUPS`."""
+    loads = {load.name: Benchmark(load.description, load.measure) for load in CLUSTER_LOADS}
+    names = [name for group in GROUPS.values() for name in group]
+    return {name: loads.get(name) or _from_module(name) for name in names}
 
 
 def _from_module(name: str) -> Benchmark:
+    """Import `bench/NAME.py`. The summary of its docstring is the benchmark's description."""
     module = importlib.import_module(f"bench.{name}")
-    return Benchmark(module.__doc__ or "", module.measure, hasattr(module, "PART_OF"))
+    summary, _, _ = (module.__doc__ or "").partition("\n\n")
+    return Benchmark(summary, module.measure, is_part_of_another=hasattr(module, "PART_OF"))

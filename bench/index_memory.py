@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bench.harness.baseline import install, run_module
-from bench.harness.measured import Measured, rate_ratio, tell
+from bench.harness.measured import Measured, print_round, rate_ratio
 from bench.harness.stage import OURS, THEIRS, Stage
 from tests.support.releases import ROOT
 
@@ -19,7 +19,7 @@ def measure(stage: Stage) -> Measured:
     for number in range(1, stage.rounds + 1):
         one = {side: run_module(releases[side], "bench.harness.uuid_index", rows) for side in releases}
         rounds.append(one)
-        tell("index_memory", number, stage.rounds, one)
+        print_round("index_memory", number, stage.rounds, one)
     peer = stage.against or ""
     meaning = f"resident memory of an index on a UUID over that of {peer}"
     return Measured("index_memory", meaning, tuple(rounds), rate_ratio("resident_bytes_per_row"), peer)

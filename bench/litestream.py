@@ -1,4 +1,20 @@
-"""Continuous backup to a directory: lag, repository size and restore time, beside SQLite with Litestream."""
+"""Continuous backup to a directory: lag, repository size and restore time, beside SQLite with Litestream.
+
+Each side loads 200,000 orders and updates a tenth of them, while it is backed up continuously. It is then
+restored twice, and every restored row is compared. Both sides run with their default settings for backups.
+
+Figures:
+    lag_s, lag_max_s  the median and the longest time from a commit until the repository has it
+    repository_mb     the size of the repository after the updates
+    updates_mb        how much the updates have added to it
+    restore_latest_s  the time to restore the latest state
+    restore_time_s    the time to restore to a point in the middle of the updates
+
+FIGURE_ratio is Litestream's value over neumann's, so above 1 neumann is better.
+
+To measure the lag, a *probe* commits a random token, and searches the repository's files until it appears.
+Meanwhile *ticks*, which are small writes to another row, keep the store busy.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +35,7 @@ from typing import NamedTuple
 import neumann.sync
 from bench.harness import shared_stores
 from bench.harness.load import LoadFailed, Missing, require_conda
-from bench.harness.measured import Measured, Round, progress, tell
+from bench.harness.measured import Measured, Round, print_round, progress
 from bench.harness.shared_stores import TABLE, TIMEOUT_S, Sqlite, Store
 from bench.harness.stage import OURS, THEIRS, Stage
 from tests.support import shop
@@ -27,10 +43,12 @@ from tests.support.cluster import BIN, must
 from tests.support.process import Process
 from tests.support.shop import Order
 
-_ROWS, _ROWS_QUICK = 200_000, 10_000
-_PROBES, _PROBES_QUICK = 7, 3
-_LOAD_ROWS, _UPDATE_ROWS = 1000, 100
-"""The rows of one transaction."""
+_ROWS = 200_000
+_ROWS_QUICK = 10_000
+_PROBES = 7
+_PROBES_QUICK = 3
+_LOAD_BATCH_ROWS = 1000
+_UPDATE_BATCH_ROWS = 100
 _SYNC_INTERVAL_S = 1.0
 """Litestream's default."""
 _POLL_S = 0.02
@@ -47,17 +65,23 @@ Rows = Mapping[str, Order]
 
 
 class _Side(NamedTuple):
+    """How to run one of the two products.
+
+    Attributes:
+        protected: Takes a data directory and a repository, and opens a store that is backed up continuously.
+        changes: The subdirectory of the repository that receives each change first.
+        restore: Takes a repository, a new directory, and a time, or None for the latest state.
+        read: Returns all rows of a restored directory.
+    """
+
     protected: Callable[[Path, Path], AbstractContextManager[Store]]
-    """(data directory, repository) -> an open store that is backed up continuously."""
     changes: str
-    """The part of the repository that receives each change first."""
     restore: Callable[[Path, Path, str | None], object]
-    """(repository, new directory, time or None for the latest state)"""
     read: Callable[[Path], Rows]
 
 
 class _History(NamedTuple):
-    """The load and the two halves of the updates. The point in time lies between the halves."""
+    """The rows to write: the load, and the updates before and after the point in time that is restored."""
 
     load: Rows
     before: Rows
@@ -65,7 +89,10 @@ class _History(NamedTuple):
 
 
 def measure(stage: Stage) -> Measured:
-    """In each round, one side runs alone from an empty directory to its restores, and then the other."""
+    """In each round, run one side alone from an empty directory to its restores, and then the other.
+
+    `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
+    """
     sides = {side: _SIDES[side] for side in stage.sides}
     if THEIRS in sides:
         try:
@@ -75,34 +102,44 @@ def measure(stage: Stage) -> Measured:
                 raise
             progress(f"litestream: ours alone: {error}")
             del sides[THEIRS]
+
     history = _history(_ROWS_QUICK if stage.quick else _ROWS)
     rounds: list[Round] = []
     for number in range(1, stage.rounds + 1):
-        figures = {which: _run(stage, side, history) for which, side in sides.items()}
-        tell("litestream", number, stage.rounds, figures)
+        figures = {side_name: _measure_side(stage, side, history) for side_name, side in sides.items()}
+        print_round("litestream", number, stage.rounds, figures)
         if len(figures) == 2:
             figures[OURS] |= {
                 f"{name}_ratio": figures[THEIRS][name] / figures[OURS][name] for name in _RATIOS
             }
         rounds.append(figures)
+
     meanings = {f"{name}_ratio": meaning for name, meaning in _RATIOS.items()}
     return Measured.of_ratios("litestream", meanings, rounds, "litestream")
 
 
 def _history(rows: int) -> _History:
+    """Return that many orders, and updates of a random tenth of them."""
+
+    def updates(numbers: list[int]) -> Rows:
+        return {shop.key(n): shop.advanced(shop.order(n)) for n in numbers}
+
     updated = random.Random(1).sample(range(rows), rows // 10)
-    before, after = (
-        {shop.key(n): shop.advanced(shop.order(n)) for n in half} for half in (updated[::2], updated[1::2])
+    return _History(
+        load={shop.key(n): shop.order(n) for n in range(rows)},
+        before=updates(updated[::2]),
+        after=updates(updated[1::2]),
     )
-    return _History({shop.key(n): shop.order(n) for n in range(rows)}, before, after)
 
 
-def _run(stage: Stage, side: _Side, history: _History) -> dict[str, float]:
+def _measure_side(stage: Stage, side: _Side, history: _History) -> dict[str, float]:
+    """Write the history on one side, probe its lag, and time both restores."""
     root = stage.root / "litestream"
     data, repo = root / "data", root / "repo"
     shutil.rmtree(root, ignore_errors=True)  # of the previous run
     data.mkdir(parents=True)
     repo.mkdir()
+
     with side.protected(data, repo) as store:
 
         def write(rows: Rows, batch_rows: int) -> None:
@@ -111,17 +148,19 @@ def _run(stage: Stage, side: _Side, history: _History) -> dict[str, float]:
                 store.put_all(batch)
             wait_for_upload(store, repo / side.changes)
 
-        write(history.load, _LOAD_ROWS)
+        write(history.load, _LOAD_BATCH_ROWS)
         loaded_mb = _megabytes(repo / side.changes)
-        write(history.before, _UPDATE_ROWS)
+        write(history.before, _UPDATE_BATCH_ROWS)
         point_in_time = datetime.now(UTC).isoformat()
-        write(history.after, _UPDATE_ROWS)
+        write(history.after, _UPDATE_BATCH_ROWS)
         figures = {
             "repository_mb": _megabytes(repo),
             "updates_mb": _megabytes(repo / side.changes) - loaded_mb,
         }
         lags = list(_lags_s(store, repo / side.changes, _PROBES_QUICK if stage.quick else _PROBES))
     figures |= {"lag_s": statistics.median(lags), "lag_max_s": max(lags)}
+
+    # Each restore must give exactly the rows that were written until its target.
     for name, until, expected in (
         ("restore_latest_s", None, {**history.load, **history.before, **history.after}),
         ("restore_time_s", point_in_time, {**history.load, **history.before}),
@@ -138,8 +177,11 @@ def _run(stage: Stage, side: _Side, history: _History) -> dict[str, float]:
 
 
 def _lags_s(store: Store, changes: Path, probes: int) -> Iterator[float]:
-    """A probe ends just after an upload. If the next began at once, it would always wait a whole interval.
-    So the pauses between them are spread evenly over that interval."""
+    """Yield the lag of each probe.
+
+    A probe ends just after an upload. If the next began immediately, it would always wait a whole interval.
+    So the pauses between the probes are spread evenly over that interval.
+    """
     for number in range(probes):
         resume = time.monotonic() + (number + 0.5) / probes * _SYNC_INTERVAL_S
         while time.monotonic() < resume:
@@ -149,17 +191,19 @@ def _lags_s(store: Store, changes: Path, probes: int) -> Iterator[float]:
 
 def wait_for_upload(store: Store, changes: Path) -> float:
     """Commit a new value, and return the seconds until the repository has it, while small writes continue."""
-    # Both sides compress with LZ4, which leaves random text as it is, except perhaps at its ends.
     token = secrets.token_urlsafe(24)
-    searched = _sizes(changes)
+    # Both sides compress with LZ4, which leaves random text as it is, except perhaps at its ends.
+    token_middle = token[6:-6].encode()
+    searched = _sizes(changes)  # how many bytes of each file need no further search
     store.put(_PROBE_KEY, {"token": token})
+
     begin = time.perf_counter()
     while (lag_s := time.perf_counter() - begin) < TIMEOUT_S:
         for path, size in _sizes(changes).items():
             if searched.get(path) != size:
-                with suppress(FileNotFoundError), path.open("rb") as file:  # renamed meanwhile
+                with suppress(FileNotFoundError), path.open("rb") as file:  # It may just have been renamed.
                     file.seek(max(0, searched.get(path, 0) - len(token)))
-                    if token[6:-6].encode() in file.read():
+                    if token_middle in file.read():
                         return lag_s
                 searched[path] = size
         _tick(store)
@@ -172,10 +216,10 @@ def _tick(store: Store) -> None:
 
 
 def _sizes(directory: Path) -> dict[Path, int]:
-    """Of the files that a restore would use: temporary ones are left out."""
+    """Return the size of each file that a restore would use. Temporary files are left out."""
     sizes = {}
     for path in directory.rglob("*"):
-        with suppress(FileNotFoundError):  # renamed meanwhile
+        with suppress(FileNotFoundError):  # It may just have been renamed.
             if path.is_file() and path.suffix != ".tmp":
                 sizes[path] = path.stat().st_size
     return sizes
@@ -197,6 +241,7 @@ def _read_ours(directory: Path) -> Rows:
 
 @contextmanager
 def with_litestream(data: Path, repo: Path) -> Iterator[Store]:
+    """Open a SQLite database in `data`, which Litestream replicates to `repo` until the block ends."""
     # A table with rowids appends new rows, so the load changes fewer pages.
     with closing(Sqlite(data, layout="")) as store:
         command: Sequence[str | Path] = [require_conda("litestream"), "replicate", data / Sqlite.FILE]
@@ -221,8 +266,17 @@ def _read_theirs(directory: Path) -> Rows:
 
 _SIDES = {
     OURS: _Side(
-        lambda data, repo: closing(shared_stores.Neumann(data, protect=repo)), ".", _restore_ours, _read_ours
+        protected=lambda data, repo: closing(shared_stores.Neumann(data, protect=repo)),
+        changes=".",
+        restore=_restore_ours,
+        read=_read_ours,
     ),
-    # Its higher levels hold compacted copies, made by the clock. They could charge the load to the updates.
-    THEIRS: _Side(with_litestream, "ltx/0", _restore_theirs, _read_theirs),
+    THEIRS: _Side(
+        protected=with_litestream,
+        # Litestream's higher levels hold compacted copies, which it makes on a timer. Counting those could
+        # charge the load to the updates.
+        changes="ltx/0",
+        restore=_restore_theirs,
+        read=_read_theirs,
+    ),
 }

@@ -1,4 +1,17 @@
-"""Jobs a second that worker processes drain from a shared store, beside huey's synced SqliteHuey."""
+"""Jobs a second that worker processes drain from a shared store, beside huey's synced SqliteHuey.
+
+A *shared* store is one that several processes on a machine open together. Its queue is filled with jobs that
+do nothing, and the workers in harness/draining.py are timed until it is empty. The peer is the task queue
+huey, on SQLite with a sync for each commit. huey deletes a job when it hands it out. That takes only one
+commit, but loses the job of a dead worker.
+
+The workloads:
+    processes_1, processes_16  that many processes, each of which takes one job after the other
+    work_16                    one process that calls `queue.work(concurrency=16)`; only on neumann
+
+The figures are WORKLOAD_per_s, and WORKLOAD_entries_per_job for the log entries that a job costs. The ratios
+in `_MEANINGS` divide two rates, so higher is better.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +22,7 @@ from pathlib import Path
 import neumann.sync
 from bench.harness import draining
 from bench.harness.draining import QUEUE, VALUE, Drained
-from bench.harness.measured import Measured, tell
+from bench.harness.measured import Measured, print_round
 from bench.harness.processes import Together, in_processes
 from bench.harness.stage import OURS, THEIRS, Stage
 
@@ -26,43 +39,60 @@ _MEANINGS = {
 
 
 def measure(stage: Stage) -> Measured:
-    """huey deletes a job when it hands it out. That takes one commit, and loses the job of a dead worker."""
+    """Drain new queues on both sides in each round.
+
+    `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
+    """
     jobs = _JOBS_QUICK if stage.quick else _JOBS
+    measure_side: dict[str, Callable[[Path, int], dict[str, float]]] = {
+        OURS: _measure_neumann,
+        THEIRS: _measure_huey,
+    }
+
     rounds = []
     for number in range(1, stage.rounds + 1):
         root = stage.root / f"queue_shared_{number}"
         root.mkdir()
-        one = {side: (_ours if side == OURS else _theirs)(root / side, jobs) for side in stage.sides}
-        if one.keys() == {OURS, THEIRS}:
-            for count in (1, 16):
-                figure = f"processes_{count}_per_s"
-                one[OURS][f"huey_{count}_ratio"] = one[OURS][figure] / one[THEIRS][figure]
-            one[OURS]["huey_work_ratio"] = one[OURS]["work_16_per_s"] / max(one[THEIRS].values())
-        tell("queue_shared", number, stage.rounds, one)
-        rounds.append(one)
+        sides = {side: measure_side[side](root / side, jobs) for side in stage.sides}
+        if sides.keys() == {OURS, THEIRS}:
+            sides[OURS] |= _ratios_to_huey(sides[OURS], sides[THEIRS])
+        print_round("queue_shared", number, stage.rounds, sides)
+        rounds.append(sides)
     return Measured.of_ratios("queue_shared", _MEANINGS, rounds, "huey")
 
 
-def _ours(directory: Path, jobs: int) -> dict[str, float]:
+def _ratios_to_huey(ours: dict[str, float], huey: dict[str, float]) -> dict[str, float]:
+    return {
+        "huey_1_ratio": ours["processes_1_per_s"] / huey["processes_1_per_s"],
+        "huey_16_ratio": ours["processes_16_per_s"] / huey["processes_16_per_s"],
+        "huey_work_ratio": ours["work_16_per_s"] / max(huey.values()),
+    }
+
+
+def _measure_neumann(directory: Path, jobs: int) -> dict[str, float]:
+    # Each row has a name, a number of processes, and the function that each process runs.
     workloads = (
         ("processes_1", 1, partial(draining.with_take, directory)),
         ("processes_16", 16, partial(draining.with_take, directory)),
         ("work_16", 1, partial(draining.with_work, directory, jobs, 16)),
     )
+
     figures = {}
     with neumann.sync.open(directory, shared=True, timeout_s=60) as db:
         for name, processes, worker in workloads:
             for _ in range(jobs // _BATCH_JOBS):
                 db.transact(lambda tx: [tx.queue(QUEUE).put(VALUE) for _ in range(_BATCH_JOBS)])
-            before = db.index()
+
+            index_before = db.index()
             figures[f"{name}_per_s"] = _rate(processes, worker, jobs)
-            figures[f"{name}_entries_per_job"] = (db.index() - before) / jobs
+            figures[f"{name}_entries_per_job"] = (db.index() - index_before) / jobs
+
     for name in ("processes_16", "work_16"):
         figures[f"{name}_ratio"] = figures[f"{name}_per_s"] / figures["processes_1_per_s"]
     return figures
 
 
-def _theirs(path: Path, jobs: int) -> dict[str, float]:
+def _measure_huey(path: Path, jobs: int) -> dict[str, float]:
     huey, add = draining.open_huey(path)
     figures = {}
     for processes in (1, 16):
@@ -74,7 +104,8 @@ def _theirs(path: Path, jobs: int) -> dict[str, float]:
 
 
 def _rate(processes: int, worker: Callable[[Together], Drained], jobs: int) -> float:
+    """Run the workers, and return the jobs a second from the first start to the last finished job."""
     workers = in_processes(processes, worker)
-    finished_s = [time_s for one in workers for time_s in one.finished_s]
+    finished_s = [time_s for drained in workers for time_s in drained.finished_s]
     assert len(finished_s) == jobs, f"{len(finished_s)} of {jobs} jobs were done"
-    return jobs / (max(finished_s) - min(one.begun_s for one in workers))
+    return jobs / (max(finished_s) - min(drained.begun_s for drained in workers))

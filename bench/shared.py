@@ -1,4 +1,19 @@
-"""Single calls to a shared store from 1 and 4 worker processes, beside sqlite3, diskcache and Valkey."""
+"""Single calls to a shared store from 1 and 4 worker processes, beside sqlite3, diskcache and Valkey.
+
+A *shared* store is one that several processes on a machine open together. Each *side* is a store of 20,000
+orders that syncs every write: neumann through its `sync` or its `async` interface, or one of the three peers.
+A peer that is not installed is left out. Each worker (harness/shared_worker.py) makes one call at a time, on
+random keys:
+
+    get, put  read or replace one row
+    mix       95 % gets and 5 % puts
+    update    read, change and write one row atomically
+    scan      read 100 rows in key order
+
+The figure WORKLOAD_WORKERS_SIDE_per_s is the calls a second of all workers together. Each of `_RATIOS`
+divides neumann's rate by a peer's, so above 1 neumann is faster. The result also includes the benchmark
+`shared_calls`.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +21,23 @@ import itertools
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import NamedTuple
 
 from bench import shared_calls
 from bench.harness import orders
 from bench.harness.load import Missing, require_conda
-from bench.harness.measured import Measured, progress, tell
+from bench.harness.measured import Measured, print_round, progress
 from bench.harness.shared_stores import TIMEOUT_S, VALKEY_SOCKET
 from bench.harness.shared_worker import ASYNC, DISKCACHE, SQLITE, STORES, SYNC, VALKEY, Worker
 from bench.harness.stage import OURS, THEIRS, Stage
 from tests.support.process import Process
 
-_ROWS, _ROWS_QUICK = 20_000, 2000
+_ROWS = 20_000
+_ROWS_QUICK = 2000
 _BATCH_ROWS = 1000
 _WORKERS = (1, 4)
 _OWNERS = {SYNC: OURS, ASYNC: OURS, SQLITE: THEIRS, DISKCACHE: THEIRS, VALKEY: THEIRS}
+"""Whether the figures of each side are reported as neumann's, or as a peer's."""
 _WORKLOADS = {
     # The sides in the order in which they take turns. Ours runs next to each peer that it is divided by.
     "get": (SYNC, SQLITE, ASYNC, DISKCACHE, VALKEY),
@@ -28,22 +46,32 @@ _WORKLOADS = {
     "update": (SYNC, VALKEY, SQLITE, DISKCACHE),
     "scan": (SYNC, SQLITE, VALKEY),
 }
+
+
+class _Ratio(NamedTuple):
+    """The rate of the side `ours` over that of `peer`, reported as WORKLOAD_WORKERS_LABEL_ratio."""
+
+    workload: str
+    label: str
+    ours: str
+    peer: str
+
+
 _RATIOS = (
-    # The workload, the label of the ratio, and its two sides.
-    ("get", SYNC, SYNC, SQLITE),
-    ("get", ASYNC, ASYNC, SQLITE),
-    ("mix", SYNC, SYNC, SQLITE),
-    ("put", f"{SYNC}_{SQLITE}", SYNC, SQLITE),
-    ("put", SYNC, SYNC, VALKEY),
-    ("update", SYNC, SYNC, VALKEY),
-    ("scan", SYNC, SYNC, SQLITE),
+    _Ratio("get", label=SYNC, ours=SYNC, peer=SQLITE),
+    _Ratio("get", label=ASYNC, ours=ASYNC, peer=SQLITE),
+    _Ratio("mix", label=SYNC, ours=SYNC, peer=SQLITE),
+    _Ratio("put", label=f"{SYNC}_{SQLITE}", ours=SYNC, peer=SQLITE),
+    _Ratio("put", label=SYNC, ours=SYNC, peer=VALKEY),
+    _Ratio("update", label=SYNC, ours=SYNC, peer=VALKEY),
+    _Ratio("scan", label=SYNC, ours=SYNC, peer=SQLITE),
 )
 
 
 def measure(stage: Stage) -> Measured:
-    """Each workload finishes all its rounds before the next begins, so the gets meet warm caches.
+    """Run each workload for all its rounds before the next begins, so that the gets meet warm caches.
 
-    A figure is named WORKLOAD_WORKERS_SIDE, and "mix" is 95 % gets and 5 % puts.
+    `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
     """
     rounds: list[dict[str, dict[str, float]]] = [{} for _ in range(stage.rounds)]
     with ExitStack() as running:
@@ -51,24 +79,32 @@ def measure(stage: Stage) -> Measured:
         for workload, count in itertools.product(_WORKLOADS, _WORKERS):
             sides = {side: workers[side][:count] for side in _WORKLOADS[workload] if side in workers}
             for group in sides.values():
-                _rate(group, workload, stage.warmup_s / 2)
+                _rate(group, workload, stage.warmup_s / 2)  # only to warm up
             for number, figures in enumerate(rounds, 1):
                 rates = {side: _rate(group, workload, stage.seconds / 10) for side, group in sides.items()}
-                tell(f"shared {workload} x{count}", number, stage.rounds, {"": rates})
-                for side, rate in rates.items():
-                    figures.setdefault(_OWNERS[side], {})[f"{workload}_{count}_{side}_per_s"] = rate
-                for name, label, ours, peer in _RATIOS:
-                    if name == workload and ours in rates and peer in rates:
-                        figures[OURS][f"{workload}_{count}_{label}_ratio"] = rates[ours] / rates[peer]
+                print_round(f"shared {workload} x{count}", number, stage.rounds, {"": rates})
+                _record(figures, workload, count, rates)
+
     meanings = {
         f"{workload}_{count}_{label}_ratio": f"against {peer}, {ours} {workload}, workers: {count}"
         for count in _WORKERS
         for workload, label, ours, peer in _RATIOS
     }
+
+    # Add the figures of `shared_calls` to the same rounds.
     for figures, calls in zip(rounds, shared_calls.measure(stage).rounds, strict=True):
         for side, numbers in calls.items():
             figures[side].update(numbers)
     return Measured.of_ratios("shared", meanings | shared_calls.MEANINGS, rounds, "peers")
+
+
+def _record(figures: dict[str, dict[str, float]], workload: str, count: int, rates: dict[str, float]) -> None:
+    """Add to a round's figures the rate of each side with `count` workers, and the ratios between them."""
+    for side, rate in rates.items():
+        figures.setdefault(_OWNERS[side], {})[f"{workload}_{count}_{side}_per_s"] = rate
+    for ratio in _RATIOS:
+        if ratio.workload == workload and ratio.ours in rates and ratio.peer in rates:
+            figures[OURS][f"{workload}_{count}_{ratio.label}_ratio"] = rates[ratio.ours] / rates[ratio.peer]
 
 
 def _start_sides(stage: Stage, running: ExitStack) -> dict[str, list[Worker]]:
@@ -85,6 +121,7 @@ def _start_sides(stage: Stage, running: ExitStack) -> dict[str, list[Worker]]:
         except Missing as error:
             progress(f"shared: without {side}: {error}")
             continue
+
         progress(f"shared: filling {side} with {rows:,} rows")
         with closing(store):
             for first in range(0, rows, _BATCH_ROWS):
@@ -94,11 +131,12 @@ def _start_sides(stage: Stage, running: ExitStack) -> dict[str, list[Worker]]:
                 for seed in range(1, max(_WORKERS) + 1)
             ]
             for worker in workers[side]:
-                worker.result()
+                worker.result()  # The first result only reports that the worker is ready.
     return workers
 
 
 def _start_valkey(directory: Path, running: ExitStack) -> None:
+    """Start a server on a Unix socket that syncs every write. It stops when `running` is closed."""
     socket = directory / VALKEY_SOCKET
     command: list[str | Path] = [require_conda("valkey-server"), "--dir", directory]
     command += ["--port", "0", "--unixsocket", socket]
@@ -109,6 +147,7 @@ def _start_valkey(directory: Path, running: ExitStack) -> None:
 
 
 def _rate(workers: Sequence[Worker], workload: str, seconds: float) -> float:
+    """Run the workload on all these workers at the same time, and return the sum of their calls a second."""
     for worker in workers:
         worker.start(workload, seconds)
     return sum(worker.result() for worker in workers)

@@ -1,4 +1,17 @@
-"""The part of `shared` with transactions, counters and jobs: one process, beside sqlite3 and a floor."""
+"""The part of `shared` with transactions, counters and jobs: one process, beside sqlite3 and a floor.
+
+One process repeats each call of `_WORKLOADS` on three *sides*, which all sync every write:
+
+    OURS    a shared neumann store, whose node runs in another process (harness/application.py)
+    THEIRS  sqlite3, within this process (harness/application.py)
+    floor   the barest Python server behind a socket (harness/floor.py), which shows what the round trip and
+            the sync alone cost
+
+Figures:
+    calls_WORKLOAD_per_s        the calls a second of a side
+    calls_WORKLOAD_ratio        neumann's rate over sqlite3's, so above 1 neumann is faster
+    calls_WORKLOAD_floor_ratio  the floor's rate over sqlite3's
+"""
 
 from __future__ import annotations
 
@@ -14,22 +27,29 @@ from typing import Any, NamedTuple
 from bench.harness import orders
 from bench.harness.application import ColdNeumann, ColdSqlite, NeumannApplication, SqliteApplication
 from bench.harness.floor import FloorApplication
-from bench.harness.measured import Measured, tell
+from bench.harness.measured import Measured, print_round
 from bench.harness.stage import OURS, THEIRS, Stage
 
 PART_OF = "shared"
+"""Tells the catalog that another benchmark includes this one."""
 _FLOOR = "floor"
 _COLD_KEYS = [orders.key(number) for number in range(30_000)]
 _KEYS = _COLD_KEYS[:5000]
 _BATCH_ROWS = 1000
+
 _Stores = Mapping[str, Callable[[Path], Any]]
+"""For each side, the class that opens its store in a directory."""
+# The sides take turns in this order, so neumann and the floor both run next to sqlite3, their divisor.
 _CACHED: _Stores = {OURS: NeumannApplication, THEIRS: SqliteApplication, _FLOOR: FloorApplication}
 _COLD: _Stores = {OURS: ColdNeumann, THEIRS: ColdSqlite, _FLOOR: FloorApplication}
-"""Ours and the floor both run next to sqlite3, by which they are divided."""
+"""For `_COLD_WORKLOADS`: neumann and sqlite3 get caches that are far too small for the rows."""
+
 _Call = Callable[[Any, random.Random], object]
 
 
 class _Workload(NamedTuple):
+    """A call on a store, and its `text` in the report. With `has_floor`, the floor runs it too."""
+
     text: str
     call: _Call
     has_floor: bool = True
@@ -70,6 +90,7 @@ _COLD_WORKLOADS = {
 
 
 def _meanings() -> dict[str, str]:
+    """Return the text that is printed beside each ratio."""
     meanings = {}
     for name, workload in (_WORKLOADS | _COLD_WORKLOADS).items():
         meanings[f"calls_{name}_ratio"] = f"against sqlite3, {workload.text}"
@@ -82,7 +103,10 @@ MEANINGS = _meanings()
 
 
 def measure(stage: Stage) -> Measured:
-    """The sides take turns, and each workload finishes all its rounds before the next begins."""
+    """Fill the stores, and run each workload for all its rounds before the next begins.
+
+    `stage` has the options of the run, such as the number and the length of the rounds.
+    """
     rng = random.Random(1)
     rounds: list[dict[str, dict[str, float]]] = [
         {side: {} for side in stage.sides} for _ in range(stage.rounds)
@@ -92,17 +116,27 @@ def measure(stage: Stage) -> Measured:
         with ExitStack() as running:
             apps = _fill(stage, stores, rows, running)
             for name, workload in workloads.items():
-                sides = {side: app for side, app in apps.items() if workload.has_floor or side != _FLOOR}
-                for app in sides.values():
-                    _rate(workload.call, app, rng, stage.warmup_s / 10)
-                for number, figures in enumerate(rounds, 1):
-                    rates = {
-                        side: _rate(workload.call, app, rng, stage.seconds / 20)
-                        for side, app in sides.items()
-                    }
-                    tell(f"shared_calls {name}", number, stage.rounds, {"": rates})
-                    _record(figures, f"calls_{name}", rates)
+                _run_workload(name, workload, apps, rounds, stage, rng)
     return Measured.of_ratios("shared_calls", MEANINGS, rounds, "sqlite3")
+
+
+def _run_workload(
+    name: str,
+    workload: _Workload,
+    apps: Mapping[str, Any],
+    rounds: list[dict[str, dict[str, float]]],
+    stage: Stage,
+    rng: random.Random,
+) -> None:
+    """Warm each side up. Then let the sides take turns, and add their figures to each of the `rounds`."""
+    sides = {side: app for side, app in apps.items() if workload.has_floor or side != _FLOOR}
+    for app in sides.values():
+        _rate(workload.call, app, rng, stage.warmup_s / 10)
+
+    for number, figures in enumerate(rounds, 1):
+        rates = {side: _rate(workload.call, app, rng, stage.seconds / 20) for side, app in sides.items()}
+        print_round(f"shared_calls {name}", number, stage.rounds, {"": rates})
+        _record(figures, f"calls_{name}", rates)
 
 
 def _fill(
@@ -110,10 +144,12 @@ def _fill(
 ) -> dict[str, Any]:
     """Open a store for each side, and write the rows. The floor runs only if both sides do."""
     apps = {}
-    for side in stores if len(stage.sides) > 1 else stage.sides:
-        app = apps[side] = running.enter_context(
-            closing(stores[side](Path(tempfile.mkdtemp(dir=stage.root))))
-        )
+    sides = tuple(stores) if len(stage.sides) > 1 else stage.sides
+    for side in sides:
+        directory = Path(tempfile.mkdtemp(dir=stage.root))
+        app = running.enter_context(closing(stores[side](directory)))
+        apps[side] = app
+
         unwritten = iter(rows.items())
         while batch := dict(itertools.islice(unwritten, _BATCH_ROWS)):
             app.put_all(batch)
@@ -124,6 +160,7 @@ def _fill(
 
 
 def _record(figures: dict[str, dict[str, float]], name: str, rates: Mapping[str, float]) -> None:
+    """Add the rates of one workload, and their ratios, to the figures of a round."""
     for side, numbers in figures.items():
         numbers[f"{name}_per_s"] = rates[side]
     if OURS in rates and THEIRS in rates:
@@ -142,6 +179,7 @@ def _invoice(rng: random.Random) -> orders.Order:
 
 
 def _rate(call: _Call, app: object, rng: random.Random, seconds: float) -> float:
+    """Repeat the call for that many seconds, but at least once, and return the calls a second."""
     count = 0
     begin = time.perf_counter()
     while (elapsed := time.perf_counter() - begin) < seconds or not count:

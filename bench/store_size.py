@@ -1,4 +1,19 @@
-"""What a small diff and a restore cost on a store of 2 GB; with --large, a disaster at 10 GB instead."""
+"""What a small diff and a restore cost on a store of 2 GB; with --large, a disaster at 10 GB instead.
+
+It checks that a diff does not get slower with the size of the store, and that a restore downloads a backup
+only about once. harness/grown_store.py creates the stores and their repositories. An *automatic* restore is
+one that `open(restore_if_missing=True)` does, and it is timed until the first get. The peer is restic, which
+restores the files of the same backup.
+
+Figures, besides the ratios in `_MEANINGS`:
+    diff_cpu_s, small_diff_cpu_s  a diff of five changes, on the store and on one of a tenth of its size
+    restore_s, s3_restore_s       a restore from a directory, and from an S3 mock with a limited link
+
+Figures with --large:
+    until_first_get_s  from the start of the restore until a row is read
+    until_safe_s       until the status is SAFE, which means protected again, and a new backup is verified
+    diff_and_revert_s  the time to undo a mistaken delete of 1,000 rows
+"""
 
 from __future__ import annotations
 
@@ -24,15 +39,18 @@ from bench.harness.grown_store import (
     wait_until_safe,
 )
 from bench.harness.load import Missing
-from bench.harness.measured import Measured, Round, growth, progress, tell
+from bench.harness.measured import Measured, Round, growth, print_round, progress
 from bench.harness.stage import OURS, THEIRS, Stage
 from tests.support import bucket as buckets
 
-_MEGABYTES, _QUICK_MEGABYTES, _LARGE_MEGABYTES = 2000, 100, 10_000
+_MEGABYTES = 2000
+_QUICK_MEGABYTES = 100
+_LARGE_MEGABYTES = 10_000
 _CHANGES = 5
 _DIFFS = 21
 _MISTAKEN_ROWS = 1000
-_LATENCY_S, _LINK_BYTES_PER_S = 0.03, 50e6
+_LATENCY_S = 0.03
+_LINK_BYTES_PER_S = 50e6
 _MEANINGS = {
     "diff_cpu_ratio": "CPU time of a small diff over that on a store of a tenth of the size",
     "restore_bytes_ratio": "bytes that a restore downloads over the backup's size",
@@ -43,36 +61,47 @@ _MEANINGS = {
 
 
 def measure(stage: Stage) -> Measured:
-    """One store serves all figures. Only the restore from a directory has several rounds."""
+    """Measure all figures on one store. Only the restore from a directory has several rounds.
+
+    `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
+    """
     root = stage.root / "store_size"
     if stage.large:
         return _disaster(root, stage.megabytes or _LARGE_MEGABYTES)
     has_peer = THEIRS in stage.sides
     if has_peer and not shutil.which("restic"):
         raise Missing("restic is not installed: apt-get install restic")
+
     megabytes = stage.megabytes or (_QUICK_MEGABYTES if stage.quick else _MEGABYTES)
     small_store = grow(root / "small", max(1, megabytes // 10))
     store = grow(root / "large", megabytes)
     diffs = _compare_diffs(small_store, store)
+
+    # The restores need only the repository.
     shutil.rmtree(store.data)
-    rounds: list[Round] = [{OURS: diffs | {"backup_mb": store.backup_bytes / 1e6} | _from_s3(root, store)}]
+    rounds: list[Round] = [
+        {OURS: diffs | {"backup_mb": store.backup_bytes / 1e6} | _restore_from_s3(root, store)}
+    ]
+
     if has_peer:
         _restic(root, "init")
         _restic(root, "backup", "--compression", "off", str(store.backup))
     for number in range(1, stage.rounds + 1):
-        ours = _from_directory_s(root, store)
-        figures = {OURS: {"restore_s": ours}}
+        our_s = _restore_from_directory_s(root, store)
+        figures = {OURS: {"restore_s": our_s}}
         if has_peer:
-            figures[THEIRS] = {"restore_s": (theirs := _restic_restore_s(root))}
-            figures[OURS]["restic_rate_ratio"] = theirs / ours
+            restic_s = _restic_restore_s(root)
+            figures[THEIRS] = {"restore_s": restic_s}
+            figures[OURS]["restic_rate_ratio"] = restic_s / our_s
         rounds.append(figures)
-        tell("store_size", number, stage.rounds, figures)
+        print_round("store_size", number, stage.rounds, figures)
+
     shutil.rmtree(root)
     return Measured.of_ratios("store_size", _MEANINGS, rounds, "restic")
 
 
 def _compare_diffs(small: GrownStore, large: GrownStore) -> dict[str, float]:
-    """The two stores take turns, because the machine's speed changes while one is filled."""
+    """Time the same diff on both stores. They take turns, because the machine's speed changes over time."""
     small_since, large_since = _change_rows(small), _change_rows(large)
     pairs = [(_diff_cpu_s(small, small_since), _diff_cpu_s(large, large_since)) for _ in range(_DIFFS)]
     return {
@@ -83,7 +112,7 @@ def _compare_diffs(small: GrownStore, large: GrownStore) -> dict[str, float]:
 
 
 def _change_rows(store: GrownStore) -> int:
-    """Returns the index before the changes."""
+    """Change a few rows, wait until the repository has them, and return the index before the changes."""
     with open_store(store.data, store.repo, backup_every=0) as db:
         since = db.index()
         for number in range(1, _CHANGES + 1):
@@ -106,19 +135,23 @@ def _check_last_row(db: neumann.sync.Store, store: GrownStore) -> None:
     assert row.value == value(store.rows - 1)
 
 
-def _from_s3(root: Path, store: GrownStore) -> dict[str, float]:
+def _restore_from_s3(root: Path, store: GrownStore) -> dict[str, float]:
+    """Restore from an S3 mock. Count its bytes until the first get, and until the store is SAFE again."""
     progress("store_size: restoring from the S3 mock")
     repo = root / "bucket/repo"
     copy_repository(store.repo, repo, as_bucket=True)
+
     with buckets.serving(repo.parent, _LATENCY_S) as bucket, mock.patch.dict(os.environ, bucket.environ):
         bucket.bytes_per_s = _LINK_BYTES_PER_S
         begin = time.perf_counter()
         with open_store(root / "restored", f"{buckets.LOCATION}/repo", restore_if_missing=True) as db:
             _check_last_row(db, store)
-            seconds, restore_bytes = time.perf_counter() - begin, bucket.sent_bytes
+            seconds = time.perf_counter() - begin
+            restore_bytes = bucket.sent_bytes
             wait_until_safe(db, repo, store)
         safe_bytes = bucket.sent_bytes
     shutil.rmtree(root / "restored")
+
     return {
         "s3_restore_s": seconds,
         "restore_bytes_ratio": restore_bytes / store.backup_bytes,
@@ -127,8 +160,8 @@ def _from_s3(root: Path, store: GrownStore) -> dict[str, float]:
     }
 
 
-def _from_directory_s(root: Path, store: GrownStore) -> float:
-    """From the call of `open` until the first get has returned."""
+def _restore_from_directory_s(root: Path, store: GrownStore) -> float:
+    """Restore from a directory, and return the seconds from `open` until the first get returns."""
     copy_repository(store.repo, root / "repo")
     os.sync()
     begin = time.perf_counter()
@@ -159,6 +192,7 @@ def _disaster(root: Path, megabytes: int) -> Measured:
     """Lose all disks, restore from a directory, delete rows by mistake, and revert that."""
     store = grow(root, megabytes)
     shutil.rmtree(store.data)
+
     progress("store_size: all disks are lost; restoring")
     figures = {"rows_mb": float(megabytes), "backup_mb": store.backup_bytes / 1e6}
     begin = time.perf_counter()
@@ -176,10 +210,12 @@ def _disaster(root: Path, megabytes: int) -> Measured:
         db.wait_protected(TIMEOUT_S)
         db.revert(neumann.Repository(store.repo).diff(since))
         figures["diff_and_revert_s"] = time.perf_counter() - begin
+
         for number in mistaken:
             row = db.get(TABLE, orders.key(number))
             assert row is not None
             assert row.value == value(number)
+
     shutil.rmtree(root)
     meaning = f"the time to revert {len(mistaken):,} rows over that of a restore, at {megabytes:,} MB"
     return Measured(

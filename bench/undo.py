@@ -1,4 +1,14 @@
-"""A diff of 1,000 changes in 1,000,000 rows against `open_at`, and the memory to revert a deleted table."""
+"""A diff of 1,000 changes in 1,000,000 rows against `open_at`, and the memory to revert a deleted table.
+
+A diff lists the rows that changed between two points of a repository's log, and `revert` undoes them.
+`open_at` opens the whole store as it was at one point, and serves as the yardstick for the diff. A backup
+just before the changes makes `open_at` as cheap as it can be.
+
+Figures:
+    open_at_s, diff_s  the time of each call; the ratio is `diff_s` over `open_at_s`
+    revert_s           the time to bring back all rows of a deleted table
+    client_peak_mib    the peak resident memory of the process that does so
+"""
 
 from __future__ import annotations
 
@@ -11,7 +21,7 @@ from pathlib import Path
 
 import neumann
 import neumann.sync
-from bench.harness.measured import Measured, Round, growth, progress, tell
+from bench.harness.measured import Measured, Round, growth, print_round, progress
 from bench.harness.stage import OURS, Stage
 from bench.memory import mib
 from tests.support import shop
@@ -19,40 +29,49 @@ from tests.support import shop
 _ROWS = 1_000_000
 _QUICK_ROWS = 20_000
 _CHANGES = 1000
-_PROTECT_S = 300.0
+_PROTECT_TIMEOUT_S = 300.0  # the time limit for writes to reach the repository
 
 
 def measure(stage: Stage) -> Measured:
-    """A backup just before the changes makes `open_at` as cheap as it can be. The revert runs only once."""
+    """Time the diff in each round, and the revert once.
+
+    `stage` has the options of the run. There is no peer, so all figures belong to the side OURS.
+    """
     rows = _QUICK_ROWS if stage.quick else _ROWS
     root = stage.root / "undo"
     (root / "backups").mkdir(parents=True)
     repo = neumann.Repository(root / "backups")
     rng = random.Random(1)
     rounds: list[Round] = []
+
     with _open(root) as db:
         progress(f"undo: writing {rows:,} rows")
         for batch in shop.batches(rows):
             db.batch(batch)
         db.backup(repo.location)
+
+        # The diff covers the log from the index `since` to that of the last change, `until`.
         since = db.index()
         for number in rng.sample(range(rows), _CHANGES):
             until = db.put(shop.ORDERS, shop.key(number), shop.advanced(shop.order(number)))
-        db.wait_protected(_PROTECT_S)
+        db.wait_protected(_PROTECT_TIMEOUT_S)
+
         for number in range(1, stage.rounds + 1):
             rounds.append({OURS: _time_diff(repo, since, until)})
-            tell("undo", number, stage.rounds, rounds[-1])
+            print_round("undo", number, stage.rounds, rounds[-1])
 
         progress("undo: deleting the table, and reverting that")
         db.delete_all(shop.ORDERS)
-        db.wait_protected(_PROTECT_S)
+        db.wait_protected(_PROTECT_TIMEOUT_S)
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as client:
             rounds.append({OURS: client.submit(_revert, root, until, rows).result()})
+
     meaning = f"a diff of {_CHANGES:,} changes among {rows:,} rows over one open_at"
     return Measured("undo", meaning, tuple(rounds), growth("diff_s", "open_at_s"))
 
 
 def _open(root: Path) -> neumann.sync.Store:
+    """Open the store as a shared one, so that the process that reverts can open it too."""
     return neumann.sync.open(root / "data", protect=root / "backups", shared=True)
 
 
@@ -66,7 +85,10 @@ def _time_diff(repo: neumann.Repository, since: int, until: int) -> dict[str, fl
 
 
 def _revert(root: Path, since: int, rows: int) -> dict[str, float]:
-    """Runs in a new process, whose peak memory is that of the diff and the revert."""
+    """Revert all changes after the index `since`.
+
+    This runs in a new process, so its peak memory (VmHWM) is that of the diff and the revert.
+    """
     begin = time.perf_counter()
     with _open(root) as db:
         result = db.revert(neumann.Repository(root / "backups").diff(since))

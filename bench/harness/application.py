@@ -1,4 +1,12 @@
-"""The calls of `shared_calls`, written once for neumann and once for sqlite3."""
+"""The calls of `shared_calls`, written once for neumann and once for sqlite3.
+
+The benchmark `shared_calls` times each method of `NeumannApplication` against its namesake in
+`SqliteApplication`. They are what a web application does: typed and bulk reads, transactions, a rate-limit
+counter and a job queue. Both sides sync every write. The base classes in shared_stores.py open the stores,
+and provide `get` and `put`.
+
+The two `Cold` classes serve the workload in which a read misses the caches.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +26,8 @@ from bench.harness.shared_stores import TABLE, TIMEOUT_S, Neumann, Sqlite
 _COUNT = f"SELECT count(*) FROM {TABLE}"
 _JOB = {"invoice": 7}
 _HOUR_S = 3600
-_TURN_TAKERS = 4
+_CONNECTIONS = 4
+"""The number of connections that `put_in_turn` rotates through, like the workers of a web server."""
 _COLD_CACHE_BYTES = 256 * 1024
 
 
@@ -33,27 +42,29 @@ class Invoice:
 
 
 class NeumannApplication(Neumann):
-    """Uses typed tables, transactions, counters and queues."""
+    """The calls on a shared neumann store, with its typed tables, transactions, counters and queues."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self._invoices = self._db.table(TABLE, Invoice)
         self._queue = self._db.queue("reminders")
         # `open` would return handles that share one connection.
-        self._workers = [
-            neumann.sync.connect(f"unix:{directory}", timeout_s=TIMEOUT_S) for _ in range(_TURN_TAKERS)
+        self._connections = [
+            neumann.sync.connect(f"unix:{directory}", timeout_s=TIMEOUT_S) for _ in range(_CONNECTIONS)
         ]
-        self._turns = itertools.cycle(self._workers)
+        self._rotation = itertools.cycle(self._connections)
 
     def put_in_turn(self, key: str, value: Order) -> None:
-        next(self._turns).put(TABLE, key, value)
+        """Write through the next connection, so that no two consecutive puts share one."""
+        next(self._rotation).put(TABLE, key, value)
 
     def close(self) -> None:
-        for worker in self._workers:
-            worker.close()
+        for connection in self._connections:
+            connection.close()
         super().close()
 
     def get_typed(self, key: str) -> object:
+        """Read one row as an `Invoice`."""
         return self._invoices.get(key)
 
     def get_many(self, keys: Sequence[str]) -> list[Any]:
@@ -63,9 +74,12 @@ class NeumannApplication(Neumann):
         return self._db.query(_COUNT).rows
 
     def read_together(self, keys: Sequence[str]) -> list[Any]:
+        """Read the rows in one transaction."""
         return self._db.transact(lambda tx: [tx.get(TABLE, key) for key in keys])
 
     def change_together(self, keys: Sequence[str]) -> None:
+        """Add a fee to each of the rows in one transaction."""
+
         def change(tx: neumann.SyncTransaction) -> None:
             for key in keys:
                 row = tx.get(TABLE, key)
@@ -75,19 +89,21 @@ class NeumannApplication(Neumann):
         self._db.transact(change)
 
     def increment(self) -> object:
+        """Count one request in a counter that expires, as a rate limiter does."""
         return self._db.increment("limits", "requests", expires_in=_HOUR_S)
 
     def add_job(self) -> None:
         self._queue.put(_JOB)
 
     def add_and_run_job(self) -> None:
+        """Add a job, take it under a lease, and finish it."""
         self.add_job()
         with self._queue.take() as job:
             assert job.value == _JOB
 
 
 class SqliteApplication(Sqlite):
-    """Its queue has leases too, so a job takes three commits on both sides."""
+    """The same calls in SQL. Its queue has leases too, so a job takes three commits on both sides."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -96,15 +112,15 @@ class SqliteApplication(Sqlite):
             CREATE TABLE reminders (payload TEXT, visible_at REAL, deliveries INTEGER DEFAULT 0);
             CREATE INDEX next_reminder ON reminders (visible_at);
         """)
-        self._workers = [Sqlite(directory) for _ in range(_TURN_TAKERS)]
-        self._turns = itertools.cycle(self._workers)
+        self._connections = [Sqlite(directory) for _ in range(_CONNECTIONS)]
+        self._rotation = itertools.cycle(self._connections)
 
     def put_in_turn(self, key: str, value: Order) -> None:
-        next(self._turns).put(key, value)
+        next(self._rotation).put(key, value)
 
     def close(self) -> None:
-        for worker in self._workers:
-            worker.close()
+        for connection in self._connections:
+            connection.close()
         super().close()
 
     def get_typed(self, key: str) -> object:
@@ -144,19 +160,23 @@ class SqliteApplication(Sqlite):
 
     def add_and_run_job(self) -> None:
         self.add_job()
+
+        # Take the oldest visible job. Its lease hides it for an hour.
         now = time.time()
-        [(payload, *lease)] = self._db.execute(
+        [(payload, rowid, deliveries)] = self._db.execute(
             "UPDATE reminders SET visible_at = ?, deliveries = deliveries + 1 "
             "WHERE rowid = (SELECT rowid FROM reminders WHERE visible_at <= ? ORDER BY visible_at LIMIT 1) "
             "RETURNING payload, rowid, deliveries",
             (now + _HOUR_S, now),
         ).fetchall()
         assert json.loads(payload) == _JOB
-        self._db.execute("DELETE FROM reminders WHERE rowid = ? AND deliveries = ?", lease)
+
+        # Finish the job, unless it has been delivered again since.
+        self._db.execute("DELETE FROM reminders WHERE rowid = ? AND deliveries = ?", (rowid, deliveries))
 
 
 class ColdNeumann(Neumann):
-    """Has no row cache, and a tiny cache in the node. After `flush`, its rows are only in table files."""
+    """neumann with no row cache, and a tiny cache in the node. `flush` moves its rows to table files."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, row_cache_bytes=0, cache_bytes_max=_COLD_CACHE_BYTES)
@@ -166,7 +186,7 @@ class ColdNeumann(Neumann):
 
 
 class ColdSqlite(Sqlite):
-    """Has an equally small cache. After `flush`, its rows are only in the database file."""
+    """sqlite3 with an equally small cache. After `flush`, its rows are only in the database file."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, cache_bytes=_COLD_CACHE_BYTES)

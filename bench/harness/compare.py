@@ -1,4 +1,7 @@
-"""One workload on both sides, in alternating rounds, and the ratio of the medians.
+"""Runs one load on two clusters in alternating rounds, and computes how many times better neumann is.
+
+The two *sides* are OURS, which is neumann, and THEIRS, the peer: etcd or an earlier release. The benchmarks
+in cluster_loads.py call `compare`. Others use `both_sides` to start the clusters, and bring their own load.
 
 The speed of a machine may change by a factor of two within minutes. So a ratio is taken within each pair of
 neighbouring rounds, and the median of these is the result. Absolute figures are medians over the rounds.
@@ -25,7 +28,13 @@ _RATE = "rate"  # more is better; every other figure is a time
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """`figure` is the field of Figures that the ratio compares."""
+    """The outcome of one benchmark.
+
+    Attributes:
+        figure: The field of `Figures` that the ratio compares, such as `rate` or `p50_ms`.
+        peer: The name of the other side in the report.
+        rounds: For each round, the figures of each side that was measured.
+    """
 
     name: str
     figure: str
@@ -42,24 +51,28 @@ class Result:
 
         For a rate it is ours over theirs, for a latency theirs over ours.
         """
-        over, under = (THEIRS, OURS) if self.is_latency else (OURS, THEIRS)
+        dividend, divisor = (THEIRS, OURS) if self.is_latency else (OURS, THEIRS)
+        pairs = [sides for sides in self.rounds if sides.keys() == {OURS, THEIRS}]
         factors: list[float] = [
-            getattr(one[over], self.figure) / getattr(one[under], self.figure)
-            for one in self.rounds
-            if one.keys() == {OURS, THEIRS}
+            getattr(pair[dividend], self.figure) / getattr(pair[divisor], self.figure) for pair in pairs
         ]
         return statistics.median(factors) if factors else None
 
     def side(self, side: str) -> Figures | None:
-        """Each figure's median over the rounds; for max_ms, the worst."""
-        seen = [one[side] for one in self.rounds if side in one]
-        if not seen:
+        """Return one side's median of each figure over the rounds, but the worst `max_ms`."""
+        rounds = [sides[side] for sides in self.rounds if side in sides]
+        if not rounds:
             return None
-        medians = {name: statistics.median(getattr(one, name) for one in seen) for name in Figures.__slots__}
-        return Figures(**{**medians, "max_ms": max(one.max_ms for one in seen)})
+
+        summary = {
+            name: statistics.median(getattr(figures, name) for figures in rounds)
+            for name in Figures.__slots__
+        }
+        summary["max_ms"] = max(figures.max_ms for figures in rounds)
+        return Figures(**summary)
 
     def to_json(self) -> dict[str, Any]:
-        """The object of `--json`."""
+        """Return the object that `--json` writes."""
         ours, theirs = self.side(OURS), self.side(THEIRS)
         return {
             "name": self.name,
@@ -67,40 +80,46 @@ class Result:
             "peer": self.peer,
             "theirs": asdict(theirs) if theirs else None,
             "ratio": self.ratio,
-            "rounds": [{side: asdict(figures) for side, figures in one.items()} for one in self.rounds],
+            "rounds": [{side: asdict(figures) for side, figures in sides.items()} for sides in self.rounds],
         }
 
     def ratio_line(self) -> str:
-        """How many times as good as the peer; for a latency, also how much of the peer's it is."""
+        """Return the line with the ratio. For a latency, it also shows ours as a fraction of the peer's."""
         if self.ratio is None:
             return self.name
         line = f"{self.name:24} {self.ratio:6.2f}x against {self.peer}, {self.figure}"
         return f"{line} ({1 / self.ratio:.2f} of its)" if self.is_latency else line
 
     def lines(self) -> list[str]:
-        """A line for each side that was measured."""
-        found = []
-        for side, who in ((OURS, "neumann"), (THEIRS, self.peer)):
-            seen = self.side(side)
-            if seen is not None:
-                found.append(
-                    f"{self.name:24} {who:20} {seen.rate:,.0f} rows/s, p50 {seen.p50_ms:.2f} p99"
-                    f" {seen.p99_ms:.2f} max {seen.max_ms:.1f} ms, {seen.cpu_us:.1f} us of CPU a row"
+        """Return a line of figures for each side that was measured."""
+        lines = []
+        for side, product in ((OURS, "neumann"), (THEIRS, self.peer)):
+            medians = self.side(side)
+            if medians is not None:
+                lines.append(
+                    f"{self.name:24} {product:20} {medians.rate:,.0f} rows/s, p50 {medians.p50_ms:.2f} p99"
+                    f" {medians.p99_ms:.2f} max {medians.max_ms:.1f} ms, {medians.cpu_us:.1f} us of CPU a row"
                 )
-        return found
+        return lines
 
 
 def compare(stage: Stage, name: str, load: Load, figure: str = _RATE, ours: Kind = Neumann) -> Result:
-    """Start both clusters, put every key once, and drive them in turn."""
+    """Start both clusters, put every key once, and run the load on them in turn.
+
+    `figure` is the one that the ratio compares. `ours` can replace the class that starts and drives neumann.
+    """
     generator.build()
-    with both_sides(stage, name, Released if stage.against else Etcd, ours) as sides:
+    peer: Kind = Released if stage.against else Etcd
+    with both_sides(stage, name, peer, ours) as sides:
         for side in sides.values():
             side.fill(load)
+
         rounds: list[dict[str, Figures]] = []
         for number in range(1, stage.rounds + 1):
             rounds.append({})
-            for which, side in sides.items():
-                figures = rounds[-1][which] = _drive(side, load, stage, seed=number)
+            for side_name, side in sides.items():
+                figures = _drive(side, load, stage, seed=number)
+                rounds[-1][side_name] = figures
                 _progress(
                     f"{name}: round {number}/{stage.rounds} {side.name:12}"
                     f"{figures.rate:9,.0f}/s p50 {figures.p50_ms:.2f} p99 {figures.p99_ms:.2f} ms"
@@ -110,7 +129,7 @@ def compare(stage: Stage, name: str, load: Load, figure: str = _RATE, ours: Kind
 
 @contextmanager
 def both_sides(stage: Stage, name: str, peer: Kind = Etcd, ours: Kind = Neumann) -> Iterator[dict[str, Side]]:
-    """Both clusters, running. Without the peer's programs, only ours."""
+    """Start the clusters that the stage asks for, and yield them by side. A missing peer is left out."""
     root = stage.root / name
     with ExitStack() as running:
         sides: dict[str, Side] = {}
@@ -127,6 +146,7 @@ def both_sides(stage: Stage, name: str, peer: Kind = Etcd, ours: Kind = Neumann)
 
 
 def _drive(side: Side, load: Load, stage: Stage, seed: int) -> Figures:
+    """Run one round, and add the cluster's CPU time for each row. That includes the warm-up."""
     cpu_before = side.cpu_seconds()
     figures = side.drive(load, stage, seed)
     rows = figures.rate * (stage.warmup_s + stage.seconds)

@@ -1,8 +1,9 @@
 """Runs `neumann` and counts its function calls in a file: `python -P counting.py FILE [its arguments]`.
 
-The file holds one number, which another process may read at any time. It counts calls of Python and of C
-functions in all threads, but not what the clock of the node does at each tick. The node postpones its
-sync mark, because on a busy machine that timer would fall into every put.
+The benchmark `put_calls` starts its nodes this way. The file holds one number, which another process may read
+at any time. It counts calls of Python and of C functions in all threads, but not what the node does at each
+tick of its clock. The node postpones writing its sync mark, because on a busy machine that timer would fall
+into every put.
 """
 
 from __future__ import annotations
@@ -20,20 +21,21 @@ _TICK = "Replica._tick"
 
 
 def read(file: Path) -> int:
-    """The calls so far."""
+    """Return the calls so far."""
     return int.from_bytes(file.read_bytes(), sys.byteorder)
 
 
 def begin(file: Path) -> None:
-    """Count this thread and all that it starts."""
+    """Start to count the calls of this thread, and of all threads that start later."""
     file.write_bytes(bytes(NUMBER_BYTES))
     with file.open("r+b") as opened:
         total = memoryview(mmap.mmap(opened.fileno(), NUMBER_BYTES)).cast("Q")
 
-    def profile() -> Callable[[FrameType, str, Any], None]:
-        tick: FrameType | None = None
+    def new_profiler() -> Callable[[FrameType, str, Any], None]:
+        """Return a profile function for one thread."""
+        tick: FrameType | None = None  # the frame of the tick that is running
 
-        def note(frame: FrameType, event: str, _: Any) -> None:
+        def count_call(frame: FrameType, event: str, _: Any) -> None:
             nonlocal tick
             if tick is not None:
                 if frame is tick and event == "return":
@@ -43,10 +45,10 @@ def begin(file: Path) -> None:
             elif event in ("call", "c_call"):
                 total[0] += 1
 
-        return note
+        return count_call
 
-    threading.setprofile(lambda *_: sys.setprofile(profile()))
-    sys.setprofile(profile())
+    threading.setprofile(lambda *_: sys.setprofile(new_profiler()))
+    sys.setprofile(new_profiler())
 
 
 if __name__ == "__main__":

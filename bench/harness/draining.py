@@ -1,4 +1,9 @@
-"""The workers of `queue_shared`. Each drains a backlog of jobs that do nothing."""
+"""The workers of `queue_shared`. Each drains a backlog of jobs that do nothing.
+
+Each `with_*` function is the body of one worker process, and drains the queue in its own way. `together` is a
+barrier (processes.py): all workers wait at it before they begin, so that opening the store is not timed. The
+workers return their timestamps, from which `queue_shared` computes the jobs a second.
+"""
 
 from __future__ import annotations
 
@@ -21,27 +26,27 @@ VALUE = "v" * 100
 
 
 class Drained(NamedTuple):
-    """When a worker began, and when it finished each of its jobs."""
+    """When a worker began, and when it finished each job. All processes share the monotonic clock."""
 
     begun_s: float
     finished_s: list[float]
 
 
 def with_take(directory: Path, together: Together) -> Drained:
-    """Take one job after the other."""
+    """Take one job after the other, until the queue is empty."""
 
     async def drain(queue: neumann.Queue[Any], finished_s: list[float]) -> None:
         with suppress(QueueTimeout):
             while True:
                 async with queue.take(wait_s=0):
-                    pass
+                    pass  # Leaving the block finishes the job.
                 finished_s.append(time.monotonic())
 
-    return uvloop.run(_in_store(directory, together, drain))
+    return uvloop.run(_drain_shared_store(directory, together, drain))
 
 
 def with_work(directory: Path, jobs: int, concurrency: int, together: Together) -> Drained:
-    """Run an async handler until it has seen all jobs."""
+    """Run `queue.work` with that many concurrent handlers, until they have seen all `jobs`."""
 
     async def drain(queue: neumann.Queue[Any], finished_s: list[float]) -> None:
         stop = asyncio.Event()
@@ -54,12 +59,13 @@ def with_work(directory: Path, jobs: int, concurrency: int, together: Together) 
         await queue.work(handle, concurrency=concurrency, stop=stop)
         finished_s[-1] = time.monotonic()  # A job is finished only after its handler.
 
-    return uvloop.run(_in_store(directory, together, drain))
+    return uvloop.run(_drain_shared_store(directory, together, drain))
 
 
-async def _in_store(
+async def _drain_shared_store(
     directory: Path, together: Together, drain: Callable[[neumann.Queue[Any], list[float]], Awaitable[None]]
 ) -> Drained:
+    """Open the shared store, wait for the other workers, and run `drain` on the queue."""
     async with neumann.open(directory, shared=True, timeout_s=60) as db:
         together()
         drained = Drained(time.monotonic(), [])
@@ -69,7 +75,10 @@ async def _in_store(
 
 
 def open_huey(path: Path) -> tuple[Any, Callable[[str], object]]:
-    """Return a huey that syncs every commit, and the function that adds a job to it."""
+    """Open the peer, the task queue huey, with a sync for every commit.
+
+    Returns it, and the function that adds a job to it.
+    """
     huey = require_module("huey").SqliteHuey(QUEUE, filename=str(path), fsync=True, timeout=60, results=False)
     return huey, huey.task(name="nothing")(lambda _: None)
 

@@ -1,4 +1,8 @@
-"""The peer to measure against: three etcd processes on loopback, as Debian ships them, with defaults."""
+"""The peer to measure against: three etcd processes on loopback, as Debian ships them, with defaults.
+
+`Etcd` is the counterpart of `Neumann` in neumann.py. A `with` block waits until the cluster is healthy, and
+kills it at its end. The members are numbered from 0. Their state is read through etcd's JSON gateway.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import json
 import signal
 import time
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -21,40 +26,46 @@ _READY_TIMEOUT_S = 30.0
 
 
 class Etcd(Server):
-    """Default settings except for `settings`, its flags. Raises Missing if it is not installed."""
+    """A cluster with its data below `root`. `settings` are flags that replace etcd's defaults.
+
+    Raises Missing if etcd or its Go client is not installed.
+    """
 
     name = "etcd"
 
     def __init__(self, stage: Stage, root: Path, settings: Mapping[str, str] | None = None) -> None:
         require_etcd_client()
         binary = require("etcd", "etcd-server")
+
         ports = free_ports(6)
         self.client_ports = ports[:3]
-        peers = [f"http://{self._advertised(port)}" for port in ports[3:]]
-        members = ",".join(f"e{number}={url}" for number, url in enumerate(peers))
+        peer_ports = ports[3:]
+        peer_urls = [f"http://{self._advertised(port)}" for port in peer_ports]
+        members = ",".join(f"e{number}={url}" for number, url in enumerate(peer_urls))
+
         self.processes: list[Process] = []
-        self._commands: list[tuple[list[str | Path], Path]] = []
+        self._commands: list[tuple[list[str | Path], Path]] = []  # with each member's log file
         for number, port in enumerate(self.client_ports):
             directory = root / f"e{number}"
             directory.mkdir(parents=True)
-            client = f"http://127.0.0.1:{port}"
+            client_url = f"http://127.0.0.1:{port}"
             flags = {
                 "name": f"e{number}",
                 "data-dir": str(directory / "data"),
-                "listen-client-urls": client,
-                "advertise-client-urls": client,
-                "listen-peer-urls": f"http://127.0.0.1:{ports[3 + number]}",
-                "initial-advertise-peer-urls": peers[number],
+                "listen-client-urls": client_url,
+                "advertise-client-urls": client_url,
+                "listen-peer-urls": f"http://127.0.0.1:{peer_ports[number]}",
+                "initial-advertise-peer-urls": peer_urls[number],
                 "initial-cluster": members,
                 "log-level": "error",
                 **(settings or {}),
             }
-            words = [word for name, value in flags.items() for word in (f"--{name}", value)]
-            self._commands.append(([binary, *words], directory / "log"))
+            arguments = [word for name, value in flags.items() for word in (f"--{name}", value)]
+            self._commands.append(([binary, *arguments], directory / "log"))
             self.processes.append(Process(f"e{number}", *self._commands[number]))
 
     def _advertised(self, port: int) -> str:
-        """The address at which the other members reach this port."""
+        """Return the address at which the other members reach this port. A subclass can put a relay there."""
         return f"127.0.0.1:{port}"
 
     def __enter__(self) -> Self:
@@ -72,7 +83,7 @@ class Etcd(Server):
 
     def _wait_healthy(self) -> None:
         for process, port in zip(self.processes, self.client_ports, strict=True):
-            process.wait_until(lambda port=port: _is_healthy(port), _READY_TIMEOUT_S, "healthy")  # type: ignore[misc]
+            process.wait_until(partial(_is_healthy, port), _READY_TIMEOUT_S, "healthy")
 
     def _stop(self) -> None:
         # Its clean stop takes seconds, and its data are deleted anyway.
@@ -80,24 +91,26 @@ class Etcd(Server):
             process.kill()
 
     def target(self, load: Load) -> tuple[str, str]:
+        """Return the load generator's driver and endpoints: all members for HTTP, or else the leader."""
         if load.http:
             return "etcd-http", ",".join(f"127.0.0.1:{port}" for port in self.client_ports)
         return "etcd", f"127.0.0.1:{self.client_ports[self.leader_number()]}"
 
     def leader_number(self) -> int:
-        """The number of the leader, once all are healthy."""
+        """Wait until all members are healthy and one leads, and return its number."""
         self._wait_healthy()
         deadline = time.monotonic() + _READY_TIMEOUT_S
         while time.monotonic() < deadline:
             for number, port in enumerate(self.client_ports):
-                status = _ask(port, "POST", "/v3/maintenance/status", {})
-                if status.get("leader", "0") == status.get("header", {}).get("member_id"):
+                status = _request(port, "POST", "/v3/maintenance/status", {})
+                own_id = status.get("header", {}).get("member_id")
+                if status.get("leader", "0") == own_id:
                     return number
             time.sleep(0.1)
         raise TimeoutError("etcd has no leader")
 
     def kill(self, number: int) -> None:
-        """Send SIGKILL, and do not wait for the end."""
+        """Send SIGKILL to a member, without waiting for its process to end."""
         self.processes[number].send(signal.SIGKILL)
 
     def start(self, number: int) -> None:
@@ -111,17 +124,18 @@ class Etcd(Server):
 
 def _is_healthy(port: int) -> bool:
     try:
-        return bool(_ask(port, "GET", "/health").get("health") == "true")
+        return bool(_request(port, "GET", "/health").get("health") == "true")
     except OSError:
         return False
 
 
-def _ask(port: int, method: str, path: str, body: object = None) -> dict[str, Any]:
+def _request(port: int, method: str, path: str, body: object = None) -> dict[str, Any]:
+    """Send a request to a member's JSON gateway, and return the decoded response."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
     try:
         connection.request(method, path, None if body is None else json.dumps(body))
-        answer = json.loads(connection.getresponse().read())
+        response = json.loads(connection.getresponse().read())
     finally:
         connection.close()
-    assert isinstance(answer, dict)
-    return answer
+    assert isinstance(response, dict)
+    return response

@@ -1,4 +1,9 @@
-"""A protected store just after a backup, without a pending merge. Large values make it cheap to fill."""
+"""Creates the large stores of `store_size`, and copies repositories for the benchmarks that restore them.
+
+`grow` leaves a closed store just after a backup. The store is *protected*, that is, it backs itself up to a
+repository. No merge of table files is pending, so none adds to the cost of a restore. Large values make the
+store cheap to fill.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,7 @@ _POLL_S = 0.5
 
 
 def value(number: int) -> bytes:
+    """Return the value of a row. It depends only on `number`, so a restore can be checked."""
     return random.Random(number).randbytes(_RANDOM_BYTES).ljust(_VALUE_BYTES)
 
 
@@ -39,7 +45,13 @@ def open_store(data: Path, repo: Path | str, **settings: Any) -> neumann.sync.St
 
 @dataclass(frozen=True, slots=True)
 class GrownStore:
-    """A closed store. `backup` is the directory of its newest backup."""
+    """A closed store and its repository.
+
+    Attributes:
+        data: The data directory.
+        backup: The directory of the newest backup, whose size is `backup_bytes`.
+        backup_ids: All backups in the repository, so that a later one can be recognized.
+    """
 
     data: Path
     repo: Path
@@ -50,8 +62,11 @@ class GrownStore:
 
 
 def copy_repository(repo: Path, target: Path, *, as_bucket: bool = False) -> None:
-    """A repository for one restore, which adds a timeline to it. Table files are linked. An object store
-    has them in `tables/`."""
+    """Copy a repository for one restore, which adds a timeline to it. Table files are only hard-linked.
+
+    With `as_bucket`, the copy has the layout of an object store, where all backups share the directory
+    `tables/`.
+    """
 
     def copy(source: str, destination: str) -> None:
         if not source.endswith(".table"):
@@ -67,23 +82,23 @@ def copy_repository(repo: Path, target: Path, *, as_bucket: bool = False) -> Non
 
 def grow(root: Path, megabytes: int) -> GrownStore:
     """Fill a store in `root`. It is protected only afterwards, so little of the load's log is archived."""
-    data, repo, rows = root / "data", root / "repo", megabytes * 1_000_000 // _VALUE_BYTES
+    data = root / "data"
+    repo = root / "repo"
+    rows = megabytes * 1_000_000 // _VALUE_BYTES
     repo.mkdir(parents=True)
+
     progress(f"store_size: writing {megabytes:,} MB")
     with neumann.sync.open(data, timeout_s=TIMEOUT_S) as db:
         for first in range(0, rows, _BATCH_ROWS):
             numbers = range(first, min(rows, first + _BATCH_ROWS))
             db.batch(neumann.Put(TABLE, orders.key(number), value(number)) for number in numbers)
         _finish_merges(db, data)
+
     progress("store_size: taking a backup")
     with open_store(data, repo) as db:
-        # As in any store that has run for a while, the leader has taken, checked and expired backups once.
-        # The first expiry downloads the log from before the first backup, which is no part of a restore.
-        deadline = time.monotonic() + TIMEOUT_S
-        while not (repo / "records/log/expiry.json").exists():
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"the store has no checked backup after {TIMEOUT_S:g} s")
-            time.sleep(_POLL_S)
+        _wait_for_first_expiry(repo)
+
+        # Repeat the backup until its manifest names no pending merge.
         while True:
             _finish_merges(db, data)
             backup = db.backup(repo)
@@ -93,29 +108,52 @@ def grow(root: Path, megabytes: int) -> GrownStore:
                 return GrownStore(data, repo, rows, directory, backup.bytes, ids)
 
 
+def _wait_for_first_expiry(repo: Path) -> None:
+    """Wait until the leader has taken, verified and expired backups once, as in any store of some age.
+
+    The first expiry downloads the log from before the first backup, which is not part of a restore.
+    """
+    deadline = time.monotonic() + TIMEOUT_S
+    while not (repo / "records/log/expiry.json").exists():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the store has no checked backup after {TIMEOUT_S:g} s")
+        time.sleep(_POLL_S)
+
+
 def _finish_merges(db: neumann.sync.Store, data: Path) -> None:
-    """Only a snapshot installs a merge. Rewriting one row is enough to make a new one."""
+    """Take snapshots until no merge is pending.
+
+    Only a snapshot installs the result of a merge. Rewriting one row is enough to get a new snapshot.
+    """
     while True:
         db.put(TABLE, orders.key(0), value(0))
         db.snapshot()
         manifest = load_newest(RealDisk(), str(data / "store"))
         if manifest is not None and manifest.compaction is None:
             return
+
         time.sleep(_POLL_S)
         while any((data / "store").glob("*.tmp")):  # the merge is still writing
             time.sleep(_POLL_S)
 
 
 def wait_until_safe(db: neumann.sync.Store, repo: Path, restored: GrownStore) -> None:
-    """Wait until a restored store is SAFE, and has taken and checked its first backup. `repo` is the
-    directory that holds its repository."""
+    """Wait until a restored store has the verdict SAFE, and has taken and verified a backup of its own.
+
+    `repo` is the directory that holds its repository, and `restored` is the store that it was restored from.
+    """
+
+    def has_new_backup() -> bool:
+        return bool(_checked_backups(repo) - restored.backup_ids)
+
     deadline = time.monotonic() + TIMEOUT_S
-    while db.status().verdict != "SAFE" or not _checked_backups(repo) - restored.backup_ids:
+    while db.status().verdict != "SAFE" or not has_new_backup():
         if time.monotonic() > deadline:
             raise TimeoutError(f"the restored store is not SAFE after {TIMEOUT_S:g} s")
         time.sleep(_POLL_S)
 
 
 def _checked_backups(repo: Path) -> set[str]:
+    """Return the backups for which the repository records a successful verification."""
     with opened(str(repo), "") as (_, files):
         return {record["backup"] for record in files.records(CHECK).good.values() if not record["error"]}

@@ -1,4 +1,11 @@
-"""Builds the load generator in `bench/loadgen` with Debian's Go (and clientv3 for etcd), and runs it."""
+"""Builds the load generator in `bench/loadgen` with Debian's Go (and clientv3 for etcd), and runs it.
+
+The load generator is a Go program, so that neumann and etcd get the same load from the same client. `Load`
+describes a load, `fill` and `drive` run one, and `Figures` is the result. A `target` is the name of one of
+its drivers: neumann, neumann-http, etcd or etcd-http.
+
+This module also has what all benchmarks use to find a peer's programs (`require`), and their two errors.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +23,21 @@ _SOURCE = Path(__file__).resolve().parent.parent / "loadgen"
 _BINARY = _SOURCE / "build" / "loadgen"
 _GO_PATH = "/usr/share/gocode"
 _FILL_IN_FLIGHT = 256
-_ANSWERS_TIMEOUT_S = 60.0  # to wait for the last answers
+_ANSWERS_TIMEOUT_S = 60.0  # the wait for the last responses
 _FILL_RATE_MIN = 500  # rows a second; on a machine that fills more slowly, a measurement means nothing
-_CLIENT = Path(_GO_PATH, "src/go.etcd.io/etcd/clientv3")
+_ETCD_CLIENT = Path(_GO_PATH, "src/go.etcd.io/etcd/clientv3")
 
 
 class Missing(Exception):
-    """A system package is missing; the text names it."""
+    """A program or a package is not installed, so a benchmark or a peer is skipped. The message names it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """A closed loop: `connections` x `outstanding` operations of `kind` in flight.
+    """A closed loop: each connection keeps `outstanding` operations in flight, replacing each that ends.
 
-    `kind` is put, get, mixed (a random choice for each operation) or bulk; for etcd also transfer or queue.
+    `kind` is put, get, mixed (a random choice for each operation) or bulk (batches of `batch_rows` puts). For
+    etcd, it may also be transfer or queue. The operations draw from `keys` different keys.
     """
 
     kind: str
@@ -44,7 +52,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """What the load generator measured. `rate` is rows a second; times are in ms from request to answer."""
+    """What the load generator measured. `rate` is rows a second, and times are from request to response."""
 
     rate: float
     p50_ms: float
@@ -55,30 +63,33 @@ class Figures:
 
 
 class LoadFailed(Exception):
-    """An operation got a wrong answer, or none."""
+    """A measurement is invalid, for example because an operation got a wrong response, or none."""
 
 
 def require(program: str, package: str) -> Path:
-    """The program's path. Missing names the Debian package."""
-    found = shutil.which(program)
-    if found is None:
+    """Return the path of a program, or raise Missing with the Debian package that has it."""
+    path = shutil.which(program)
+    if path is None:
         raise _missing(package)
-    return Path(found)
+    return Path(path)
 
 
 def require_conda(program: str) -> Path:
-    """A program from conda-forge, in PATH or in the checkout's .cache. Missing says how to install it."""
+    """Return the path of a program from conda-forge, which is in PATH or in the checkout's .cache.
+
+    Raises Missing with the command that installs it.
+    """
     prefix = _SOURCE.parent.parent / ".cache" / program
-    found = shutil.which(program) or shutil.which(prefix / "bin" / program)
-    if found is None:
+    path = shutil.which(program) or shutil.which(prefix / "bin" / program)
+    if path is None:
         command = f"micromamba create --yes --prefix {prefix} --channel conda-forge {program}"
         raise Missing(f"{program} is not in PATH; install it with: {command}")
-    return Path(found)
+    return Path(path)
 
 
 def require_etcd_client() -> None:
     """Raise Missing if the load generator was built without its etcd driver."""
-    if not _CLIENT.is_dir():
+    if not _ETCD_CLIENT.is_dir():
         raise _missing("golang-etcd-server-dev")
 
 
@@ -90,7 +101,7 @@ def build() -> None:
     """Build the load generator. When nothing has changed, this only costs Go's check of its cache."""
     go = require("go", "golang-go")
     environ = {**os.environ, "GO111MODULE": "off", "GOPATH": _GO_PATH, "GOFLAGS": ""}
-    tags = ["-tags", "etcd"] if _CLIENT.is_dir() else []
+    tags = ["-tags", "etcd"] if _ETCD_CLIENT.is_dir() else []
     command: list[str | Path] = [go, "build", *tags, "-o", _BINARY, "."]
     done = subprocess.run(command, cwd=_SOURCE, env=environ, capture_output=True, text=True)
     if done.returncode:
@@ -107,7 +118,9 @@ def fill(target: str, endpoint: str, load: Load) -> None:
     # With more than this in flight, etcd refuses requests ("too many requests") on a slow disk.
     outstanding = 1 if load.http else max(1, _FILL_IN_FLIGHT // load.connections)
     filling = Load("fill", load.connections, outstanding, load.keys, load.value_bytes, http=load.http)
-    _run(target, endpoint, filling, seed=0, seconds=0.0, warmup_s=0.0, patience_s=load.keys / _FILL_RATE_MIN)
+    _run(
+        target, endpoint, filling, seed=0, seconds=0.0, warmup_s=0.0, extra_time_s=load.keys / _FILL_RATE_MIN
+    )
 
 
 def _run(
@@ -117,8 +130,9 @@ def _run(
     seed: int,
     seconds: float,
     warmup_s: float,
-    patience_s: float = 0.0,
+    extra_time_s: float = 0.0,
 ) -> Figures:
+    """Run the load generator, and return its figures. `extra_time_s` extends its time limit."""
     flags: dict[str, object] = {
         "endpoint": endpoint,
         "connections": load.connections,
@@ -132,10 +146,11 @@ def _run(
         "workload": load.kind,
         "batch": load.batch_rows,
     }
-    words = [word for name, value in flags.items() for word in (f"-{name}", str(value))]
-    limit_s = warmup_s + seconds + patience_s + _ANSWERS_TIMEOUT_S
+    arguments = [word for name, value in flags.items() for word in (f"-{name}", str(value))]
+
+    limit_s = warmup_s + seconds + extra_time_s + _ANSWERS_TIMEOUT_S
     try:
-        done = subprocess.run([_BINARY, *words], capture_output=True, text=True, timeout=limit_s)
+        done = subprocess.run([_BINARY, *arguments], capture_output=True, text=True, timeout=limit_s)
     except subprocess.TimeoutExpired as error:
         raise LoadFailed(f"{target}: the load did not end within {limit_s:g} s") from error
     if done.returncode:
@@ -143,8 +158,8 @@ def _run(
     return _figures_of(target, json.loads(done.stdout))
 
 
-def _figures_of(target: str, seen: dict[str, Any]) -> Figures:
-    """Read the load generator's JSON. LoadFailed if an operation failed or none was answered."""
-    if seen["errors"] or not seen["operations"]:
-        raise LoadFailed(f"{target}: {seen['errors']} operations failed; the first: {seen['error']}")
-    return Figures(seen["rate"], seen["p50_ms"], seen["p99_ms"], seen["max_ms"])
+def _figures_of(target: str, report: dict[str, Any]) -> Figures:
+    """Read the load generator's JSON. Raises LoadFailed if an operation failed, or if none completed."""
+    if report["errors"] or not report["operations"]:
+        raise LoadFailed(f"{target}: {report['errors']} operations failed; the first: {report['error']}")
+    return Figures(report["rate"], report["p50_ms"], report["p99_ms"], report["max_ms"])

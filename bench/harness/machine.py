@@ -1,4 +1,7 @@
-"""The machine on which the figures were taken."""
+"""Describes the machine on which the figures were taken, for the last line of the report of `scripts/bench`.
+
+Absolute figures depend mostly on the speed of Python and on the cost of a sync, so both are measured briefly.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,7 @@ _BLOCK = b"\0" * 4096
 
 
 def describe(root: Path) -> dict[str, object]:
-    """Cores and their load, the interpreter, the file system of `root`, and the cost of an fdatasync
-    there."""
+    """Return the cores and their load, the interpreter, and the file system of `root` with its sync time."""
     return {
         "cores": len(os.sched_getaffinity(0)),
         "load_average": round(os.getloadavg()[0], 1),
@@ -29,7 +31,7 @@ def describe(root: Path) -> dict[str, object]:
 
 
 def python_loop_ns() -> float:
-    """The time of one turn of an empty loop, which shows whether Python was built with optimisation."""
+    """Return the time of one turn of an empty loop, which shows whether Python is an optimised build."""
     turns = 1_000_000
     begin = time.perf_counter_ns()
     for _ in range(turns):
@@ -38,24 +40,30 @@ def python_loop_ns() -> float:
 
 
 def fdatasync_us(root: Path) -> float:
-    """The median time of an fdatasync after an append of 4 KiB."""
+    """Return the median time of an fdatasync after an append of 4 KiB."""
     path = root / "fdatasync"
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
-        times = []
+        times_ns = []
         for _ in range(_SYNCS):
             os.write(handle, _BLOCK)
             begin = time.perf_counter_ns()
             os.fdatasync(handle)
-            times.append(time.perf_counter_ns() - begin)
+            times_ns.append(time.perf_counter_ns() - begin)
     finally:
         os.close(handle)
         path.unlink()
-    return statistics.median(times) / 1000
+    return statistics.median(times_ns) / 1000
 
 
 def file_system(root: Path) -> str:
-    """The type of the file system on which `root` is; on `tmpfs` every figure is worthless."""
-    mounts = [line.split()[1:3] for line in Path("/proc/self/mounts").read_text().splitlines()]
-    above = [(len(point), kind) for point, kind in mounts if root.resolve().is_relative_to(point)]
-    return max(above)[1] if above else "unknown"
+    """Return the type of the file system that holds `root`. On `tmpfs`, every figure is worthless."""
+    candidates = []
+    for line in Path("/proc/self/mounts").read_text().splitlines():
+        _device, mount_point, kind, *_ = line.split()
+        if root.resolve().is_relative_to(mount_point):
+            candidates.append((len(mount_point), kind))
+
+    # The longest mount point is the innermost one.
+    _, innermost_kind = max(candidates, default=(0, "unknown"))
+    return innermost_kind

@@ -1,4 +1,9 @@
-"""Our side: three `neumann` processes, started through the drill's driver."""
+"""neumann's side of a comparison: a cluster of three server processes on loopback.
+
+`Neumann` is the counterpart of `Etcd` in etcd.py. The processes are managed by `Cluster` of tests/support.
+The base class `Server` adds `fill` and `drive`, which run the load generator against the address that
+`target` returns.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,10 @@ from tests.support.cluster import BIN, Cluster
 
 
 class Neumann(Server):
-    """Default settings. Runs under a profiler if the stage asks for it."""
+    """A cluster with default settings, which runs during a `with` block. Its data is below `root`.
+
+    With --profile, each node runs under cProfile.
+    """
 
     name = "neumann"
 
@@ -37,6 +45,7 @@ class Neumann(Server):
         return self
 
     def _launcher(self, node_id: str) -> Sequence[str | Path]:
+        """Return the command that starts a node, without its options. Subclasses override it."""
         if self._profile is None:
             return (BIN / "neumann",)
         self._profile.mkdir(parents=True, exist_ok=True)
@@ -48,6 +57,7 @@ class Neumann(Server):
         self._cluster.stop()
 
     def target(self, load: Load) -> tuple[str, str]:
+        """Return the load generator's driver and endpoints: all nodes for HTTP, or else the leader."""
         if load.http:
             urls = [member.admin_url for member in self._cluster.members]
             return "neumann-http", ",".join(url.removeprefix("http://") for url in urls)
@@ -59,41 +69,41 @@ class Neumann(Server):
         return self._cluster.contact
 
     def leader(self) -> str:
-        """The leader's id, once all members vote and one leads."""
+        """Wait until all members vote and one leads, and return its id."""
         self._cluster.wait_voters(len(self._cluster.members))
         self._cluster.wait_serving()
         return self._cluster.leader().id
 
     @property
     def node_ids(self) -> list[str]:
-        """All members."""
         return [member.id for member in self._cluster.members]
 
     def address(self, node_id: str) -> str:
-        """Where a member listens for RPC."""
+        """Return the address at which a member listens for RPC."""
         return self._cluster[node_id].address
 
     def http_address(self, node_id: str) -> str:
-        """Where a member listens for HTTP."""
+        """Return the address at which a member listens for HTTP."""
         return self._cluster[node_id].admin_url.removeprefix("http://")
 
     def kill(self, node_id: str) -> None:
-        """Send SIGKILL, and do not wait for the end."""
+        """Send SIGKILL to a node, without waiting for its process to end."""
         process = self._cluster[node_id].process
         assert process is not None
         process.send(signal.SIGKILL)
 
     def start(self, node_id: str) -> None:
         """Start a node that was killed."""
-        self._cluster[node_id].kill()
+        self._cluster[node_id].kill()  # This waits until the old process has ended.
         self._cluster[node_id].start("--bootstrap", launcher=self._launcher(node_id))
 
     def cpu_seconds(self) -> float:
+        """Return the CPU time of all nodes so far."""
         return sum(member.process.cpu_seconds() for member in self._cluster.members if member.process)
 
 
 class Released(Neumann):
-    """The earlier release that `--against` names."""
+    """The same cluster, run by the earlier release that `--against` names."""
 
     def __init__(self, stage: Stage, root: Path) -> None:
         super().__init__(stage, root)

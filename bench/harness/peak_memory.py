@@ -1,5 +1,15 @@
 """The peak memory of a protected server with default settings and of all its helpers, phase by phase.
 
+The benchmark `memory` calls `peaks_mib`. A *protected* server backs itself up continuously, and *helpers* are
+the processes that run its heavy jobs. The phases are:
+
+    load     write and read rows, until the repository has them
+    backup   take and verify a backup
+    merge    compact all table files
+    expire   apply the retention policy
+    outage   write while the repository is unavailable, and then catch up
+    restore  start again with an empty disk
+
 Only anonymous memory counts, because the kernel can reclaim the rest when a container reaches its limit.
 """
 
@@ -32,13 +42,21 @@ _WRITERS = 4
 _READ_AGES_MB = (20, 40)
 """Rows are read after so many more megabytes were written. The block cache takes them at the second read."""
 _READ_ROWS = 200
-_OUTAGE_MB_MAX, _OUTAGE_S = 200, 40.0
+_OUTAGE_MB_MAX = 200
+_OUTAGE_S = 40.0
 _SAMPLE_S = 0.02
 _PF_FORKNOEXEC = 0x40
+"""The kernel's flag for a process that has forked, but not yet called `exec`."""
 
 
 class Repository(NamedTuple):
-    """`settings` are those of [backup], and `environ` lets a program reach the repository."""
+    """A repository that a server can use.
+
+    Attributes:
+        settings: The keys of [backup] that name it.
+        environ: The variables that let a program reach it.
+        outage: Makes it unavailable during a `with` block.
+    """
 
     settings: Mapping[str, str]
     environ: Mapping[str, str]
@@ -60,18 +78,21 @@ def _directory(root: Path) -> Iterator[Repository]:
 
 @contextmanager
 def _encrypted_s3(root: Path) -> Iterator[Repository]:
+    """Yield an encrypted repository on a local MinIO server."""
     if shutil.which(remotes.minio_program()) is None:
         raise Missing(
             "minio is not installed; install it with: micromamba install -c conda-forge minio-server"
         )
-    create_key_file(key_file := str(root / "key"))
-    others = own_children()
+    key_file = str(root / "key")
+    create_key_file(key_file)
+
+    children_before = own_children()
     with remotes.minio(root) as minio:
-        [pid] = own_children() - others
+        [pid] = own_children() - children_before
 
         @contextmanager
         def hung() -> Iterator[None]:
-            """Requests that hang keep their buffers, unlike refused ones."""
+            """Stop the MinIO process. Requests that hang keep their buffers, unlike refused ones."""
             os.kill(pid, signal.SIGSTOP)
             yield
             os.kill(pid, signal.SIGCONT)
@@ -80,17 +101,26 @@ def _encrypted_s3(root: Path) -> Iterator[Repository]:
         yield Repository(settings, minio.environ, hung)
 
 
+class Combination(NamedTuple):
+    """The size of each row's value, and the kind of repository."""
+
+    value_bytes: int
+    open_repository: Callable[[Path], AbstractContextManager[Repository]]
+
+
 COMBINATIONS = {
-    "small-directory": (300, _directory),
-    "small-s3": (300, _encrypted_s3),
-    "large-directory": (100_000, _directory),
-    "large-s3": (100_000, _encrypted_s3),
+    "small-directory": Combination(300, _directory),
+    "small-s3": Combination(300, _encrypted_s3),
+    "large-directory": Combination(100_000, _directory),
+    "large-s3": Combination(100_000, _encrypted_s3),
 }
-"""The size of a value in bytes, and the repository."""
 
 
 def peaks_mib(root: Path, combination: str, megabytes: int) -> dict[str, float]:
-    """The peak of each phase. `root` is created, and removed afterwards."""
+    """Run all phases with that many megabytes of rows, and return the peak of each.
+
+    `root` is created, and removed afterwards.
+    """
     value_bytes, open_repository = COMBINATIONS[combination]
     root.mkdir()
     with open_repository(root) as repository:
@@ -99,14 +129,16 @@ def peaks_mib(root: Path, combination: str, megabytes: int) -> dict[str, float]:
         with Cluster(root, ["n1"], settings) as cluster:
             node = S3Node(cluster, repository.environ)
             node.start("--bootstrap")
-            _serve(node, repository, peaks, value_bytes, megabytes)
-            _restore(node, peaks, _keys(megabytes - 1, value_bytes)[-1])
+            _run_serving_phases(node, repository, peaks, value_bytes, megabytes)
+            _run_restore_phase(node, peaks, last_key=_keys(megabytes - 1, value_bytes)[-1])
     shutil.rmtree(root)
     return peaks.by_phase
 
 
-def _serve(node: S3Node, repository: Repository, peaks: _Peaks, value_bytes: int, megabytes: int) -> None:
-    """A large load also overlaps with automatic backups, checks and merges."""
+def _run_serving_phases(
+    node: S3Node, repository: Repository, peaks: _Peaks, value_bytes: int, megabytes: int
+) -> None:
+    """Run the phases before the restore. A large load overlaps with automatic backups, checks and merges."""
     with neumann.sync.connect(node.cluster.contact, timeout_s=TIMEOUT_S) as db:
         with peaks.phase("load"):
             _load(db, value_bytes, megabytes)
@@ -125,13 +157,17 @@ def _serve(node: S3Node, repository: Repository, peaks: _Peaks, value_bytes: int
             db.wait_protected(TIMEOUT_S)
 
 
-def _restore(node: S3Node, peaks: _Peaks, last_key: str) -> None:
-    """A server that restores at its start has one process more than the command `restore`. The kill follows
-    the outage directly, so that much of the log is still in parts."""
+def _run_restore_phase(node: S3Node, peaks: _Peaks, last_key: str) -> None:
+    """Kill the server, take its data directory away, and let it restore at its next start.
+
+    Such a server has one process more than the command `restore`. The kill follows the outage directly, so
+    that much of the log is still in parts, the small uploads of an unsealed segment.
+    """
     member = node.cluster["n1"]
     member.kill()
     member.data.rename(member.data.with_name("lost"))
     member.data.mkdir()
+
     with peaks.phase("restore"):
         variables = (f"{name}={value}" for name, value in node.environ.items())
         member.start(launcher=["env", *variables, BIN / "neumann"])
@@ -151,6 +187,7 @@ def _load(db: neumann.sync.Store, value_bytes: int, megabytes: int) -> None:
         db.batch(
             [neumann.Put(_TABLE, key, values.randbytes(value_bytes)) for key in _keys(batch, value_bytes)]
         )
+
         for age in _READ_AGES_MB:
             keys = _keys(batch - age, value_bytes)
             db.get_many(_TABLE, keys[:: len(keys) // _READ_ROWS + 1])
@@ -160,20 +197,21 @@ def _load(db: neumann.sync.Store, value_bytes: int, megabytes: int) -> None:
 
 
 def _keys(batch: int, value_bytes: int) -> list[str]:
-    """The first digit makes the ranges of all table files overlap."""
+    """Return the keys of one batch. Their first digit makes the ranges of all table files overlap."""
     return [f"{batch % 10}-{batch:06}-{row:04}" for row in range(10**6 // value_bytes)]
 
 
 class _Peaks:
-    """Measures the processes that this one starts from now on, with their descendants."""
+    """Samples the memory of the processes that this one starts from now on, and of their descendants."""
 
     def __init__(self, label: str) -> None:
         self.by_phase: dict[str, float] = {}
         self._label = label
-        self._others = set(process_tree(os.getpid()))
+        self._earlier_pids = set(process_tree(os.getpid()))
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
+        """Record the highest sum of their memory during the block."""
         ended = threading.Event()
 
         def highest_sample() -> list[float]:
@@ -188,18 +226,25 @@ class _Peaks:
                 yield
             finally:
                 ended.set()
+
         self.by_phase[name] = sum(peak.result())
         parts = " + ".join(f"{mib:.0f}" for mib in peak.result())
         progress(f"memory: {self._label}, {name}: {self.by_phase[name]:.0f} MiB ({parts}, the node first)")
 
     def _sample(self) -> list[float]:
-        return [anonymous_mib(pid) for pid in process_tree(os.getpid()) if pid not in self._others]
+        """Return the MiB of each measured process."""
+        return [anonymous_mib(pid) for pid in process_tree(os.getpid()) if pid not in self._earlier_pids]
 
 
 def anonymous_mib(pid: int) -> float:
-    """0 for a process that has ended, and for one before its `exec`, which shows its parent's memory."""
+    """Return the resident memory of a process that no file backs.
+
+    It is 0 for a process that has ended, and for one before its `exec`, which shows its parent's memory.
+    """
     with suppress(FileNotFoundError, ProcessLookupError):
-        flags = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[6])
+        # The flags are the seventh field after the command's name, which ends with a parenthesis.
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        flags = int(fields[6])
         if not flags & _PF_FORKNOEXEC:
             _, resident, file_backed, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
             return (resident - file_backed) * os.sysconf("SC_PAGE_SIZE") / 2**20

@@ -1,6 +1,8 @@
 """Other stores behind one interface: RocksDB through `rocksdict`, LevelDB through `plyvel`, both from PyPI.
 
-Each has the same cache limit as ours, a filter of ten bits for each key, and its usual block codec.
+They are the peers of `write_amplification`, and RocksDB also of `aged_store`, which uses its further methods.
+Each has the same cache limit as neumann, a Bloom filter of ten bits for each key, and its usual block codec.
+A package is imported only when it is needed, so a benchmark can run without it.
 """
 
 from __future__ import annotations
@@ -30,13 +32,14 @@ class Rocks:
 
     def __init__(self, directory: Path, cache_bytes: int) -> None:
         rocksdict = require_module("rocksdict")
-        table = rocksdict.BlockBasedOptions()
-        table.set_bloom_filter(FILTER_BITS, False)
-        table.set_block_cache(rocksdict.Cache(cache_bytes))
+        table_options = rocksdict.BlockBasedOptions()
+        table_options.set_bloom_filter(FILTER_BITS, False)
+        table_options.set_block_cache(rocksdict.Cache(cache_bytes))
+
         options = rocksdict.Options(raw_mode=True)
         options.create_if_missing(True)
         options.set_compression_type(rocksdict.DBCompressionType.lz4())
-        options.set_block_based_table_factory(table)
+        options.set_block_based_table_factory(table_options)
         self._store = rocksdict.Rdict(str(directory), options)
 
     def put_all(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
@@ -52,15 +55,18 @@ class Rocks:
         self._store.flush_wal(True)
 
     def flush(self) -> None:
+        """Write the memtable to a table file, and wait for that."""
         self._store.flush(True)
 
     def table_bytes(self) -> int:
+        """Return the size of the live table files."""
         return int(self._store.property_int_value("rocksdb.live-sst-files-size"))
 
     def is_merging(self) -> bool:
         return bool(self._store.property_int_value("rocksdb.num-running-compactions"))
 
     def merge(self) -> None:
+        """Compact the whole store."""
         self.flush()
         self._store.compact_range(None, None)
 
@@ -85,27 +91,27 @@ class Level:
         self._store.close()
 
 
-Kind = Callable[[Path, int], Peer]
+OpenPeer = Callable[[Path, int], Peer]
 """Opens a store in a directory, with a limit for its cache in bytes."""
-KINDS: dict[str, Kind] = {"rocksdict": Rocks, "plyvel": Level}
-"""The kinds, by the name of the package."""
+KINDS: dict[str, OpenPeer] = {"rocksdict": Rocks, "plyvel": Level}
+"""The peers, by the name of their package."""
 
 
-def installed() -> dict[str, Kind]:
-    """Those that can be measured here. Prints a line for each that can't."""
-    found: dict[str, Kind] = {}
+def installed() -> dict[str, OpenPeer]:
+    """Return the peers that can be measured here, and print a line for each that is missing."""
+    available: dict[str, OpenPeer] = {}
     for name, kind in KINDS.items():
         try:
             require_module(name)
         except Missing as error:
             progress(str(error))
         else:
-            found[name] = kind
-    return found
+            available[name] = kind
+    return available
 
 
 def require_module(name: str) -> Any:
-    """Import a peer. Missing says how to install it."""
+    """Import a peer's package, or raise Missing with the command that installs it."""
     try:
         return importlib.import_module(name)
     except ImportError:

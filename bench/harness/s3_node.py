@@ -1,4 +1,8 @@
-"""A single server whose repository is in a local object store."""
+"""A single server that backs itself up to a local object store, for the benchmarks of repositories.
+
+The caller runs the object store, and passes the environment variables that lead to it. `running` starts the
+server, and `S3Node` has the steps that those benchmarks share: archiving log, taking a backup and restoring.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ _STARTING = threading.Lock()
 
 
 class S3Node(NamedTuple):
-    """`environ` points programs at the object store."""
+    """A cluster of one node, and the environment that points programs at its repository."""
 
     cluster: Cluster
     environ: Mapping[str, str]
@@ -30,10 +34,11 @@ class S3Node(NamedTuple):
             self.cluster.start(*flags, launcher=["env", *variables, str(BIN / "neumann")])
 
     def get(self, path: str) -> Any:
+        """Return the response to a GET on the server's HTTP interface."""
         return self.cluster.members[0].must_request("GET", path)
 
     def protection(self) -> Any:
-        """That part of the status, without a new probe."""
+        """Return the `protection` section of the status, without a new probe of the repository."""
         return self.get("/admin/status?cached=true")["protection"]
 
     def archive(self, segments: int) -> None:
@@ -45,13 +50,16 @@ class S3Node(NamedTuple):
 
     def back_up(self) -> int:
         """Have the leader take and verify a backup, and return its index."""
-        before = self.get("/admin/status?cached=true")["commit_index"]
+        index_before = self.get("/admin/status?cached=true")["commit_index"]
         self.cluster.members[0].request("POST", "/admin/backup", {})
+
         deadline_s = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline_s:
-            check = self.protection()["last_verification"]
-            if check and (index := int(check["backup"].partition("-")[0])) > before:
-                return index
+            verification = self.protection()["last_verification"]
+            if verification:
+                index = int(verification["backup"].partition("-")[0])  # A backup's id begins with its index.
+                if index > index_before:
+                    return index
             time.sleep(1)
         raise TimeoutError(f"the node has no checked backup after {TIMEOUT_S:g} s")
 
@@ -66,7 +74,10 @@ class S3Node(NamedTuple):
 def running(
     root: Path, environ: Mapping[str, str], upload_interval_s: int = 0, *, restores: bool = False
 ) -> Iterator[S3Node]:
-    """With `restores`, the server continues the store in the repository."""
+    """Run a server with its data below `root`.
+
+    It starts as a new store. With `restores`, it continues the store that is already in the repository.
+    """
     settings = {"protect": f"{LOCATION}/{PREFIX}", "upload_interval": upload_interval_s}
     with Cluster(root, ["n1"], {"backup": settings}) as cluster:
         node = S3Node(cluster, environ)

@@ -1,4 +1,9 @@
-"""`SELECT *` for one key. As a program, it measures one release and prints the CPU times as JSON."""
+"""`SELECT *` for one key. As a program, it measures one release and prints the CPU times as JSON.
+
+The benchmark `sql_filter` runs this. `*` should cost little more than a statement that names all columns.
+`star_first_cpu_ms` is the first such statement, and the other figures are medians of its repetitions. Those
+with the prefix `deleted_` are for a table that has lost nine tenths of its rows.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +20,14 @@ from bench.harness.orders import key, order
 _ROWS = 50_000
 _BATCH_ROWS = 1000
 _REPEATS = 9
-_NAMED = ", ".join(["key", "revision", "time", *order(0)])
+_NAMED_COLUMNS = ", ".join(["key", "revision", "time", *order(0)])
 
 
 def _measure(parent: str, deleted: Sequence[int]) -> dict[str, float]:
-    """All rows and tombstones are in table files. The store is new, so no statement has searched them."""
+    """Time both statements on a new store, in which no statement has searched the table files yet.
+
+    All rows and tombstones are in table files.
+    """
     with (
         tempfile.TemporaryDirectory(dir=parent) as path,
         neumann.sync.open(path, timeout_s=120, query_timeout_s=120) as db,
@@ -27,9 +35,10 @@ def _measure(parent: str, deleted: Sequence[int]) -> dict[str, float]:
         _flush(db, [neumann.Put("orders", key(number), order(number)) for number in range(_ROWS)])
         if deleted:
             _flush(db, [neumann.Delete("orders", key(number)) for number in deleted])
-        _cpu_ms(db, _NAMED)  # The first statement loads SQLite.
+
+        _cpu_ms(db, _NAMED_COLUMNS)  # The first statement loads SQLite.
         first_ms = _cpu_ms(db, "*")
-        pairs = [(_cpu_ms(db, "*"), _cpu_ms(db, _NAMED)) for _ in range(_REPEATS)]
+        pairs = [(_cpu_ms(db, "*"), _cpu_ms(db, _NAMED_COLUMNS)) for _ in range(_REPEATS)]
     return {
         "star_first_cpu_ms": first_ms,
         "star_cpu_ms": statistics.median(star for star, _ in pairs),

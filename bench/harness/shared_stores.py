@@ -1,4 +1,9 @@
-"""Stores that several processes share, behind one interface. Each syncs a write before it returns."""
+"""Stores that several processes share, behind one interface. Each syncs a write before it returns.
+
+The benchmark `shared` runs the same workloads on each: neumann, and its peers sqlite3, diskcache and Valkey.
+`shared_calls` and `litestream` reuse the first two. Every process opens its own instance on the same
+directory. The rows are orders, which are dicts.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +22,13 @@ TABLE = "orders"
 TIMEOUT_S = 120
 VALKEY_SOCKET = "socket"
 _CACHE_BYTES = 64 * 1024 * 1024
+_to_json = json.JSONEncoder(separators=(",", ":")).encode
 
 Change = Callable[[Order], Order]
 
 
 class Store(Protocol):
-    """Opened on a directory. Every read returns decoded values."""
+    """What a workload needs from a store. Every read returns decoded values."""
 
     def put_all(self, rows: Mapping[str, Order]) -> None:
         """Write the rows in one transaction."""
@@ -35,13 +41,14 @@ class Store(Protocol):
     def update(self, key: str, change: Change) -> None:
         """Read, change and write a row atomically."""
 
-    def scan(self, start: str, limit: int) -> list[tuple[str, Any]]: ...
+    def scan(self, start: str, limit: int) -> list[tuple[str, Any]]:
+        """Return up to `limit` keys and values in key order, beginning at the key `start`."""
 
     def close(self) -> None: ...
 
 
 class Neumann:
-    """The sync interface, with default settings."""
+    """neumann's synchronous interface on a shared store, with defaults except for `settings`."""
 
     def __init__(self, directory: Path, **settings: Any) -> None:
         self._db = neumann.sync.open(directory, shared=True, timeout_s=TIMEOUT_S, **settings)
@@ -67,7 +74,10 @@ class Neumann:
 
 
 class Sqlite:
-    """WAL mode, with values as JSON. By default, the database fits in its cache and in its memory map."""
+    """sqlite3 in WAL mode, with values as JSON. By default, it fits in its cache and its memory map.
+
+    `layout` is the end of its CREATE TABLE statement.
+    """
 
     FILE = "orders.db"
     _PUT = "INSERT INTO orders VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
@@ -86,14 +96,14 @@ class Sqlite:
 
     def put_all(self, rows: Mapping[str, Order]) -> None:
         self._db.execute("BEGIN IMMEDIATE")
-        self._db.executemany(self._PUT, [(key, _encode(value)) for key, value in rows.items()])
+        self._db.executemany(self._PUT, [(key, _to_json(value)) for key, value in rows.items()])
         self._db.execute("COMMIT")
 
     def get(self, key: str) -> Any:
         return json.loads(self._db.execute("SELECT value FROM orders WHERE key = ?", (key,)).fetchone()[0])
 
     def put(self, key: str, value: Order) -> None:
-        self._db.execute(self._PUT, (key, _encode(value)))
+        self._db.execute(self._PUT, (key, _to_json(value)))
 
     def update(self, key: str, change: Change) -> None:
         self._db.execute("BEGIN IMMEDIATE")
@@ -109,11 +119,15 @@ class Sqlite:
 
 
 class Diskcache:
-    """With synchronous=FULL, and without the bookkeeping for eviction. It pickles its values."""
+    """diskcache with a sync for each commit, and no bookkeeping for eviction. It pickles its values."""
 
     def __init__(self, directory: Path) -> None:
         self._cache = require_module("diskcache").Cache(
-            str(directory), timeout=TIMEOUT_S, sqlite_synchronous=2, eviction_policy="none", cull_limit=0
+            str(directory),
+            timeout=TIMEOUT_S,
+            sqlite_synchronous=2,  # FULL
+            eviction_policy="none",
+            cull_limit=0,
         )
 
     def put_all(self, rows: Mapping[str, Order]) -> None:
@@ -147,7 +161,7 @@ class Valkey:
 
     def put_all(self, rows: Mapping[str, Order]) -> None:
         with self._client.pipeline() as transaction:
-            transaction.mset({key: _encode(value) for key, value in rows.items()})
+            transaction.mset({key: _to_json(value) for key, value in rows.items()})
             transaction.zadd(TABLE, dict.fromkeys(rows, 0))
             transaction.execute()
 
@@ -155,23 +169,22 @@ class Valkey:
         return json.loads(self._client.get(key).decode())
 
     def put(self, key: str, value: Order) -> None:
-        self._client.set(key, _encode(value))
+        self._client.set(key, _to_json(value))
 
     def update(self, key: str, change: Change) -> None:
         def attempt(transaction: Any) -> None:
             value = change(json.loads(transaction.get(key).decode()))
             transaction.multi()
-            transaction.set(key, _encode(value))
+            transaction.set(key, _to_json(value))
 
+        # redis-py watches the key, and repeats the attempt if another client has changed it.
         self._client.transaction(attempt, key)
 
     def scan(self, start: str, limit: int) -> list[tuple[str, Any]]:
+        # "[" makes the lower bound inclusive, and "+" stands for no upper bound.
         keys = self._client.zrangebylex(TABLE, f"[{start}", "+", start=0, num=limit)
         rows = zip(keys, self._client.mget(keys), strict=True)
         return [(key.decode(), json.loads(value.decode())) for key, value in rows]
 
     def close(self) -> None:
         self._client.close()
-
-
-_encode = json.JSONEncoder(separators=(",", ":")).encode

@@ -1,4 +1,14 @@
-"""A worker process of `shared`: it opens one store, and runs workloads on it when its parent says so."""
+"""A worker process of the benchmark `shared`: it opens one store, and runs workloads on it on request.
+
+A *side* is one of the compared stores, as listed in `STORES`. The parent holds a `Worker`, and they talk over
+a pipe:
+
+1. The worker reads and checks every row, which also warms its caches, and sends 0 to report that it is ready.
+2. The parent sends the name of a workload and a number of seconds.
+3. The worker makes one call at a time on random keys for that long, and sends its calls a second.
+
+Steps 2 and 3 repeat until the parent closes the pipe.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +28,11 @@ from bench.harness import orders, shared_stores
 from bench.harness.load import LoadFailed
 from bench.harness.shared_stores import TABLE, TIMEOUT_S, Store
 
-SYNC, ASYNC, SQLITE, DISKCACHE, VALKEY = "sync", "async", "sqlite3", "diskcache", "valkey"
+SYNC = "sync"  # neumann's synchronous interface
+ASYNC = "async"  # neumann's asyncio interface
+SQLITE = "sqlite3"
+DISKCACHE = "diskcache"
+VALKEY = "valkey"
 STORES: dict[str, Callable[[Path], Store]] = {
     SYNC: shared_stores.Neumann,
     ASYNC: shared_stores.Neumann,  # only to fill it
@@ -28,11 +42,11 @@ STORES: dict[str, Callable[[Path], Store]] = {
 }
 _SCAN_ROWS = 100
 _KEYS_DRAWN = 100_003
-"""No multiple of the length of the mix, so that its puts do not always meet the same keys."""
+"""Not a multiple of the 20 calls of the workload `mix`, so that its puts do not always meet the same keys."""
 
 
 class Worker:
-    """The parent's handle. The first result arrives when the worker has read and checked every row."""
+    """The parent's handle on a worker process. The store in `directory` must already have its `rows`."""
 
     def __init__(self, side: str, directory: Path, rows: int, seed: int) -> None:
         context = multiprocessing.get_context("spawn")
@@ -59,42 +73,55 @@ class Worker:
 
 
 def _main(parent: Connection, side: str, directory: Path, rows: int, seed: int) -> None:
+    """Check the store, and serve the parent's requests. This is the body of the worker process."""
     keys = [orders.key(number) for number in range(rows)]
     if side == ASYNC:
         uvloop.run(_serve_async(parent, directory, keys, seed))
         return
+
     with closing(STORES[side](directory)) as store:
         assert [store.get(key)["id"] for key in keys] == list(range(rows))
-        if side != DISKCACHE:
+        if side != DISKCACHE:  # It has no range scan.
             assert [key for key, _ in store.scan("", _SCAN_ROWS)] == sorted(keys)[:_SCAN_ROWS]
-        workloads, drawn = _workloads(store, seed), _uniform(keys, seed)
+
+        workloads = _workloads(store, seed)
+        random_keys = _draw_keys(keys, seed)
         for workload, seconds in _requests(parent):
-            calls, count, begin = workloads[workload], 0, time.perf_counter()
+            calls = workloads[workload]
+            count = 0
+            begin = time.perf_counter()
             while (elapsed := time.perf_counter() - begin) < seconds or not count:
-                next(calls)(next(drawn))
+                call = next(calls)
+                call(next(random_keys))
                 count += 1
             parent.send(count / elapsed)
 
 
 async def _serve_async(parent: Connection, directory: Path, keys: list[str], seed: int) -> None:
-    """Gets only. The loop is blocked between two requests, when it has nothing to do."""
+    """Do the same through neumann's asyncio interface, whose only workload is `get`.
+
+    Waiting for the parent blocks the event loop, which then has nothing else to do.
+    """
     async with neumann.open(directory, shared=True, timeout_s=TIMEOUT_S) as db:
         for number, key in enumerate(keys):
             row = await db.get(TABLE, key)
             assert row is not None
             assert row.value["id"] == number
-        drawn = _uniform(keys, seed)
+
+        random_keys = _draw_keys(keys, seed)
         for _, seconds in _requests(parent):
-            count, begin = 0, time.perf_counter()
+            count = 0
+            begin = time.perf_counter()
             while (elapsed := time.perf_counter() - begin) < seconds or not count:
-                await db.get(TABLE, next(drawn))
+                await db.get(TABLE, next(random_keys))
                 count += 1
             parent.send(count / elapsed)
 
 
 def _workloads(store: Store, seed: int) -> dict[str, Iterator[Callable[[str], object]]]:
+    """Return each workload as an endless sequence of calls, each of which takes a key."""
     values = itertools.cycle([orders.order(number) for number in range(1000)])
-    versions = itertools.count(seed << 24)
+    versions = itertools.count(seed << 24)  # Each worker has its own range.
 
     def put(key: str) -> None:
         # Always a new value, because SQLite does not write a page that stays the same.
@@ -105,14 +132,15 @@ def _workloads(store: Store, seed: int) -> dict[str, Iterator[Callable[[str], ob
 
     return {
         "get": itertools.repeat(store.get),
-        "mix": itertools.cycle([*[store.get] * 19, put]),
+        "mix": itertools.cycle([*[store.get] * 19, put]),  # 95 % gets
         "put": itertools.repeat(put),
         "update": itertools.repeat(update),
         "scan": itertools.repeat(lambda key: store.scan(key, _SCAN_ROWS)),
     }
 
 
-def _uniform(keys: list[str], seed: int) -> Iterator[str]:
+def _draw_keys(keys: list[str], seed: int) -> Iterator[str]:
+    """Return an endless sequence of random keys. They are drawn in advance, so that drawing is not timed."""
     return itertools.cycle(random.Random(seed).choices(keys, k=_KEYS_DRAWN))
 
 

@@ -1,7 +1,8 @@
 """What the shop's backups cost on S3, projected from the table files that a real node had.
 
-The projection assumes that the store keeps the mean size that it had during the longest log. Backups that are
-a day apart share no file. Requests are left to `s3_requests`.
+The benchmark `busy_store` reports these figures, for a shop that makes WRITES_PER_S all day. The projection
+assumes that the store keeps the mean size that it had during the longest log. Backups that are a day apart
+share no file. Requests are left to `s3_requests`.
 """
 
 from __future__ import annotations
@@ -18,12 +19,14 @@ _STORED_GB_DOLLARS, _DOWNLOADED_GB_DOLLARS = 0.023, 0.09
 
 
 def figures(shop: Shop) -> dict[str, float]:
-    """The costs with default settings, and with a `backup_log_bytes` of 32 MiB."""
+    """Return the costs with default settings, and with a `backup_log_bytes` of 32 MiB."""
     return {f"{log}_{name}": value for log in (LONGEST, LIMITED) for name, value in _costs(shop, log).items()}
 
 
 def _costs(shop: Shop, name: str) -> dict[str, float]:
-    log, defaults = shop.logs[name], BackupConfig()
+    """Return the costs if a backup is taken whenever the log has the length of the one called `name`."""
+    log = shop.logs[name]
+    defaults = BackupConfig()
     backups_per_day = WRITES_PER_S * _DAY_S / log.writes
     backup_gb = mean(sum(files.values()) for files in shop.tables) / 1e9
     repetitions = log.writes // shop.logs[RECORDED].writes
@@ -36,6 +39,8 @@ def _costs(shop: Shop, name: str) -> dict[str, float]:
         "checks_gb_per_month": checks_gb,
         "checks_dollars": checks_gb * _DOWNLOADED_GB_DOLLARS,
     }
+
+    # The storage, if every backup is kept for the default number of days, and if for only one day.
     log_gb = defaults.keep_full_days * backups_per_day * log.size_bytes / 1e9
     weekly_backups = (defaults.keep_weekly_days - defaults.keep_full_days) / 7
     for days in (defaults.keep_snapshot_days, 1):
@@ -47,4 +52,5 @@ def _costs(shop: Shop, name: str) -> dict[str, float]:
 
 
 def _new_bytes(earlier: dict[str, int], later: dict[str, int]) -> int:
+    """Return the size of the table files that the later backup has, and the earlier one lacks."""
     return sum(size for name, size in later.items() if name not in earlier)

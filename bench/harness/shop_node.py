@@ -1,4 +1,13 @@
-"""A running node of the shop: the latency of puts beside background work, and the memory of an index."""
+"""A running node of the shop: the latency of puts beside background work, and the memory of an index.
+
+This is a part of the benchmark `busy_store`, whose model application is the shop (tests/support/shop.py).
+
+Figures:
+    put_p99_WORK_ms               the latency of one client's puts: `alone`, during a `flush` or a `backup`
+    node_idle_mib                 the resident memory of the node process before it has an index
+    index_bytes_per_row           the size of an index on the orders' customers, as the node estimates it
+    index_resident_bytes_per_row  how much that index has added to the resident memory
+"""
 
 from __future__ import annotations
 
@@ -25,7 +34,7 @@ from tests.support.ports import free_ports
 
 _FLUSHES = 5
 _FLUSH_ROWS = 9000
-"""Just too few for an automatic snapshot."""
+"""The rows of each flush: just too few for an automatic snapshot, so the requested one flushes them."""
 _ALONE_S = 2.0
 _POLL_S = 0.2
 _PAUSE_S = 0.001
@@ -37,15 +46,27 @@ def measure(repo: Path, root: Path, rows: int) -> dict[str, float]:
     backups.mkdir(parents=True)
     neumann.Repository(repo).restore(data, until="latest", as_new_cluster=True)
     figures = _memory(data, rows)
+
     with neumann.sync.open(data, shared=True, timeout_s=TIMEOUT_S) as db:
         latencies = {"alone": _puts_during(db, lambda: time.sleep(_ALONE_S)), "flush": []}
+
+        # Each snapshot in the loop flushes only the rows that were just written.
         db.snapshot()
         for _ in range(_FLUSHES):
             for batch in shop.batches(_FLUSH_ROWS):
                 db.batch(batch)
             latencies["flush"] += _puts_during(db, db.snapshot)
-        backup: list[str | Path] = [BIN / "neumann-admin", "backup", "--data-dir", data, "--repo", backups]
-        latencies["backup"] = _puts_during(db, lambda: must(backup, timeout_s=TIMEOUT_S))
+
+        backup_command: list[str | Path] = [
+            BIN / "neumann-admin",
+            "backup",
+            "--data-dir",
+            data,
+            "--repo",
+            backups,
+        ]
+        latencies["backup"] = _puts_during(db, lambda: must(backup_command, timeout_s=TIMEOUT_S))
+
     shutil.rmtree(root)
     for name, seconds in latencies.items():
         figures[f"put_p99_{name}_ms"] = statistics.quantiles(seconds, n=100, method="inclusive")[-1] * 1000
@@ -53,17 +74,22 @@ def measure(repo: Path, root: Path, rows: int) -> dict[str, float]:
 
 
 def _memory(data: Path, rows: int) -> dict[str, float]:
-    """The index is on a UUID. The node's own estimate of it is what counts against `index_bytes_max`."""
+    """Measure the node's memory before and after it builds an index on a UUID.
+
+    The node's own estimate of the index is what counts against `index_bytes_max`.
+    """
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with neumann.sync.open(data, admin_listen=address, timeout_s=TIMEOUT_S, query_timeout_s=TIMEOUT_S) as db:
-        node = lock_holder(Paths(str(data)).lock)
-        idle_mib = mib(node, "VmRSS")
+        node_pid = lock_holder(Paths(str(data)).lock)
+        idle_mib = mib(node_pid, "VmRSS")
+
+        # The first query that filters by a field starts the build of its index.
         db.count(shop.ORDERS, {"customer": shop.order(0)["customer"]})
         while _metric(address, 'indexes{state="building"}'):
             time.sleep(_POLL_S)
         if not _metric(address, 'indexes{state="ready"}'):
             raise LoadFailed("the node has built no index")
-        index_mib = mib(node, "VmRSS") - idle_mib
+        index_mib = mib(node_pid, "VmRSS") - idle_mib
         estimate = _metric(address, "index_bytes")
     return {
         "node_idle_mib": idle_mib,
@@ -73,19 +99,26 @@ def _memory(data: Path, rows: int) -> dict[str, float]:
 
 
 def _metric(address: str, name: str) -> float:
+    """Return the value of the Prometheus metric `neumann_NAME`."""
     with closing(HTTPConnection(address)) as connection:
         connection.request("GET", "/metrics")
-        [value] = re.findall(f"(?m)^neumann_{re.escape(name)} (.*)", connection.getresponse().read().decode())
+        metrics = connection.getresponse().read().decode()
+    [value] = re.findall(f"(?m)^neumann_{re.escape(name)} (.*)", metrics)
     return float(value)
 
 
 def _puts_during(db: neumann.sync.Store, work: Callable[[], object]) -> list[float]:
-    """The seconds of each put of one client, which pauses for a millisecond between them."""
+    """Run `work` in a thread, and return the seconds of each put until it ends.
+
+    One client makes the puts, and pauses for a millisecond between them.
+    """
     seconds: list[float] = []
     with ThreadPoolExecutor(1) as thread:
         working = thread.submit(work)
         while not working.done():
-            key, order = shop.key(len(seconds)), shop.order(len(seconds))
+            number = len(seconds)
+            key = shop.key(number)
+            order = shop.order(number)
             began = time.perf_counter()
             db.put(shop.ORDERS, key, order)
             seconds.append(time.perf_counter() - began)

@@ -1,10 +1,18 @@
-"""The repositories of the shop. Four have the same backup, and logs of different lengths after it.
+"""Creates the repositories that the benchmark `busy_store` restores.
 
-no-log     no log
-recorded   the recorded writes of real clients
-limited    the longest log with a `backup_log_bytes` of 32 MiB
-longest    the longest log with default settings
-grown      a later backup, with the table files that a node has after the longest log
+They belong to the shop, a model application whose *visits* make ten writes each (tests/support/shop.py). The
+shop is loaded with orders and backed up. Real clients then write a short log, the *recording*, which ends
+with a *mistake*: five orders get a wrong total. long_log.py repeats the recording until the next backup would
+be due.
+
+Four repositories have the same backup, and logs of different lengths after it:
+
+    no-log     no log
+    recorded   the recording
+    limited    the longest log with a `backup_log_bytes` of 32 MiB
+    longest    the longest log with default settings
+
+The fifth, `grown`, has a later backup, with the table files that a node has after the longest log.
 """
 
 from __future__ import annotations
@@ -16,7 +24,7 @@ import shutil
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import neumann
 import neumann.sync
@@ -39,25 +47,34 @@ _LIMITED_BYTES = 32 * 2**20
 
 
 class Log(NamedTuple):
-    """The log that follows the backup in one repository."""
+    """The log that follows the backup in one repository.
+
+    Attributes:
+        mistake: The indexes before and after its last updates, which change MISTAKES orders.
+        revisions: Some of the orders that it wrote last, by key. A restore must arrive at these revisions.
+    """
 
     writes: int
     size_bytes: int
     mistake: tuple[int, int]
-    """The indexes around its last updates, which change MISTAKES orders."""
     revisions: dict[str, int]
-    """Some of the orders that it wrote last. A restore must arrive at these revisions."""
 
 
 class Shop(NamedTuple):
-    """`start` is the index at which the logs begin, and `sizes` has figures of the store that wrote them."""
+    """The prepared repositories, each of which is a directory below `root`.
+
+    Attributes:
+        start: The index at which the logs begin.
+        sizes: Figures of the store that wrote the recording.
+        logs: The log of each repository, by its name.
+        tables: The size of each table file: in the first backup, and after each repetition of the recording.
+    """
 
     root: Path
     start: int
     sizes: dict[str, float]
     logs: dict[str, Log]
     tables: list[dict[str, int]]
-    """The size of each table file: in the first backup, and after each repetition of the recorded log."""
 
 
 def prepare(root: Path, rows: int, visits: int, backup_log_bytes: int) -> Shop:
@@ -65,14 +82,19 @@ def prepare(root: Path, rows: int, visits: int, backup_log_bytes: int) -> Shop:
     description = root / "shop.json"
     if not description.exists():
         shutil.rmtree(root, ignore_errors=True)
-        description.write_text(json.dumps(_create(root, rows, visits, backup_log_bytes)))
+        created = _create(root, rows, visits, backup_log_bytes)
+        description.write_text(json.dumps([created.start, created.sizes, created.logs, created.tables]))
+
     start, sizes, logs, tables = json.loads(description.read_text())
     return Shop(root, start, sizes, {name: Log(*log) for name, log in logs.items()}, tables)
 
 
-def _create(root: Path, rows: int, visits: int, backup_log_bytes: int) -> tuple[Any, ...]:
-    data, repo = root / "data", root / GROWN
+def _create(root: Path, rows: int, visits: int, backup_log_bytes: int) -> Shop:
+    """Run one store, and copy its repository at each stage. Its own repository ends as `grown`."""
+    data = root / "data"
+    repo = root / GROWN
     repo.mkdir(parents=True)
+
     progress(f"busy_store: loading {rows:,} orders, and taking a backup")
     start, loaded = _load(data, repo, rows)
     copy_repository(repo, root / NO_LOG)
@@ -84,81 +106,107 @@ def _create(root: Path, rows: int, visits: int, backup_log_bytes: int) -> tuple[
     copy_repository(repo, root / LONGEST)
     log = LongLog(root / LONGEST, start, loaded, visits)
 
-    def described(count: int) -> Log:
+    def describe_log(count: int) -> Log:
+        """Describe the log so far, which has the recording `count` times."""
         checked = itertools.islice(log.last_written().items(), _CHECKED_ROWS)
         return Log(
-            count * visits * shop.WRITES_PER_VISIT,
-            count * log.recorded_bytes,
-            (since + log.offset, until + log.offset),
-            {shop.key(number): revision for number, revision in checked},
+            writes=count * visits * shop.WRITES_PER_VISIT,
+            size_bytes=count * log.recorded_bytes,
+            mistake=(since + log.offset, until + log.offset),
+            revisions={shop.key(number): revision for number, revision in checked},
         )
 
-    logs = {NO_LOG: Log(0, 0, (start, start), {shop.key(0): loaded[0]}), RECORDED: described(1)}
+    logs = {
+        NO_LOG: Log(writes=0, size_bytes=0, mistake=(start, start), revisions={shop.key(0): loaded[0]}),
+        RECORDED: describe_log(1),
+    }
     sizes = {
         "node_peak_mib": node_mib,
         "data_directory_mb": _disk_bytes(data) / 1e6,
         "backup_mb": sum(tables[0].values()) / 1e6,
         "log_bytes_per_write": log.recorded_bytes / logs[RECORDED].writes,
     }
+
     # A smaller `backup_log_bytes` stands for a scale model of the defaults, so it lowers all other limits.
     scale = BackupConfig().backup_log_bytes // backup_log_bytes
+
+    # Repeat the recording until a backup is due. That also depends on the size of the table files, so a real
+    # node gets the same writes.
     with open_store(data, repo, backup_every=0) as db:
         files = TableFiles(db, data, scale)
         for count in itertools.count(1):
             tables.append(files.sizes())
-            log_bytes, table_bytes = count * log.recorded_bytes, sum(tables[-1].values())
+            log_bytes = count * log.recorded_bytes
+            table_bytes = sum(tables[-1].values())
             progress(f"busy_store: {log_bytes / 1e6:,.0f} MB of log, {table_bytes / 1e6:,.0f} MB of tables")
+
             replay = Replay(count * log.recorded_entries * scale, log_bytes, table_bytes)
             if LIMITED not in logs and _is_backup_due(replay, _LIMITED_BYTES // scale):
                 copy_repository(root / LONGEST, root / LIMITED)
-                logs[LIMITED] = described(count)
+                logs[LIMITED] = describe_log(count)
             if _is_backup_due(replay, backup_log_bytes):
-                logs[LONGEST] = described(count)
+                logs[LONGEST] = describe_log(count)
                 break
             files.write(log.repeat())
         db.backup(repo)
+
     shutil.rmtree(data)
-    return start, sizes, logs, tables
+    return Shop(root, start, sizes, logs, tables)
 
 
 def _is_backup_due(replay: Replay, backup_log_bytes: int) -> bool:
+    """Return whether a leader would take a backup, to shorten this replay."""
     return replay.is_too_long(backup_log_bytes) or replay.outweighs_store(backup_log_bytes)
 
 
 def _load(data: Path, repo: Path, rows: int) -> tuple[int, list[int]]:
-    """Return the index after the first backup, and the revision of each order."""
+    """Load the orders, and wait for a verified backup. Return the index, and each order's revision."""
     revisions: list[int] = []
     with neumann.sync.open(data, timeout_s=TIMEOUT_S) as db:
         for batch in shop.batches(rows):
-            revisions += [db.batch(batch)] * len(batch)
+            revision = db.batch(batch)
+            revisions += [revision] * len(batch)
+
     with open_store(data, repo) as db:
         deadline = time.monotonic() + TIMEOUT_S
-        while not ((protection := db.status().protection) and protection.last_verification):
+        while not _has_verified_backup(db):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"the store has no checked backup after {TIMEOUT_S:g} s")
             time.sleep(_POLL_S)
         return db.index(), revisions
 
 
+def _has_verified_backup(db: neumann.sync.Store) -> bool:
+    protection = db.status().protection
+    return bool(protection and protection.last_verification)
+
+
 async def _record(data: Path, repo: Path, rows: int, visits: int) -> tuple[tuple[int, int], float]:
-    """Return the indexes around the mistake, and the peak memory of the node with its helpers."""
+    """Serve the visits with real clients, and then make the mistake.
+
+    Returns the indexes around the mistake, and the peak memory of the node with its helper processes.
+    """
     async with AsyncExitStack() as opened:
         stores = (
             neumann.open(data, protect=repo, backup_every=0, timeout_s=TIMEOUT_S) for _ in range(shop.CLIENTS)
         )
         clients = [await opened.enter_async_context(store) for store in stores]
-        with usage.watching(lock_holder(Paths(str(data)).lock)) as node:
+        with usage.watching(lock_holder(Paths(str(data)).lock)) as node_usage:
             await shop.serve(clients, rows, range(visits))
+
         db = clients[0]
         await shop.wait_for_expiry(db, visits)
+
         since = await db.index()
         for number in range(MISTAKES):
             await db.update(shop.ORDERS, shop.key(number), lambda old: shop.advanced(old) | {"total": 0})
         until = await db.index()
         await db.snapshot()
-    return (since, until), node.peak_mib
+    return (since, until), node_usage.peak_mib
 
 
 def _disk_bytes(directory: Path) -> int:
-    """Hard links count once."""
-    return sum({stat.st_ino: stat.st_size for stat in map(Path.lstat, directory.rglob("*"))}.values())
+    """Return the size of all files below the directory. Hard links count once."""
+    stats = (path.lstat() for path in directory.rglob("*"))
+    size_by_inode = {stat.st_ino: stat.st_size for stat in stats}
+    return sum(size_by_inode.values())

@@ -1,7 +1,9 @@
 """The table files that a real node keeps while it takes the writes of a long log.
 
-Their size decides when a backup is due, and what it costs. The node gets the rows of each snapshot interval
-in batches, which is far faster than real clients, and merges its files on its own schedule.
+shop_repositories.py generates a long log without running a node, but it needs the size of the table files
+that a node would have: that decides when a backup is due, and what it costs. So a real node gets the same
+writes here. It gets the rows of each snapshot interval in batches, which is far faster than real clients, and
+merges its files on its own schedule.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ _POLL_S = 0.1
 
 
 class TableFiles:
-    """The files of the open store `db` in the directory `data`. `scale` shortens the snapshot interval."""
+    """The files of the open store `db` in the directory `data`. `scale` divides the snapshot interval."""
 
     def __init__(self, db: neumann.sync.Store, data: Path, scale: int) -> None:
         self._db = db
@@ -33,32 +35,37 @@ class TableFiles:
         self._waiting: list[Operation] = []
 
     def write(self, operations: Iterable[Operation]) -> None:
-        """Apply the puts and deletes without their conditions."""
+        """Apply the puts and deletes without their conditions, once they fill a snapshot interval."""
         self._waiting += operations
         while len(self._waiting) >= self._interval:
             self._flush(self._waiting[: self._interval])
             del self._waiting[: self._interval]
 
     def sizes(self) -> dict[str, int]:
-        """The bytes of each file that a backup would have now."""
+        """Return the bytes of each file that a backup would have now."""
         manifest = load_newest(RealDisk(), str(self._directory))
         assert manifest is not None
         files = (self._directory / names.table_name(table.digest) for table in manifest.tables)
         return {file.name: file.stat().st_size for file in files}
 
     def _flush(self, operations: Iterable[Operation]) -> None:
-        kinds = command.PUT, command.DELETE
-        newest = {(table, key): value for op, table, key, _, value in operations if op in kinds}
-        writes = [_write(table, key, value) for (table, key), value in newest.items()]
+        """Write the last version of each row that these operations touch, and take a snapshot."""
+        row_writes = command.PUT, command.DELETE
+        newest = {(table, key): value for op, table, key, _, value in operations if op in row_writes}
+        writes = [_as_write(table, key, value) for (table, key), value in newest.items()]
         for first in range(0, len(writes), _BATCH_ROWS):
             self._db.batch(writes[first : first + _BATCH_ROWS])
-        while any(self._directory.glob("*.tmp")):  # At the shop's real pace, a merge ends within an interval.
+
+        # A running merge has a temporary file. At the shop's real pace, a merge ends within an interval.
+        while any(self._directory.glob("*.tmp")):
             time.sleep(_POLL_S)
         self._db.snapshot()
 
 
-def _write(table: str, key: str, value: bytes | None) -> neumann.Put | neumann.Delete:
-    """Jobs and expiry records go to ordinary tables, so that the node does not act on them."""
+def _as_write(table: str, key: str, value: bytes | None) -> neumann.Put | neumann.Delete:
+    """Return the write for one row, which is a delete if `value` is None."""
+    # Jobs and expiry records go from the system tables to ordinary ones, so that the node does not act on
+    # them.
     table = table.replace("neumann", "passive")
     if value is None:
         return neumann.Delete(table, key)

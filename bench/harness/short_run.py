@@ -1,4 +1,8 @@
-"""One run of an application without a volume: `python -m bench.harness.short_run DIRECTORY REPOSITORY`."""
+"""One run of an application without a volume: `python -m bench.harness.short_run DIRECTORY REPOSITORY`.
+
+The application starts with an empty disk, restores its store from the repository, writes one row and closes.
+The benchmark `aged_repository` runs it, also on earlier releases, and reads the times that it prints as JSON.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +16,16 @@ from neumann.errors import Unavailable
 
 KEEP_DAYS = 36_500
 """The dates of an aged repository are years ago, so the default retention would expire nearly all of it."""
-_BACKUP_TIMEOUT_S, _POLL_S = 900.0, 10.0
+_BACKUP_TIMEOUT_S = 900.0
+_POLL_S = 10.0
 
 
 def run(directory: str, repository: str, archive_timeout: float, wait_for_backup: bool) -> dict[str, float]:
-    """Time an open, one write and a close. A `close` that runs out of time is a result too. The figures that
-    end in `_at_s` are readings of `time.monotonic`, which all processes share."""
+    """Time an open, one write and a close.
+
+    A `close` that runs out of time is a result too, and is counted in `failed_closes`. The figures that end
+    in `_at_s` are readings of `time.monotonic`, which all processes share.
+    """
     started_s = time.monotonic()
     db = neumann.sync.open(
         directory,
@@ -27,10 +35,13 @@ def run(directory: str, repository: str, archive_timeout: float, wait_for_backup
         archive_timeout=archive_timeout,
     )
     opened_s = time.monotonic()
+
     if wait_for_backup:
         _wait_for_first_backup(db)
+
     writing_s = time.monotonic()
     db.put("runs", "last", 1)
+
     closing_s = time.monotonic()
     failed_closes = 0
     try:
@@ -38,6 +49,7 @@ def run(directory: str, repository: str, archive_timeout: float, wait_for_backup
     except Unavailable as error:
         print(error, file=sys.stderr)
         failed_closes = 1
+
     return {
         "open_s": opened_s - started_s,
         "write_s": closing_s - writing_s,
@@ -49,7 +61,11 @@ def run(directory: str, repository: str, archive_timeout: float, wait_for_backup
 
 
 def _wait_for_first_backup(db: neumann.sync.Store) -> None:
-    """It ends with a pause, so that the expiry is over, and `close` cannot reuse the probe of `status`."""
+    """Wait until the restored store has a verified backup, and then pause once more.
+
+    After the pause, the expiry that follows a backup is over. And `close` cannot reuse what the last call of
+    `status` has read from the repository.
+    """
     deadline_s = time.monotonic() + _BACKUP_TIMEOUT_S
     while time.monotonic() < deadline_s:
         protection = db.status().protection

@@ -29,11 +29,11 @@ class Side(Protocol):
         """Run one round."""
 
     def cpu_seconds(self) -> float:
-        """CPU seconds of all nodes since they started."""
+        """Return the CPU seconds of all nodes since they started."""
 
 
 class Kind(Protocol):
-    """A class of sides, made for a stage, with its data below `root`. Missing if it isn't installed."""
+    """A class of sides, which keep their data below `root`. A call raises Missing if it is not installed."""
 
     name: str
 
@@ -46,7 +46,7 @@ class Server:
     name: str
 
     def target(self, load: Load) -> tuple[str, str]:
-        """The load generator's -target and -endpoint for this load."""
+        """Return the load generator's -target and -endpoint for this load."""
         raise NotImplementedError
 
     def fill(self, load: Load) -> None:

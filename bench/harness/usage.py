@@ -1,4 +1,9 @@
-"""The time and the memory that a program uses, together with its node process and its helpers."""
+"""The time and the memory that a program uses, together with its node process and its helpers.
+
+Benchmarks use it for work that spans processes: an application may start its node in another process, and a
+node runs heavy jobs in helper processes. All figures come from Linux's /proc. `of_command` and `of_script`
+start a program and measure it, and `watching` measures one that is already running.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +22,8 @@ from tests.support.process import cpu_seconds, process_tree
 
 _SAMPLE_S = 0.05
 _PAGE_MIB = os.sysconf("SC_PAGE_SIZE") / 2**20
+# This precedes each script of `of_script`. `done()` signals the end of the measured part. It then blocks
+# until the parent closes its input, so the processes still exist when their CPU time is read.
 _PRELUDE = """
 import ctypes, sys
 ctypes.CDLL(None).prctl(36, 1)  # PR_SET_CHILD_SUBREAPER: a detached node process stays a descendant.
@@ -28,7 +35,7 @@ def done():
 
 @dataclass(slots=True)
 class Usage:
-    """`peak_mib` is the largest sampled sum of the resident memory of all processes."""
+    """Wall time, CPU time, and the largest sampled sum of the resident memory of all processes."""
 
     wall_s: float = 0.0
     cpu_s: float = 0.0
@@ -37,35 +44,39 @@ class Usage:
 
 @contextmanager
 def watching(pid: int) -> Iterator[Usage]:
-    """The usage of a process and its descendants during the block. It is complete after the block."""
-    usage, ended = Usage(), threading.Event()
+    """Measure a process and its descendants during the block. The yielded `Usage` is complete after it."""
+    usage = Usage()
+    ended = threading.Event()
 
     def sample() -> None:
         while not ended.wait(_SAMPLE_S):
             usage.peak_mib = max(usage.peak_mib, resident_mib(pid))
 
     sampler = threading.Thread(target=sample)
-    began_s, cpu_s = time.perf_counter(), cpu_seconds(pid)
+    began_s = time.perf_counter()
+    cpu_before_s = cpu_seconds(pid)
     sampler.start()
     try:
         yield usage
-        usage.wall_s, usage.cpu_s = time.perf_counter() - began_s, cpu_seconds(pid) - cpu_s
+        usage.wall_s = time.perf_counter() - began_s
+        usage.cpu_s = cpu_seconds(pid) - cpu_before_s
     finally:
         ended.set()
         sampler.join()
 
 
 def resident_mib(root: int) -> float:
-    """The resident memory of a process and its descendants."""
+    """Return the resident memory of the process `root` and its descendants."""
     pages = 0
     with suppress(FileNotFoundError, ProcessLookupError):  # A process has just ended.
         for pid in process_tree(root):
-            pages += int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+            _size, resident, *_ = Path(f"/proc/{pid}/statm").read_text().split()
+            pages += int(resident)
     return pages * _PAGE_MIB
 
 
 def written_bytes() -> int:
-    """The bytes that this process and its descendants have passed to the block layer."""
+    """Return the bytes that this process and its descendants have passed to the block layer."""
     total = 0
     for pid in process_tree(os.getpid()):
         fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
@@ -74,7 +85,7 @@ def written_bytes() -> int:
 
 
 def of_command(command: Sequence[str | Path]) -> Usage:
-    """Run a command to its end."""
+    """Run a command to its end, and return its usage. Raises LoadFailed if it fails."""
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process, watching(process.pid) as usage:
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)  # Reaping it would discard its CPU time.
     if process.returncode:
@@ -89,7 +100,7 @@ def of_script(script: str, release: Path, environ: Mapping[str, str] | None = No
     with subprocess.Popen(command, env=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         with watching(process.pid) as usage:
-            process.stdout.readline()
+            process.stdout.readline()  # the line that `done()` prints
     if process.returncode:
         raise LoadFailed(f"a script on the release in {release} exited with status {process.returncode}")
     return usage

@@ -23,10 +23,12 @@ def _resident_bytes() -> int:
 
 
 def _measure(rows: int) -> dict[str, float]:
+    """Return the CPU time and memory of the build for each row, and the CPU time of an update."""
     random = Random(0)
     keys = sorted(str(UUID(bytes=random.randbytes(16))) for _ in range(rows))
     values = [pack_value({"customer": str(UUID(bytes=random.randbytes(16)))}) for _ in range(rows)]
     index = FieldIndex([plain_field("customer")])
+
     before_bytes, begun_s = _resident_bytes(), time.process_time()
     for start in range(0, rows, _STEP_ROWS):
         index.load(keys[start : start + _STEP_ROWS], values[start : start + _STEP_ROWS])
@@ -36,6 +38,8 @@ def _measure(rows: int) -> dict[str, float]:
         "resident_bytes_per_row": (_resident_bytes() - before_bytes) / rows,
         "counted_bytes_per_row": index.size_bytes / rows,
     }
+
+    # An update writes either the row's own value again, or that of its neighbour.
     numbers = random.sample(range(rows), _UPDATES)
     for figure, shift in (("same_value_cpu_us", 0), ("new_value_cpu_us", 1)):
         begun_s = time.process_time()

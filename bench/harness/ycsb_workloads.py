@@ -1,6 +1,9 @@
 """The records and the core workloads of the Yahoo! Cloud Serving Benchmark (Cooper et al., SoCC 2010).
 
-Keys are hashed, a record has ten fields of 100 bytes, and an update writes all fields.
+The benchmark `ycsb` runs the workloads, and `aged_store` uses the keys. Keys are hashed, a record has ten
+fields of 100 bytes, and an update writes all fields. Most operations choose their record from a Zipfian
+distribution, in which a few records get most requests. `latest` reads mostly the newest records, and `modify`
+reads a record and writes it back with one field changed.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import Any
 
 TABLE = "usertable"
 RECORD_BYTES = 1100
-"""With its key and the names of its fields."""
+"""The size of a record with its key and the names of its fields."""
 BATCH_ROWS = 500
 WORKLOADS = {
     "A": {"read": 50, "update": 50},
@@ -40,7 +43,7 @@ Operation = tuple[str, tuple[Any, ...]]
 
 @cache
 def key_of(number: int) -> str:
-    """The key of the record that was inserted at that position."""
+    """Return the key of the record that was inserted at that position."""
     return f"user{int.from_bytes(blake2b(number.to_bytes(8), digest_size=8).digest())}"
 
 
@@ -51,25 +54,32 @@ class Generator:
         self._records = records
         self._inserted = 0
         self._random = random.Random(1)
-        self._weights = list(accumulate(rank**-_ZIPFIAN_CONSTANT for rank in range(1, records + 1)))
-        self._scrambled = self._random.sample(range(records), records)
+        # The cumulative Zipfian weights of the ranks, and the record that has each rank.
+        self._cumulative_weights = list(
+            accumulate(rank**-_ZIPFIAN_CONSTANT for rank in range(1, records + 1))
+        )
+        self._record_of_rank = self._random.sample(range(records), records)
 
     def new(self) -> str:
+        """Return the key of the next record to insert."""
         self._inserted += 1
         return key_of(self._inserted - 1)
 
     def uniform(self) -> str:
+        """Return the key of a loaded record. All are equally likely."""
         return key_of(self._random.randrange(self._records))
 
     def zipfian(self) -> str:
-        return key_of(self._scrambled[self._rank()])
+        """Return the key of a loaded record. The popular ones are scattered over the load."""
+        return key_of(self._record_of_rank[self._rank()])
 
     def batches(self, next_key: Callable[[], str], next_value: Callable[[], object]) -> Iterator[Batch]:
-        """As many writes as the store has records."""
+        """Yield batches with as many writes in all as the store has records."""
         for done in range(0, self._records, BATCH_ROWS):
             yield [(next_key(), next_value()) for _ in range(min(BATCH_ROWS, self._records - done))]
 
     def workload(self, name: str, operations: int) -> Iterator[Operation]:
+        """Yield that many operations of the workload with this letter."""
         shares = WORKLOADS[name]
         for kind in self._random.choices(list(shares), list(shares.values()), k=operations):
             match kind:
@@ -87,12 +97,17 @@ class Generator:
                     yield "scan", (self.zipfian(), self._random.randint(1, _SCAN_ROWS_MAX))
 
     def record(self) -> Record:
+        # Base64 turns three random bytes into four characters.
         text = base64.b64encode(self._random.randbytes(len(_FIELDS) * _FIELD_BYTES * 3 // 4)).decode()
-        return {name: text[at * _FIELD_BYTES : (at + 1) * _FIELD_BYTES] for at, name in enumerate(_FIELDS)}
+        return {
+            name: text[position * _FIELD_BYTES : (position + 1) * _FIELD_BYTES]
+            for position, name in enumerate(_FIELDS)
+        }
 
     def blob(self) -> bytes:
-        """A value of a record's size that is cheaper to generate and to encode."""
+        """Return a value of a record's size that is cheaper to generate and to encode."""
         return self._random.randbytes(RECORD_BYTES - len(key_of(0)))
 
     def _rank(self) -> int:
-        return bisect(self._weights, self._random.random() * self._weights[-1])
+        """Draw a rank from the Zipfian distribution. 0 is the most popular."""
+        return bisect(self._cumulative_weights, self._random.random() * self._cumulative_weights[-1])

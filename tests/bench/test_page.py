@@ -22,6 +22,7 @@ def test_every_named_benchmark_exists() -> None:
     text = PAGE.read_text()
     in_tables = set(re.findall(r"^\| (\w+) \|", text, re.MULTILINE)) - {"name"}
     in_lists = set(re.findall(r"^- `(\w+)[^`]*`:", text, re.MULTILINE))
+
     assert in_tables
     assert in_lists
     assert in_tables | in_lists <= benchmarks().keys()
@@ -32,9 +33,11 @@ def test_the_command(tmp_path: Path) -> None:
     programs.require("go")
     [block] = [block for block in blocks(PAGE) if block.language == "sh"]
     command = block.text.replace("scripts/bench", str(DOCS.parent / "scripts/bench"))
+
     done = subprocess.run(["bash", "-ec", command], cwd=tmp_path, capture_output=True, text=True)
+
     assert done.returncode == 0, done.stderr
-    [found] = json.loads((tmp_path / "figures.json").read_text())
-    assert found.keys() == {"name", "ours", "peer", "theirs", "ratio", "rounds"}
-    if found["ratio"] is not None:  # etcd is installed
-        assert done.stdout.startswith(found["name"])
+    [result] = json.loads((tmp_path / "figures.json").read_text())
+    assert result.keys() == {"name", "ours", "peer", "theirs", "ratio", "rounds"}
+    if result["ratio"] is not None:  # etcd is installed
+        assert done.stdout.startswith(result["name"])

@@ -1,4 +1,9 @@
-"""The benchmarks with peers from conda-forge run, and give a ratio for each peer that is installed."""
+"""The benchmarks with optional peers run at a small size, and give a ratio for each peer that is installed.
+
+A benchmark's `measure` takes a `Stage` with the options of the run, and returns a `Measured`. Its
+`ratio_line` has one line for each ratio, and its JSON has the figures of neumann ("ours") and of the peers
+("theirs"). The benchmarks' own docstrings explain those figures.
+"""
 
 import math
 
@@ -26,8 +31,10 @@ def test_a_missing_program_comes_with_the_command_that_installs_it():
 
 
 def test_each_measured_ratio_has_a_line_with_its_median():
-    rounds = [{OURS: {"a": a, "c": 10 * a}} for a in (1, 2, 9)]
+    rounds = [{OURS: {"a": a, "c": 10 * a}} for a in (1, 2, 9)]  # No round has the figure "b".
+
     result = Measured.of_ratios("q", {"a": "first", "b": "no peer", "c": "third"}, rounds, "peer")
+
     assert result.ratio == 2
     lines = [line.split() for line in result.ratio_line().splitlines()]
     assert lines == [["q", "2.00x", "first"], ["q", "20.00x", "third"]]
@@ -35,11 +42,16 @@ def test_each_measured_ratio_has_a_line_with_its_median():
 
 @pytest.mark.release("benchmarks")
 def test_shared(tmp_path_factory):
-    root = tmp_path_factory.mktemp("b")  # short, for Valkey's socket
+    root = tmp_path_factory.mktemp("b")  # The path of Valkey's socket must be short.
+
     result = shared.measure(Stage(root, rounds=1, seconds=0.2, warmup_s=0.0, quick=True))
-    assert len(result.ratio_line().splitlines()) == (33 if is_installed("valkey-server") else 29)
+
+    # Four ratios need Valkey: those of put and of update, each with one worker and with four.
+    ratios = 33 if is_installed("valkey-server") else 29
+    assert len(result.ratio_line().splitlines()) == ratios
     figures = result.to_json()
     assert figures["theirs"]["update_4_diskcache_per_s"] > 0
+    assert figures["ours"]
     assert all(0 < value < math.inf for value in figures["ours"].values())
 
 
@@ -47,12 +59,13 @@ def test_shared(tmp_path_factory):
 def test_litestream(tmp_path):
     """The benchmark itself compares every restored row."""
     result = litestream.measure(Stage(tmp_path, rounds=1, quick=True))
+
     ours = result.to_json()["ours"]
     assert 0 < ours["updates_mb"] < ours["repository_mb"]
     assert ours["restore_latest_s"] > 0
     assert ours["restore_time_s"] > 0
     if is_installed("litestream"):
-        assert len(result.ratio_line().splitlines()) == 5
+        assert len(result.ratio_line().splitlines()) == 5  # the lag, two sizes and two restores
     else:
         assert result.ratio is None
 
@@ -62,9 +75,13 @@ def test_store_size(tmp_path_factory):
     """The benchmark itself compares the restored and the reverted rows."""
     root = tmp_path_factory.mktemp("b")
     result = store_size.measure(Stage(root, rounds=1, sides=(OURS,), megabytes=20))
+
     ours = result.to_json()["ours"]
+    # A restore downloads the backup about once, even if the verification of its first own backup is counted.
     assert 1 <= ours["restore_bytes_ratio"] <= 1.15
     assert ours["safe_bytes_ratio"] <= 1.3
+
+    # The scenario of --large, a disaster and a revert, runs too.
     assert store_size.measure(Stage(root, large=True, megabytes=20)).ratio > 0
 
 
@@ -72,12 +89,15 @@ def test_store_size(tmp_path_factory):
 def test_ycsb(tmp_path_factory):
     """The benchmark itself compares what both sides read."""
     result = ycsb.measure(Stage(tmp_path_factory.mktemp("b"), rounds=1, quick=True))
-    assert len(result.ratio_line().splitlines()) == 6
+
+    assert len(result.ratio_line().splitlines()) == 6  # the workloads A to F
 
 
 @pytest.mark.release("benchmarks")
 def test_aged_store(tmp_path):
     figures = aged_store.measure(Stage(tmp_path, quick=True, against="0.7.0")).to_json()
+
+    # Each size is a multiple of that of a fresh load. The backups of 0.7.0 grew with the store's age.
     assert figures["theirs"]["0.7.0_backup_worst"] > 3
     assert figures["ours"]["tables_compacted"] <= 1.1
     assert figures["ours"]["backup_compacted"] <= 1.1

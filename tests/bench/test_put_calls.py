@@ -23,5 +23,7 @@ def test_a_put_makes_no_more_calls_than_before(tmp_path: Path) -> None:
     now, make something else cheaper, or raise the bound and say why."""
     with Counted(Stage(tmp_path), tmp_path) as cluster:
         leader, follower = cluster.calls_a_put()
+
+    # The lower bounds show that the calls are counted at all.
     assert LEADER_CALLS_MAX / 2 < leader <= LEADER_CALLS_MAX
     assert FOLLOWER_CALLS_MAX / 2 < follower <= FOLLOWER_CALLS_MAX
