@@ -1,4 +1,7 @@
-"""scripts/campaign instances --seeds 0..299 --jobs 2 [--plant FAULT]"""
+"""The command line of the campaign that __init__.py describes.
+
+Usage: scripts/campaign instances --seeds 0..299 --jobs 2 [--plant FAULT]
+"""
 
 import argparse
 import contextlib
@@ -13,6 +16,7 @@ from tests.support.environment import isolate
 
 
 def run(seed, fault):
+    """Simulate one seed, with the named fault planted if there is one. Return the counts of its events."""
     with FAULTS[fault].planted() if fault else contextlib.nullcontext():
         return simulate(seed).counts
 
@@ -25,9 +29,10 @@ def main():
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--plant", choices=FAULTS, help="with this fault, which some seeds must find")
     parser.add_argument("--log", action="store_true", help="print every step, and the nodes' logs")
-    given = parser.parse_args()
-    logging.basicConfig(level=logging.INFO if given.log else logging.CRITICAL, format="%(message)s")
-    return run_seeds(partial(run, fault=given.plant), given.seeds, given.jobs)
+    arguments = parser.parse_args()
+
+    logging.basicConfig(level=logging.INFO if arguments.log else logging.CRITICAL, format="%(message)s")
+    return run_seeds(partial(run, fault=arguments.plant), arguments.seeds, arguments.jobs)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,10 @@
-"""Blocking work that pauses in virtual time.
+"""Runs blocking work so that it can pause in virtual time. instance.py uses it for threads and jobs.
 
 The simulation's own threads run a piece of work in one step. Races between instances need more: another
-instance must be able to act between two requests of one restore or upload. So the work runs in a greenlet.
+instance must be able to act between two requests of one restore or upload. So the work runs in a greenlet,
+and `pause` switches from it back to the event loop.
+
+`SimCrash` is the exception that unwinds the code of a killed process.
 """
 
 import asyncio
@@ -34,21 +37,24 @@ class Work(greenlet):
         self._process.loop.call_later(seconds, self._resume, context=self._process.context())
 
     def _resume(self):
+        """Run the function until it returns, raises or pauses."""
         if self.is_killed:
             return
+
         try:
             value = self.switch()
         except Exception as error:
             self._done(None, error)
             return
-        if self.dead:
+
+        if self.dead:  # The function has returned `value`.
             self._done(value, None)
-        else:
+        else:  # It has called `pause(value)`.
             self._resume_after(value)
 
 
 def pause(seconds):
-    """Let virtual time pass, if the caller is `Work`. Raises SimCrash if that has been killed."""
+    """Let virtual time pass, if the caller runs inside `Work`. Raises SimCrash if that was killed."""
     work = getcurrent()
     if not isinstance(work, Work):
         return
@@ -59,27 +65,28 @@ def pause(seconds):
 
 
 async def in_worker(process, function):
-    """The result of `function`. Cancelling kills it, as it kills a worker process."""
+    """Run `function` as `Work`, and return its result. Cancelling kills it, like a worker process."""
     finished = asyncio.Queue()
     work = Work(process, function, lambda *outcome: finished.put_nowait(outcome))
     try:
         result, error = await finished.get()
     finally:
         work.kill()
+
     if error is not None:
         raise error
     return result
 
 
 class PausingThread:
-    """An I/O thread whose work may pause."""
+    """A simulated I/O thread that runs one piece of work at a time, and lets it call `pause`."""
 
     run = SimIoThread.run
 
     def __init__(self, process):
         self._process = process
         self._loop = process.loop
-        self._queue = deque()
+        self._queue = deque()  # (work, done) pairs, of which the first is running
 
     def submit(self, work, done):
         self._queue.append((work, done))
@@ -87,10 +94,11 @@ class PausingThread:
             Work(self._process, work, self._finish)
 
     def close(self):
-        """Work that is left ends with the process."""
+        """Do nothing, because unfinished work ends with the process."""
 
     def _finish(self, result, error):
         _, done = self._queue.popleft()
         if self._queue:
-            Work(self._process, self._queue[0][0], self._finish)
+            next_work, _ = self._queue[0]
+            Work(self._process, next_work, self._finish)
         done(result, error)

@@ -1,4 +1,11 @@
-"""The repository, the link of one run to it, and what an operator does with it."""
+"""The in-memory backup repository that the instances share.
+
+An instance reaches it through a `Link`, which can be slow or down. The operator and the checker use `Bucket`,
+which runs the product's real restore, verification and retirement.
+
+If two timelines conflict, a restore of `latest` is refused. The error's *remedy* then offers
+`timeline-retire` commands, each of which gives up one side.
+"""
 
 import re
 from dataclasses import replace
@@ -28,20 +35,24 @@ from tests.sim.interfaces import SimEntropy
 from tests.support.memory_backend import MemoryBackend, Storage
 
 DATA_DIR = "/data"
-ROWS = "rows"
-TOKENS = "tokens"
+ROWS = "rows"  # the table that gets a row for each write
+TOKENS = "tokens"  # the table of the rows that expire
 _TIMELINE = re.compile(r"\b\d+-[0-9a-f]{16}\b")
 
 
 class Link(Storage):
-    """Requests take time. An upload that is under way when its process dies is left in `late`."""
+    """The connection of one instance to the repository, on which requests take virtual time.
+
+    An upload that is in flight when its process dies is left in `late`, and may still be delivered.
+    """
 
     def __init__(self, objects, random):
         super().__init__(objects, random=random)
         self.latency_s = random.choice((0.01, 0.05, 0.15))
         self.first_upload_s = 0.0
+        """If set, the first upload takes this long."""
         self.read_s = 0.0
-        """On a slow day, every download and listing takes this long."""
+        """If set, every download and listing takes this long."""
         self.slow_uploads = None
         """The uploads whose key contains this text take minutes."""
 
@@ -50,13 +61,15 @@ class Link(Storage):
         return not self.is_down and self.slow_uploads is None
 
     def request(self, operation, key, effect):
-        pause(0)  # a `finally` block of a killed process sends nothing
+        """Delay the request, and then apply its `effect` to the stored objects."""
+        pause(0)  # Raises in a killed process, so that its `finally` blocks send nothing.
         try:
             pause(self._delay_s(operation, key))
         except SimCrash:
             if operation == "put" and not self.is_down:
                 self.late.append(effect)
             raise
+
         result = super().request(operation, key, effect)
         note_received()
         return result
@@ -73,27 +86,37 @@ class Link(Storage):
         return self.random.uniform(0.001, self.latency_s)
 
 
-class Printed(NamedTuple):
-    """A `timeline-retire` command of a remedy, and what the words before it promise."""
+class RetireCommand(NamedTuple):
+    """A `timeline-retire` command in a remedy, and what the text before it promises.
+
+    Attributes:
+        kept: The timeline that the text says will be kept.
+        discarded: The timelines whose writes the text says will be discarded.
+        named: The timelines in the arguments of the command.
+    """
 
     kept: str
     discarded: list[str]
     named: list[str]
 
 
-def printed_in(remedy):
-    """Read a remedy as an operator does. No command may retire a timeline without saying what that costs."""
-    found = []
-    for words, arguments in re.findall(r"([^;]*)neumann-admin timeline-retire ([^;]*)", remedy):
+def retire_commands_in(remedy):
+    """Parse the commands of a remedy, and assert that each says what it discards."""
+    commands = []
+    for explanation, arguments in re.findall(r"([^;]*)neumann-admin timeline-retire ([^;]*)", remedy):
         if "--undo" not in arguments:
-            kept, *discarded = _TIMELINE.findall(words)
-            assert "discard" in words and discarded, remedy
-            found.append(Printed(kept, discarded, _TIMELINE.findall(arguments)))
-    return found
+            kept, *discarded = _TIMELINE.findall(explanation)
+            assert "discard" in explanation, remedy
+            assert discarded, remedy
+            commands.append(RetireCommand(kept, discarded, _TIMELINE.findall(arguments)))
+    return commands
 
 
 class Restored(NamedTuple):
-    """The result of a restore: the keys in ROWS at an index of a timeline, or a refusal."""
+    """The result of a restore: the keys in ROWS at an index of a timeline, or the error that refused it.
+
+    `lineage` lists the ancestors of that timeline, and then the timeline itself.
+    """
 
     rows: frozenset = frozenset()
     timeline: str = ""
@@ -103,12 +126,15 @@ class Restored(NamedTuple):
 
     @property
     def choices(self):
-        """The commands in the remedy of a conflict."""
-        return printed_in(self.refusal.remedy) if self.refusal else []
+        """The commands among which an operator can choose, if a conflict refused the restore."""
+        return retire_commands_in(self.refusal.remedy) if self.refusal else []
 
 
 class Bucket:
-    """An operator's requests take no time and never fail, and the operator's clock is right."""
+    """The repository as an operator sees it: requests take no time and never fail, and the clock is right.
+
+    `objects` maps each key to its content. The links of the instances change the same dictionary.
+    """
 
     def __init__(self, location, capabilities, clock):
         self.location = location
@@ -117,7 +143,7 @@ class Bucket:
         self.objects = {}
         self._random = Random(location)
         self._latest = None
-        self._objects_of_latest = None
+        self._objects_of_latest = None  # The result of `latest` is cached until the objects change.
 
     def copy(self):
         other = Bucket(self.location, self.capabilities, self.clock)
@@ -125,36 +151,40 @@ class Bucket:
         return other
 
     def file_env(self, disk, clock, storage, random):
+        """Return an Env in which the repository's location is served by `storage`."""
         backends = Backends(disk, random.randbytes(8))
         backends.mount(MemoryBackend(self.location, storage, self.capabilities))
         return replace(file_env(backends), clock=clock, entropy=SimEntropy(random), disk=disk)
 
     def latest(self):
-        """What a restore of `latest` on an empty machine would give now."""
+        """Return what a restore of `latest` on an empty machine would give now."""
         if self.objects != self._objects_of_latest:
             self._objects_of_latest = dict(self.objects)
             self._latest = self.copy().restore(SimDisk(), LATEST)
         return self._latest
 
     def end_of(self, timeline):
-        """What a restore with `--timeline` would give now."""
+        """Return what a restore with `--timeline` would give now."""
         return self.copy().restore(SimDisk(), LATEST, timeline)
 
     def windows(self):
-        """What `backup-list` shows as restorable on the lineage of `latest`."""
+        """Return the windows that `backup-list` shows as restorable on the lineage of `latest`."""
         env, repository = self.copy()._open(SimDisk())
         return verify(repository, QUICK, env=env).log.recoverable[self.latest().timeline]
 
     def restore(self, disk, target, timeline=""):
+        """Restore the target onto `disk`, and return the result as `Restored`."""
         env, repository = self._open(disk)
         config = config_of(DATA_DIR, NODE_ID, {})
         request = Request(target, data_dir=DATA_DIR, timeline=timeline, block_bytes=config.store.block_bytes)
         destination = replace(Destination.of(config), segment_bytes=16384)
+
         try:
             with planned_restore(env, request, destination, repository) as plan:
                 execute_plan(env, plan)
         except NeumannError as error:
             return Restored(refusal=error)
+
         cut = plan.path.cut
         lineage = tuple(str(record.timeline) for record in cut.history.records)
         return Restored(_stored_rows(disk), lineage[-1], cut.index, lineage=lineage)
@@ -169,10 +199,12 @@ class Bucket:
 
 
 def _stored_rows(disk):
+    """Return the keys in ROWS, read directly from the table files of a restored data directory."""
     store = Paths(DATA_DIR).store
     live = {}
     for ref in load_newest(disk, store).tables:
         for chunk in Table(disk, f"{store}/{ref.digest.hex()}.table", ref).chunks():
             live = dict(zip(chunk.keys, chunk.values, strict=True)) | live
+
     prefix = ROWS + command.SEPARATOR
     return frozenset(key.removeprefix(prefix) for key in live if key.startswith(prefix) and live[key])

@@ -1,24 +1,27 @@
-"""The rule, judged only from what the application was told and from the rows that restores give.
+"""Checks the campaign's invariants, using only what the application saw and the rows that restores give.
 
 1. Once `wait_protected`, `close` or the upload before an exit has returned, or the verdict is SAFE, a restore
    of `latest` has those writes, or is refused with a remedy that can keep them. Only an operator discards
    them.
 2. An application that runs one instance at a time is not refused, unless it starts on a directory that has
-   diverged. That conflict is reported at once, and neither side is discarded.
+   diverged. That conflict is reported immediately, and neither side is discarded.
 3. A printed `timeline-retire` command, alone or after another one, loses only the writes that it said it
    would discard. Otherwise it is refused, and changes nothing.
 
-Every write has a key of its own, so a state is a set of keys.
+Every write has a key of its own, so a state is a set of keys, which the code calls rows. A *rival* is a
+timeline that conflicts with an instance's own. An *excuse* is a reason, such as an overlap of two instances,
+why a conflict is legitimate for now.
 """
 
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 
 EXPIRY_SLACK_S = 2.0
+"""How early or late a row may expire, in addition to the differences between the clocks."""
 
 
 class Violation(AssertionError):
-    """`rule` names the broken part of the rule."""
+    """A broken invariant. `rule` is its short name, such as "lost", which faults.py refers to."""
 
     def __init__(self, rule, detail):
         super().__init__(f"{rule}: {detail}")
@@ -41,10 +44,15 @@ class Directory:
     was_in_conflict: bool = False
     """It has run while a conflict was allowed, so it may have recorded a rival."""
     reported_rival: bool = False
+    """An instance on it has reported a rival, so no later start may replace it automatically."""
 
 
 class Checker:
-    """The scenario reports each event. While `excuse` is empty, nothing may be refused."""
+    """The model of the campaign. world.py reports each event to it, and it raises Violation.
+
+    While `excuse` is empty, nothing may be refused. `running` has the names of the running instances, and
+    `directories` the data directory of each machine.
+    """
 
     def __init__(self, bucket):
         self.bucket = bucket
@@ -58,23 +66,29 @@ class Checker:
         self._retired = {}
         """For each retired timeline, the rows that had been written anywhere by then."""
         self._undone = set()
+        """The rows that an operator has undone by restoring an earlier state."""
         self._expires_s = {}
+        """For each expiring row, the wall-clock time at which it should expire."""
         self._extended = set()
+        """The rows that an operator has restored, which may therefore expire later."""
         self._skews_s = {0}
 
     @property
     def promised(self):
+        """All rows that were reported as protected, and that no operator has discarded."""
         return set().union(*self._promises.values())
 
     # --- the repository ------------------------------------------------------------------------------
 
     def check(self):
-        """Judge the repository as it is now."""
+        """Require that no protected row is lost, and that `latest` is refused only with an excuse."""
         latest = self.bucket.latest()
         lost = _unreachable(self.bucket, self.promised)
         require(
             not lost, "lost", f"{sorted(lost)} were protected; latest: {latest.refusal or latest.timeline}"
         )
+
+        # An excuse ends when the conflict is over and no instance is left to cause another.
         if not latest.refusal and not self.running:
             self.excuse = ""
         if not self.excuse:
@@ -89,23 +103,28 @@ class Checker:
     # --- an instance ---------------------------------------------------------------------------------
 
     def starts(self, instance, skew_s):
-        own = self.directories[instance.name]
-        excuse = "overlap" if self.running else self.excuse or self._divergence(own, instance.link)
+        """Record a start, and whether it excuses a conflict."""
+        own_directory = self.directories[instance.name]
+        excuse = "overlap" if self.running else self.excuse
+        if not excuse:
+            excuse = self._divergence(own_directory, instance.link)
+
         self.running.add(instance.name)
         self._skews_s.add(skew_s)
         if excuse:
             self._allow_conflict(excuse)
         for directory in self.directories.values():
-            if directory is not own or len(self.running) > 1:
+            if directory is not own_directory or len(self.running) > 1:
                 directory.is_overtaken = True
 
     def uploads_late(self):
-        """A killed instance acts once more, after others have started."""
+        """Record that an upload of a killed instance arrives after others have started."""
         self._allow_conflict("overlap")
         for directory in self.directories.values():
             directory.is_overtaken = True
 
     def _divergence(self, directory, link):
+        """Return why a start on this directory may cause a conflict, or "" if it must not."""
         latest = self.bucket.latest()
         if directory.timeline in self._retired and not link.is_down:
             return ""
@@ -118,19 +137,27 @@ class Checker:
         return ""
 
     def opened(self, instance, rows):
-        """Returns whether the instance lacks protected rows, which it then has to report."""
+        """Check the rows that an instance serves after `open`.
+
+        Returns whether it lacks protected rows, which it then has to report.
+        """
         directory = self.directories[instance.name]
+
+        # Unless its timeline was retired, a start must not drop what the directory had.
         if directory.timeline not in self._retired:
             dropped = directory.rows - rows - self._undone
             require(not dropped, "discarded", f"{instance.name} no longer has {sorted(dropped)}")
             is_kept = instance.timeline == directory.timeline
             require(is_kept or not directory.reported_rival, "replaced", f"{instance.name} had seen a rival")
+
+        # Without an excuse, the instance must serve the current state.
         missing = self.promised - rows
         if not self.excuse:
             require(not missing, "stale", f"{instance.name} serves without {sorted(missing)}")
             require(
                 not rows & self._undone, "undone", f"{instance.name} has rows that an operator has undone"
             )
+
         if instance.timeline != directory.timeline:
             directory.reported_rival = False
         directory.timeline = instance.timeline
@@ -144,6 +171,7 @@ class Checker:
             self._expires_s[key] = self._now_s() + expires_in
 
     def saw_tokens(self, instance, tokens):
+        """Require that the expiring rows are present or gone as their times say. `tokens` are present."""
         error_s = max(self._skews_s) - min(self._skews_s) + EXPIRY_SLACK_S
         for key in sorted(self.directories[instance.name].rows & self._expires_s.keys()):
             left_s = self._expires_s[key] - self._now_s()
@@ -153,35 +181,44 @@ class Checker:
                 require(-left_s <= error_s, "expiry", f"{key} is still there after {-left_s:.0f} s more")
 
     def reported_conflict(self, instance):
-        """The instance reports that `latest` does not mean its timeline. A sibling that has written nothing
-        is no rival: it has the same rows, so replacing the directory with it loses nothing."""
+        """Record that the instance reports that `latest` does not mean its timeline.
+
+        A sibling timeline that has written nothing is not a rival: it has the same rows, so replacing the
+        directory with it loses nothing.
+        """
         directory, latest = self.directories[instance.name], self.bucket.latest()
         is_sibling = not latest.refusal and instance.timeline not in latest.lineage
         if not (is_sibling and latest.rows <= directory.rows):
             directory.reported_rival = True
 
     def protected(self, instance):
+        """Record that the store has reported the instance's rows as protected."""
         directory = self.directories[instance.name]
         discarded = self._undone | self._retired.get(instance.timeline, set())
         self._promises[instance.timeline] |= directory.rows - discarded
         if not self.excuse:
+            # Without a conflict, the directory is current again, so its flags are reset.
             self.directories[instance.name] = Directory(directory.timeline, directory.rows)
 
     def refused(self, instance, error):
+        """Require that a failed call has a reason: an excuse, or a link that is down or slow."""
         require(self.excuse or not instance.link.is_healthy, "refused", f"{instance.name}: {error}")
 
     # --- an operator ---------------------------------------------------------------------------------
 
-    def pasted(self, printed, before):
-        """`before` is a copy of the bucket from before the command."""
+    def ran_retire_command(self, command, before):
+        """Require that the command lost only what it announced. `before` is the bucket before it ran."""
         written = set(self._written)
-        lost = _unreachable(self.bucket, written - _unreachable(before, written))
+        reachable_before = written - _unreachable(before, written)
+        lost = _unreachable(self.bucket, reachable_before)
         if lost:
-            announced = {row for row in lost if self._written[row] in printed.discarded}
-            silent = lost - (announced - before.end_of(printed.kept).rows)
-            require(not silent, "unannounced", f"{printed} has also lost {sorted(silent)}")
+            on_discarded_timelines = {row for row in lost if self._written[row] in command.discarded}
+            announced = on_discarded_timelines - before.end_of(command.kept).rows
+            unannounced = lost - announced
+            require(not unannounced, "unannounced", f"{command} has also lost {sorted(unannounced)}")
 
     def retired(self, timeline):
+        """Record a retirement, which ends the promises that were made on that timeline."""
         self._promises.pop(timeline, None)
         self._retired.setdefault(timeline, set(self._written))
         self._undone -= self.bucket.latest().rows  # the operator may have chosen the side that has them
@@ -189,18 +226,23 @@ class Checker:
             directory.reported_rival = False
 
     def restored(self, name, rows):
-        """The time between the target of an operator's restore and the restore does not count for expiry."""
+        """Record that an operator has restored these rows on the named machine, and so undone the others."""
         self._undone |= self.bucket.latest().rows - rows
+        # The time between the target of the restore and the restore does not count for expiry.
         self._extended |= rows
         self.directories[name] = Directory(rows=set(rows))
         for promised in self._promises.values():
             promised.intersection_update(rows)
 
     def rolled_back(self, name, directory):
-        """A rollback is no excuse, and ends no promise. The machine's later runs have overtaken the image."""
+        """Record that a machine is back at a disk image, which its later runs have overtaken.
+
+        A rollback is not an excuse, and ends no promise.
+        """
         self.directories[name] = replace(directory, rows=set(directory.rows), is_overtaken=True)
 
     def moved(self, bucket):
+        """Record the move to an empty repository, which has promised nothing yet."""
         self.bucket = bucket
         self._promises.clear()
 
@@ -209,14 +251,14 @@ class Checker:
 
 
 def _unreachable(bucket, rows):
-    """Those of the rows that `latest` lacks, whichever choice of its remedy an operator takes."""
+    """Return those of the rows that `latest` lacks, whichever commands of its remedy an operator runs."""
     latest = bucket.latest()
     rows = rows - latest.rows
-    for printed in latest.choices:
+    for command in latest.choices:
         if not rows:
             break
         trial = bucket.copy()
-        trial.retire(printed.named)
+        trial.retire(command.named)
         require(trial.objects != bucket.objects, "remedy", f"it changes nothing: {latest.refusal}")
         rows = _unreachable(trial, rows)
     return rows

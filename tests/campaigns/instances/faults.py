@@ -1,4 +1,8 @@
-"""Faults that the product has had. The campaign must find each of them when it is planted again."""
+"""Bugs that the product has had. The campaign must find each of them when it is planted again.
+
+To plant a bug is to patch the source text of a product function for the duration of a run. test_campaign.py
+and `scripts/campaign instances --plant NAME` do that.
+"""
 
 import contextlib
 from typing import NamedTuple
@@ -7,7 +11,13 @@ from tests.campaigns.mutations.plant import Mutation, planted
 
 
 class Fault(NamedTuple):
-    """With these patches, some seed breaks one of these `rules` of checker.py. Try `seed` first."""
+    """A bug that can be planted.
+
+    Attributes:
+        seed: The seed at which the search for a failing run begins.
+        rules: The invariants of checker.py, of which some seed must break one.
+        patches: The changes to the product that reintroduce the bug.
+    """
 
     seed: int
     rules: tuple[str, ...]
@@ -22,15 +32,16 @@ class Fault(NamedTuple):
 
 
 def _patch(where, old, new):
+    """Return a patch that replaces the text `old` with `new` in `where`, which is "module:function"."""
     module, _, function = where.partition(":")
     return Mutation(where, f"neumann.{module}", function, old, new)
 
 
 FAULTS = {
     "cleanup-at-exit-overtakes-the-upload": Fault(
-        0,
-        ("lost",),
-        [
+        seed=0,
+        rules=("lost",),
+        patches=[
             _patch(
                 "embedded.closing:upload_before_exit",
                 "await node.host.upload_before_exit(is_exiting)",
@@ -39,12 +50,14 @@ FAULTS = {
         ],
     ),
     "protected-on-a-retired-timeline": Fault(
-        7, ("lost",), [_patch("backup.standing:standing_of", "timeline)), has_writes=False)", "timeline)))")]
+        seed=7,
+        rules=("lost",),
+        patches=[_patch("backup.standing:standing_of", "timeline)), has_writes=False)", "timeline)))")],
     ),
     "close-trusts-a-parent-that-is-elsewhere": Fault(
-        17,
-        ("lost",),
-        [
+        seed=17,
+        rules=("lost",),
+        patches=[
             _patch(
                 "node.protection.probe:_ancestors_reach",
                 "    while len(",
@@ -53,20 +66,24 @@ FAULTS = {
         ],
     ),
     "write-during-a-restore-vanishes": Fault(
-        20, ("lost",), [_patch("backup.archive.timelines:conflicts", "= fork.is_marked", "= False")]
+        seed=20,
+        rules=("lost",),
+        patches=[_patch("backup.archive.timelines:conflicts", "= fork.is_marked", "= False")],
     ),
     "two-first-starts-spoil-the-repository": Fault(
-        11, ("lost",), [_patch("backup.archive.claim:acquire", "return winner", "return own")]
+        seed=11,
+        rules=("lost",),
+        patches=[_patch("backup.archive.claim:acquire", "return winner", "return own")],
     ),
     "killed-first-start-blocks-all-starts": Fault(
-        14,
-        ("refused",),
-        [_patch("backup.archive.claim:unused_history", "if claim.is_first_start", "if False")],
+        seed=14,
+        rules=("refused",),
+        patches=[_patch("backup.archive.claim:unused_history", "if claim.is_first_start", "if False")],
     ),
     "return-after-an-idle-run-blocks-restores": Fault(
-        0,
-        ("refused",),
-        [
+        seed=0,
+        rules=("refused",),
+        patches=[
             _patch(
                 "backup.standing:_is_left_behind",
                 "return True",
@@ -75,29 +92,33 @@ FAULTS = {
         ],
     ),
     "slow-link-revives-an-outdated-directory": Fault(
-        0,
-        ("stale",),
-        [_patch("embedded.leftover:_is_newest", "return timelines", "return True or timelines")],
+        seed=0,
+        rules=("stale",),
+        patches=[_patch("embedded.leftover:_is_newest", "return timelines", "return True or timelines")],
     ),
     "rolled-back-directory-is-served": Fault(
-        1,
-        ("stale",),
-        [_patch("backup.standing:_standing_on_latest", "return Leftover.OLD_IMAGE", "return Leftover.KEPT")],
+        seed=1,
+        rules=("stale",),
+        patches=[
+            _patch("backup.standing:_standing_on_latest", "return Leftover.OLD_IMAGE", "return Leftover.KEPT")
+        ],
     ),
     "stray-copy-replaces-production": Fault(
-        3,
-        ("replaced",),
-        [_patch("node.protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")],
+        seed=3,
+        rules=("replaced",),
+        patches=[_patch("node.protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")],
     ),
     "both-remedies-roll-back-the-store": Fault(
-        1,
-        ("unannounced",),
-        [_patch("backup.files.retire:_check_retirement", "if not (sharing := list(found)):", "if True:")],
+        seed=1,
+        rules=("unannounced",),
+        patches=[
+            _patch("backup.files.retire:_check_retirement", "if not (sharing := list(found)):", "if True:")
+        ],
     ),
     "one-fast-clock-blocks-restores": Fault(
-        11,
-        ("lost", "refused"),
-        [
+        seed=11,
+        rules=("lost", "refused"),
+        patches=[
             _patch(
                 "backup.restore.destination:_refuse_slow_clock",
                 " and has_several_members(catalog, path)",
@@ -106,9 +127,13 @@ FAULTS = {
         ],
     ),
     "time-in-a-pause-is-refused": Fault(
-        2, ("window",), [_patch("backup.archive.timelines:next_run", "and fork.is_marked", "and False")]
+        seed=2,
+        rules=("window",),
+        patches=[_patch("backup.archive.timelines:next_run", "and fork.is_marked", "and False")],
     ),
     "token-outlives-its-time-without-a-volume": Fault(
-        0, ("expiry",), [_patch("format.history:History.undone_ns", " and not record.is_automatic", "")]
+        seed=0,
+        rules=("expiry",),
+        patches=[_patch("format.history:History.undone_ns", " and not record.is_automatic", "")],
     ),
 }

@@ -1,4 +1,8 @@
-"""A seed is a series of episodes. No instance runs between two of them."""
+"""Turns a seed into a random series of episodes, such as a clean run, an outage or two overlapping runs.
+
+An episode starts one or more instances of the application, and ends them all. It consists of steps of `World`
+(world.py), which checks the invariants after each step. `simulate` is the entry point.
+"""
 
 import asyncio
 from random import Random
@@ -21,6 +25,12 @@ EPISODES = 7
 
 
 class Scenario:
+    """Chooses and plays the episodes of one seed.
+
+    The operator's second commands, slow starts and exit handlers have random generators of their own, so that
+    they do not shift the main sequence of draws.
+    """
+
     def __init__(self, loop, seed, has_exit_handlers):
         self.random = Random(seed)
         self.operator = Random(f"operator {seed}")
@@ -28,7 +38,9 @@ class Scenario:
         self.exits = Random(f"exits {seed}") if has_exit_handlers else None
         self.world = World(loop, self.random, seed)
         self.skews_s = self.random.choice(((0,), (0,), (0, 20, -20), (0, 0, 0, DAY_S, -3600)))
+        """The errors that a machine's clock can have at a start."""
         self.loss_rate = self.random.choice((0.1, 0.3, 0.8))
+        """The probability that a machine has lost its volume before a start."""
 
     async def run(self):
         rare = [
@@ -43,6 +55,8 @@ class Scenario:
             self.race,
         ]
         episodes = [self.single_run, self.round_trip, *self.random.sample(rare, 3)]
+
+        # The first episode finds an empty repository.
         await self.random.choice((self.single_run, self.killed_start, self.race))()
         for _ in range(EPISODES):
             if self.chance(0.7):
@@ -50,6 +64,7 @@ class Scenario:
             gap_s = self.random.choice((0, 0, 0, 30, 4000, 3 * DAY_S, 40 * DAY_S))
             await self.play(self.random.choice(episodes), gap_s)
         await self.recover()
+
         # The rollback comes last, so that the seeds that are regression tests keep their histories.
         await self.play(self.rollback)
         if self.chance(0.3):
@@ -57,10 +72,12 @@ class Scenario:
             await self.recover()
 
     async def play(self, episode, gap_s=0):
+        """Let `gap_s` pass and play the episode. If all clocks are right, also restore to random times."""
         world = self.world
         world.clock.skew_ns += gap_s * 10**9
         world.note(f"episode {episode.__name__}", f"after {gap_s} s")
         await episode()
+
         if self.skews_s == (0,):
             world.counts["restore to a time"] += world.times.check(world.bucket)
 
@@ -76,15 +93,18 @@ class Scenario:
         return self.random.random() < probability
 
     def free_machine(self):
-        machine = self.random.choice([one for one in self.world.machines if not one.is_up])
+        """Return a random machine that is off, and may have lost its volume."""
+        machine = self.random.choice([machine for machine in self.world.machines if not machine.is_up])
         if self.chance(self.loss_rate):
             self.world.lose_volume(machine)
         return machine
 
     def start(self, *, is_down=False):
+        """Start an instance on a free machine. With `is_down`, it cannot reach the repository."""
         return self.world.start(self.free_machine(), self.random.choice(self.skews_s), is_down=is_down)
 
     async def work(self, instance):
+        """Use an open store for a while: write, wait for protection, or idle and read the status."""
         world = self.world
         is_reader = self.chance(0.3)
         for _ in range(self.random.randint(1, 3)):
@@ -97,24 +117,28 @@ class Scenario:
                 await world.idle(instance)
 
     async def finish(self, instance, *, keeps_volume=False):
+        """End the run by an exit without `close`, by a clean `close`, or by a kill."""
         if self.exits is not None and self.exits.random() < 0.3:
             await self.exit_without_close(instance, keeps_volume)
             return
         if self.chance(0.7):
             await self.world.close(instance)
             return
+
         if self.chance(0.3):
-            instance.stop.set()
+            instance.stop.set()  # The kill may then interrupt the shutdown.
         await asyncio.sleep(self.random.choice((0, 0.3, 2)) * self.random.random())
         self.world.kill(instance)
 
     async def exit_without_close(self, instance, keeps_volume):
-        """The application's exit handlers run after the store's own, and before it is closed."""
+        """Exit with a random exit handler, which runs after the store's own and before it is closed."""
         world = self.world
         await world.begin_exit(instance)
+
         handlers = ("writes", "does nothing")
         handler = self.exits.choice(handlers if keeps_volume else ("deletes the directory", *handlers))
         world.note(f"exit handler {handler}", instance.name)
+
         if handler == "deletes the directory":
             world.end(instance)
             world.lose_volume(instance.machine)
@@ -131,17 +155,22 @@ class Scenario:
             await self.world.close(instance)
 
     def follow_remedy(self):
-        """Run a command of the refusal. A hasty operator then runs a second one, also from a status."""
+        """End any conflict by running commands from the remedy of the refused restore.
+
+        Half of the time, a hasty operator then runs a second command, which may come from an earlier status.
+        """
         world = self.world
-        statuses, world.printed = world.printed, []
+        from_statuses = world.pending_commands
+        world.pending_commands = []
         while choices := world.bucket.latest().choices:
             chosen = self.random.choice(choices)
-            world.paste(chosen)
+            world.run_retire_command(chosen)
             require(world.bucket.latest().choices != choices, "remedy", f"{choices} still compete")
-            others = [one for one in (*choices, *statuses) if one != chosen]
+
+            others = [command for command in (*choices, *from_statuses) if command != chosen]
             if others and self.operator.random() < 0.5:
                 world.note("second remedy")
-                world.paste(self.operator.choice(others))
+                world.run_retire_command(self.operator.choice(others))
 
     # --- episodes ------------------------------------------------------------------------------------
 
@@ -150,6 +179,7 @@ class Scenario:
         await self.use(self.start())
 
     async def use(self, instance):
+        """Open the store, work with it, and end the run."""
         if await self.world.open(instance):
             await self.work(instance)
             await self.finish(instance)
@@ -159,9 +189,11 @@ class Scenario:
         world = self.world
         home = self.start()
         await self.use(home)
+
         away = self.start()
         if await world.open(away):
             await self.finish(away)
+
         back = world.start(home.machine)
         if self.links.random() < 0.4:
             world.note("slow start", back.name)
@@ -172,6 +204,7 @@ class Scenario:
         """The process dies during `open`, or after one of its first uploads."""
         instance = self.start()
         uploads = self.random.randint(1, 4)
+        # Wait for those uploads, for either a random time below 0.5 s or 3 s.
         for _ in range(self.random.choice((self.random.randrange(100), 600))):
             await asyncio.sleep(0.005)
             if instance.link.requests["put"] >= uploads:
@@ -179,7 +212,7 @@ class Scenario:
         self.world.kill(instance)
 
     async def outage(self):
-        """The repository is out of reach from the start or from a later moment, and may return."""
+        """The repository is unreachable from the start or from a later time, and may come back."""
         instance = self.start(is_down=self.chance(0.5))
         if await self.world.open(instance):
             await asyncio.sleep(self.random.choice((0, 2)))
@@ -193,6 +226,7 @@ class Scenario:
             await self.finish(instance)
 
     async def overlap(self):
+        """Two or three instances run at about the same time."""
         spread_s = self.random.choice((0.01, 1, 4))
         delays_s = [self.random.uniform(0, spread_s) for _ in range(self.random.choice((2, 2, 3)))]
         await asyncio.gather(*map(self.single_run, delays_s))
@@ -211,6 +245,7 @@ class Scenario:
         if not await world.open(old):
             return
         await world.wait_protected(old)
+
         successor = asyncio.ensure_future(self.single_run())
         await asyncio.sleep(self.random.uniform(0, 0.4))
         await world.write(old)
@@ -224,13 +259,15 @@ class Scenario:
         if not await world.open(production):
             return
         await world.wait_protected(production)
+
         await self.single_run()
         if self.chance(0.5):
             try:
                 world.retire([production.timeline])
-            except (RefusedByState, WrongHistory) as error:  # one of the two has uploaded nothing
+            except (RefusedByState, WrongHistory) as error:  # One of the two has uploaded nothing.
                 world.note("failed retirement", error)
             await world.write(production)
+
         await (world.idle if self.chance(0.7) else self.work)(production)
         await self.finish(production)
         if self.chance(0.8):
@@ -243,10 +280,12 @@ class Scenario:
         if not await world.open(old):
             return
         await self.work(old)
-        old.link.slow_uploads = ""
+
+        old.link.slow_uploads = ""  # This matches every key.
         await world.write(old)
         await asyncio.sleep(1.5)
         world.kill(old)
+
         successor = asyncio.ensure_future(self.single_run())
         await asyncio.sleep(self.random.uniform(0.01, 4))
         world.checker.uploads_late()
@@ -261,6 +300,7 @@ class Scenario:
         await self.single_run()
         if earlier.refusal or world.checker.excuse:
             return
+
         machine = self.free_machine()
         restored = world.bucket.restore(
             machine.disk, Target(TargetKind.INDEX, f"index {earlier.index}", index=earlier.index)
@@ -268,6 +308,7 @@ class Scenario:
         if restored.refusal:  # retention may have passed that index
             world.note("failed restore", restored.refusal)
             return
+
         world.checker.restored(machine.name, restored.rows)
         world.step("restore", machine.name, restored.timeline, restored.index)
         await self.clean_run(machine)
@@ -280,13 +321,18 @@ class Scenario:
         instance = world.start(machine, self.random.choice(self.skews_s))
         if not await world.open(instance):
             return
+
         for _ in range(2):
             images.append(world.take_image(machine))
             await self.work(instance)
         await self.finish(instance)
+
+        # Sometimes another run follows, on the same machine or on a free one.
         if self.chance(0.3):
             images.append(world.take_image(machine))
             await self.use(world.start(self.random.choice((machine, self.free_machine()))))
+
+        # Then the machine starts from one of the images, once or twice.
         for _ in range(self.random.choice((1, 1, 1, 2))):
             world.clock.skew_ns += self.random.choice((0, 30, 3 * DAY_S)) * 10**9
             world.roll_back(machine, self.random.choice(images))
@@ -296,15 +342,19 @@ class Scenario:
         """A restored store moves to an empty repository, where its first backup is slow to arrive."""
         world = self.world
         self.follow_remedy()
+        # The store is restored on one machine by its start, and often once more by an operator.
         for machine in world.machines:
             world.lose_volume(machine)
         machine = self.free_machine()
         await self.clean_run(machine)
+
         if self.chance(0.7):
             world.lose_volume(machine)
             world.checker.restored(machine.name, world.bucket.restore(machine.disk, LATEST).rows)
+        # Only now does the repository change.
         world.times.disturbed()
         world.checker.moved(Bucket(f"{world.bucket.location}-new", OBJECT_STORE, world.clock))
+
         instance = world.start(machine)
         instance.link.slow_uploads = ".table"
         if await world.open(instance):
@@ -314,13 +364,14 @@ class Scenario:
 
 
 def simulate(seed, *, has_exit_handlers=True):
-    """Run one seed and return its World. An error has the last events as a note."""
+    """Run one seed and return its World. An error gets the last events as a note."""
     with SimLoop() as loop, pytest.MonkeyPatch.context() as patch:
         patch.setattr(verify, "sleep", pause)
-        patch.delattr(s3, "connect")  # code that bypasses its Env must fail, and not reach a real service
+        patch.delattr(s3, "connect")  # Code that bypasses its Env must fail, and not reach a real service.
         if seed % 2:  # Listings skip these short logs as they would skip long ones.
             patch.setattr(parts, "_SKIPPED_NAMES_MIN", 1)
             patch.setattr(writer, "_SHORT_PAGE", 2)
+
         scenario = Scenario(loop, seed, has_exit_handlers)
         world = scenario.world
         try:

@@ -1,4 +1,9 @@
-"""A slice of `scripts/campaign instances`, and the faults that it must find."""
+"""Runs a few seeds of `scripts/campaign instances`, and checks that it finds the bugs in faults.py.
+
+`simulate(seed)` plays a random history of three application instances that share one backup repository. It
+raises Violation if an invariant of checker.py breaks, for example if a protected write is lost. Seeds marked
+by `in_release` run only before a release.
+"""
 
 import pytest
 
@@ -23,7 +28,7 @@ def test_the_rule_holds(seed):
 
 @pytest.mark.parametrize("seed", [IDLE_SIBLINGS, ONLY_A_KILLED_START_IS_LEFT])
 def test_the_rule_holds_in_a_rare_history(seed):
-    """Exit handlers would give these seeds another history."""
+    """These seeds run without exit handlers, which would give them another history."""
     simulate(seed, has_exit_handlers=False)
 
 
@@ -34,17 +39,22 @@ def test_a_seed_repeats_exactly():
 @pytest.mark.release("planted")
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_planted_fault_is_found(name):
-    """Any change to the product's requests changes what a seed does, so this searches a range of seeds. A
-    fault may also break other rules, and then the search continues."""
+    """Any change to the product's requests changes what a seed does, so this searches a range of seeds.
+
+    A fault may also break other rules than the expected ones, and then the search continues.
+    """
     fault = FAULTS[name]
     seeds = [*range(fault.seed, 300), *range(fault.seed)]
+
     with fault.planted():
-        found = next((seed for seed in seeds if broken_rule(seed) in fault.rules), None)
-    assert found is not None
-    simulate(found)
+        failing_seed = next((seed for seed in seeds if broken_rule(seed) in fault.rules), None)
+
+    assert failing_seed is not None
+    simulate(failing_seed)  # Without the fault, the same seed passes.
 
 
 def broken_rule(seed):
+    """Return the name of the invariant that this seed breaks, or None."""
     try:
         simulate(seed)
     except Violation as violation:
@@ -53,4 +63,5 @@ def broken_rule(seed):
 
 
 def test_each_patch_still_applies():
-    assert [name for name, fault in FAULTS.items() if not all(map(applies, fault.patches))] == []
+    outdated_faults = [name for name, fault in FAULTS.items() if not all(map(applies, fault.patches))]
+    assert outdated_faults == []
