@@ -1,4 +1,7 @@
-"""scripts/campaign sim-transactions --seeds 0..299"""
+"""The command line of the simulation of transactions and queues. It exits with 1 if any seed fails.
+
+Usage: scripts/campaign sim-transactions --seeds 0..299
+"""
 
 from __future__ import annotations
 
@@ -22,6 +25,7 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true", help="print the whole trace of each seed")
     parser.add_argument("--only", choices=SCENARIOS, help="run one of the two scenarios")
     arguments = parser.parse_args()
+
     names = [arguments.only] if arguments.only else SCENARIOS
     failures = sum(run_scenario(name, arguments.seeds, arguments.trace) for name in names)
     return min(failures, 1)
@@ -31,12 +35,14 @@ def run_scenario(name: str, seeds: range, keep_trace: bool) -> int:
     """Run one scenario, and return how many seeds have failed."""
     summary = Summary()
     for seed in seeds:
-        began_s, report = time.process_time(), None
+        began_s = time.process_time()
+        report = None  # stays None if the seed fails
         try:
             report = SCENARIOS[name](seed, keep_trace=keep_trace)
         except Exception as error:
             print(f"FAILED seed {seed}: {error!r}", *getattr(error, "__notes__", ()), sep="\n", flush=True)
         summary.add(Outcome(seed, report, "", time.process_time() - began_s))
+
     print(f"{name}: {summary}", flush=True)
     return len(summary.failed)
 

@@ -1,4 +1,9 @@
-"""A second queue of the queue scenario, whose jobs hang or crash their worker. A supervisor restarts it."""
+"""Checks that jobs which hang, or crash their worker, end up as failed and do not harm healthy jobs.
+
+queue_scenario.py runs `BadJobs` on a second queue, beside its other clients and its faults. A supervisor
+restarts the worker after each crash. The outcome is read from the simulation's model of the committed rows,
+in which the tables DUE, TAKEN and FAILED hold the waiting, running and failed jobs.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,7 @@ class _Process(SimClient):
 
 
 class BadJobs:
-    """The value of each job is its name, which starts with what it does."""
+    """The producer, supervisor and checks of the queue. A job's value is a name that says what it does."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -50,15 +55,18 @@ class BadJobs:
 
     async def run(self) -> None:
         """First healthy jobs run beside a crashing one. Then hanging jobs occupy every slot."""
+        # Together with the two bad jobs, these fill the worker's slots.
         neighbours = {f"healthy-{number}" for number in range(_CONCURRENCY - 2)}
         await self._put(["crashing", "hanging", *sorted(neighbours)])
         async with asyncio.TaskGroup() as group:
             supervisor = group.create_task(self._supervise(group))
             await self._world.until(self._is_drained, _LIMIT_S, "the end of a crashing job")
+
             failed = self._failed_jobs()
             require(failed.keys() >= {"crashing", "hanging"}, f"a bad job was lost; {failed} are kept")
             require(neighbours <= self._handled | failed.keys(), "the neighbour of a crashing job was lost")
-            # The random delays make a meeting in each attempt unlikely, but not impossible.
+            # A crash costs each running job an attempt.
+            # The random delays make a collision in every attempt unlikely, but not impossible.
             require(len(neighbours & failed.keys()) <= 1, f"healthy jobs failed beside a crash: {failed}")
 
             await self._world.until(lambda: self._world.is_calm, _LIMIT_S, "the end of the faults")
@@ -66,12 +74,14 @@ class BadJobs:
             await self._put([*hanging, "healthy-last"])
             await self._world.until(self._is_drained, _LIMIT_S, "the end of the hanging jobs")
             supervisor.cancel()
+
         failed = self._failed_jobs()
         require("healthy-last" in self._handled - failed.keys(), "hanging jobs harmed the job behind them")
         for name in hanging:
             require(failed.get(name, "").startswith("TimeoutError"), f"{name} did not time out: {failed}")
 
     async def _put(self, names: Sequence[str]) -> None:
+        """Enqueue these jobs, and retry through faults. The unique key prevents duplicates."""
         for name in names:
             while True:
                 with suppress(Unavailable, OutcomeUnknown):
@@ -79,9 +89,11 @@ class BadJobs:
                     break
 
     async def _supervise(self, group: asyncio.TaskGroup) -> None:
+        """Run a worker process, and start a new one after each crash."""
         for number in count():
             process = _Process(self._world, f"supervised{number}")
-            working = process.queue(_QUEUE).work(partial(self._handle, process), _CONCURRENCY, 0, **_OPTIONS)
+            handler = partial(self._handle, process)
+            working = process.queue(_QUEUE).work(handler, _CONCURRENCY, 0, **_OPTIONS)  # no grace period
             worker = group.create_task(working)
             try:
                 await process.has_crashed.wait()
@@ -102,6 +114,7 @@ class BadJobs:
             self._handled.add(job.value)
 
     def _rows(self, *tables: str) -> list[bytes]:
+        """Return the values of this queue's committed rows in these tables."""
         prefix = key(_QUEUE)
         return [
             versions[-1].value

@@ -1,5 +1,9 @@
-"""The product's `Client` on the simulated network. Only the connection is replaced, so its sessions, its
-resends and its search for the leader run as they are."""
+"""The product's `Client` on the simulated network, for this campaign and for tests in tests/client.
+
+Only the connection is replaced, so the client's sessions, its resends and its search for the leader run
+unchanged. Until the world is *calm*, which means that its faults have stopped, the connection adds faults of
+its own.
+"""
 
 from __future__ import annotations
 
@@ -21,20 +25,24 @@ from tests.sim.world import World
 _CALL_S = 60.0
 """Longer than any timeout of the client."""
 _BROKEN_SHARES = {"write": 0.1, "write_if": 0.3}
+"""By method, the share of the requests whose connection breaks during faults."""
 _MOVED_SHARE = 0.5
-"""So many stale gets go to any node, as after a new connection. That node may lag, or be cut off."""
+"""The share of stale gets that go to any node, as after a new connection. It may lag, or be cut off."""
 _LATE_S = (0.0, 0.05, 0.05, 0.07)
 """The delays of a request whose connection broke: it arrives before, with or after its resent copy."""
 
 
 class SimClient(Client):
-    """A client of that world. Create it inside the world's loop."""
+    """A client of a simulated world. Create it inside the world's loop."""
 
     def __init__(self, world: World, name: str, timeout_s: float = 3.0) -> None:
         super().__init__([machine.address for machine in world.machines], timeout_s)
-        self.world, self.name = world, name
+        self.world = world
+        self.name = name
         self.random = world.random(name)
         self.net = world.network.door(None, name)
+
+        # Give the transport the simulation's randomness and clocks, and connections on its network.
         self.transport.context.entropy = SimEntropy(self.random)
         self.transport.context.monotonic_s = world.loop.time
         self.transport.context.wall_ns = lambda: round(world.loop.time() * 1e9)
@@ -43,16 +51,20 @@ class SimClient(Client):
         self.transport._urgent[contact] = _UrgentContact(self)
 
     async def send(self, address: str, method: str, params: Sequence[object]) -> Any:
-        """One request. During faults, the connection may break while a write is on its way."""
+        """Send one request. During faults, the connection may break while a write is in flight."""
         if not self.world.is_calm and self.random.random() < _BROKEN_SHARES.get(method, 0):
             self.world.fault("broken connection", self.name)
             watch(self._send_late(address, method, params))
             raise OutcomeUnknown("the connection was lost before the response arrived")
-        if method == "get" and params[2]:
+
+        is_stale_get = method == "get" and params[2]
+        if is_stale_get:
             self.world.counts["stale gets"] += 1
             if not self.world.is_calm and self.random.random() < _MOVED_SHARE:
                 address = self.random.choice(self.world.machines).address
         result = await self.net.call(address, method, list(params), _CALL_S)
+
+        # Count the kinds of requests, so that tests can assert that a run has used them.
         if method in ("view.get", "view.scan", "view.find"):
             self.world.counts["lost views" if result is None else method] += 1
         elif method in ("find", "count", "offer", "withdraw"):
@@ -68,12 +80,14 @@ class SimClient(Client):
 
 
 class _Link:
-    """See neumann.client.rpc.link.Link."""
+    """A simulated connection to one node, with the interface of neumann.client.rpc.link.Link."""
 
     def __init__(self, client: SimClient, address: str, hello: dict[str, Any]) -> None:
         self.transport: object = self
-        self.leader, self.leads = hello["leader"], hello["leader"] == hello["node_id"]
-        self._client, self._address = client, address
+        self.leader = hello["leader"]
+        self.leads = hello["leader"] == hello["node_id"]
+        self._client = client
+        self._address = address
 
     async def call(self, method: str, params: Sequence[object]) -> Any:
         return await self._client.send(self._address, method, params)
@@ -85,12 +99,16 @@ class _Link:
 
 
 class _Contact(Contact):
+    """The product's Contact, with a dialer for the simulated network."""
+
     def __init__(self, client: SimClient) -> None:
         super().__init__(client.transport.cluster, client.transport.context.timeout_s)
         self._dialer = _Dialer(client, self)
 
 
 class _Dialer(Dialer):
+    """Greets a node over the simulated network, and returns a `_Link` to it."""
+
     def __init__(self, client: SimClient, contact: Contact) -> None:
         super().__init__(client.transport.cluster, client.transport.context.timeout_s, contact.check_open)
         self._client = client
@@ -105,4 +123,4 @@ class _Dialer(Dialer):
 
 
 class _UrgentContact(_Contact, UrgentContact):
-    pass
+    """The product's UrgentContact, with the same dialer."""

@@ -1,9 +1,12 @@
-"""One run of a queue with several kinds of workers: first under leader changes, and then without faults.
+"""One seed of the queue simulation: several kinds of workers, first under leader changes, then without
+faults.
 
-Workers are stopped, cancelled and abandoned throughout. One steady worker shows how long due rows wait.
-At the same time, bad_jobs.py runs hanging and crashing jobs in a second queue.
+Workers are stopped, cancelled and abandoned throughout. One *steady* worker runs all the time, and shows how
+long due jobs wait. working.py has the clients' operations and the final checks. At the same time, bad_jobs.py
+runs hanging and crashing jobs in a second queue.
 
-The run covers offers, `work`, `take`, unique keys and `cancel`.
+The run covers `work`, `take`, unique keys, `cancel`, and the offers by which the leader hands due rows to
+waiting workers.
 """
 
 from __future__ import annotations
@@ -32,13 +35,16 @@ EVENTS = (
     *("hanging jobs", "crashing jobs"),
     *("offer", "withdraw", "cancelled", "broken connection", "crash", "partition", "transfer"),
 )
+"""The events that a report counts. test_queues.py requires that each occurs."""
 _SOON_S = 0.4
 """How long a due row may wait for an idle worker without faults. An offer that expires takes longer."""
 _RECOVERY_S = 5.0
 """The same under faults, where a request can time out and its worker then pauses."""
 _QUIET_S = 2.0
+"""How long the clients run in the phase without faults."""
 _SAMPLE_S = 0.02
 _THINK_S = 0.15
+"""A client's mean pause between two operations."""
 _CANCELLED_SHARE = 0.15
 
 
@@ -55,6 +61,8 @@ async def _script(world: World) -> None:
         group.create_task(working.work_steadily(stop))
         group.create_task(_check_delays(world, working, stop))
         group.create_task(BadJobs(world).run())
+
+        # The clients run while the leader changes and the machines are slowed down.
         is_over = asyncio.Event()
         clients = group.create_task(_run_clients(world, working, "early", is_over))
         for _ in range(FAULT_COUNT):
@@ -62,22 +70,28 @@ async def _script(world: World) -> None:
                 machine.pace.slowness = random.choice((1, 3, 10))
             await asyncio.sleep(random.uniform(0.3, 0.8))
             await change_leader(world, random)
+
+        # The faults end, and so do these clients.
         world.calm()
         for machine in world.machines:
             machine.pace.slowness = 1
         is_over.set()
         await clients
         await asyncio.sleep(_RECOVERY_S)  # The steady worker has to recover the remaining jobs alone.
+
+        # Without faults, new clients run under the stricter limit for delays.
         working.is_quiet = True
         is_over.clear()
         world.loop.call_later(_QUIET_S, is_over.set)
         await _run_clients(world, working, "late", is_over)
         await world.until(working.is_drained, LIMIT_S, "an empty queue")
         stop.set()
+
     working.check()
 
 
 async def _run_clients(world: World, working: Working, name: str, is_over: asyncio.Event) -> None:
+    """Run three producers and two kinds of unreliable workers until `is_over` is set."""
     producer = (working.put, working.put, working.put_unique, working.cancel)
     roles = (producer, producer, producer, (working.work_briefly,), (working.take, working.take, working.die))
     async with asyncio.TaskGroup() as group:
@@ -86,14 +100,14 @@ async def _run_clients(world: World, working: Working, name: str, is_over: async
 
 
 async def _run_client(db: SimClient, choices: Sequence[Work], is_over: asyncio.Event) -> None:
+    """Run random operations from `choices`. During faults, some are cancelled at a random await."""
     while not is_over.is_set():
         work = db.random.choice(choices)(db)
         db.world.counts["operations"] += 1
         with suppress(Unavailable, OutcomeUnknown):
             if not db.world.is_calm and db.random.random() < _CANCELLED_SHARE:
-                was_cancelled = await cancel_at(
-                    work, db.random.randrange(6), is_late=db.random.random() < 0.5
-                )
+                await_number = db.random.randrange(6)
+                was_cancelled = await cancel_at(work, await_number, is_late=db.random.random() < 0.5)
                 db.world.counts["cancelled"] += was_cancelled
             else:
                 await work
@@ -101,12 +115,13 @@ async def _run_client(db: SimClient, choices: Sequence[Work], is_over: asyncio.E
 
 
 async def _check_delays(world: World, working: Working, stop: asyncio.Event) -> None:
-    """Add up the time for which each job or timer is due while there is a leader and an idle worker."""
+    """Require that no job or timer stays due for too long while there is a leader and an idle worker."""
     samples: Counter[tuple[str, int]] = Counter()
     while not stop.is_set():
         await asyncio.sleep(_SAMPLE_S)
         if not (world.leader() and working.has_idle_worker):
             continue
+
         limit_s = _SOON_S if working.is_quiet else _RECOVERY_S
         for key, revision in sorted(working.queued_rows()):
             if DueKey.parse(key).time_ns <= world.loop.time() * NS_PER_S:

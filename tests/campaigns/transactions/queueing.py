@@ -1,4 +1,9 @@
-"""Producers and workers of one queue. Each job is completed in a transaction, so it takes effect once."""
+"""The producers and workers of the queue that runs beside the transactions of workload.py.
+
+A worker completes each job in a transaction that also writes a row, the job's *effect*. So each job must have
+exactly one effect, even if workers fail or lose their lease. `check` verifies that in the model of the
+committed rows, where the tables DUE, TAKEN, LEASES and FAILED hold the state of the queue.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +21,12 @@ from tests.campaigns.transactions.client import SimClient
 from tests.sim.checkers.violation import require
 from tests.sim.world import World
 
-QUEUE, _EFFECTS = "work", "effects"
+QUEUE = "work"
+_EFFECTS = "effects"
 _LEASE_S = 1.0
-_CUT_OFF_SHARE, _FAILED_SHARE = 0.15, 0.2
+# During faults, these shares of the deliveries lose their connection, or raise an exception.
+_CUT_OFF_SHARE = 0.15
+_FAILED_SHARE = 0.2
 
 
 class _Failure(Exception):
@@ -26,7 +34,11 @@ class _Failure(Exception):
 
 
 class Queueing:
-    """`in_transactions` are the attempts that have enqueued a job, named like their row in COMMITS."""
+    """The operations on the queue, and their checks.
+
+    `in_transactions` lists the transaction attempts that have enqueued a job. Such a job is named like the
+    attempt's row in COMMITS (checker.py).
+    """
 
     def __init__(self, world: World) -> None:
         self.in_transactions: list[str] = []
@@ -36,11 +48,14 @@ class Queueing:
 
     async def put(self, db: SimClient) -> None:
         self._count += 1
-        await db.queue(QUEUE).put(name := f"job-{self._count}", delay_s=db.random.choice((0, 0, 0.2)))
+        name = f"job-{self._count}"
+        await db.queue(QUEUE).put(name, delay_s=db.random.choice((0, 0, 0.2)))
         self._acknowledged.append(name)
 
     async def work(self, db: SimClient) -> None:
-        world, luck = self._world, 1.0 if self._world.is_calm else db.random.random()
+        """Take one job and complete it. During faults, it may fail or outlive its lease first."""
+        world = self._world
+        luck = 1.0 if world.is_calm else db.random.random()
         taking = db.queue(QUEUE).take(_LEASE_S, wait_s=0.5, attempts_max=100, backoff_s=0.01)
         with suppress(QueueTimeout, _Failure):
             try:
@@ -62,6 +77,7 @@ class Queueing:
                 world.counts["lost leases"] += 1
 
     async def _outlive_lease(self, db: SimClient) -> None:
+        """Cut the client off from all nodes until its lease has expired."""
         cuts = self._world.network.isolate(db.name, [machine.name for machine in self._world.machines])
         try:
             await asyncio.sleep(1.5 * _LEASE_S)
@@ -75,18 +91,21 @@ class Queueing:
         )
 
     def _effects(self) -> Counter[str]:
+        """Return how often the effect of each job was written."""
         rows = self._world.committed.model.versions.items()
         return Counter({key: len(versions) for (table, key), versions in rows if table == _EFFECTS})
 
     def check(self) -> None:
+        """Check the history of the drained queue."""
         rows = self._world.committed.model.versions
-        enqueued: dict[str, int] = {}
+
+        # Each job was enqueued once, and had one worker at a time. A version without a value is a delete.
+        enqueued: dict[str, int] = {}  # the index at which each job was enqueued
         for (table, key), versions in rows.items():
-            if (
-                table == DUE
-                and versions[0].value
-                and (job := unpack_value(versions[0].value)).get("attempts") == 0
-            ):
+            if table == DUE and versions[0].value:
+                job = unpack_value(versions[0].value)
+                if job.get("attempts") != 0:
+                    continue
                 require(job["value"] not in enqueued, f"{job['value']} was enqueued twice")
                 enqueued[job["value"]] = versions[0].revision
             elif table == LEASES:
@@ -95,11 +114,15 @@ class Queueing:
             elif table == TAKEN:  # An expired lease may be deleted again, but a delivery ends only once.
                 alternates = all(bool(old.value) != bool(new.value) for old, new in pairwise(versions))
                 require(alternates, f"two workers had the job {key!r}")
+
+        # A job from a transaction was enqueued by its commit, or not at all if that attempt did not commit.
         for name in self.in_transactions:
             index = rows[COMMITS, name][0].revision if (COMMITS, name) in rows else None
             require(
                 enqueued.get(name) == index, f"{name} committed at {index}, its job at {enqueued.get(name)}"
             )
+
+        # No acknowledged job is missing, and each job had exactly one effect.
         require(enqueued.keys() >= set(self._acknowledged), f"jobs are missing from {self._acknowledged}")
         effects = self._effects()
         require(effects == Counter(list(enqueued)), f"the jobs {list(enqueued)} had the effects {effects}")

@@ -1,9 +1,12 @@
-"""One run: a few seconds of contention on three nodes, while the leader changes again and again.
+"""One seed of the transaction simulation: seconds of contention on three nodes whose leader keeps changing.
 
-The real client's transactions, queue and counters run beside plain writes, under leader changes, partitions,
-restarts, snapshot installs, resends and cancellation. Transactions use every method, `one_of`, nested ranges
-and pinned views. During faults, half of the gets that skip the quorum round go to a random node, which may
-lag or be cut off.
+The real client's transactions, queue and counters (workload.py) run beside plain writes, under leader
+changes, partitions, restarts, snapshot installs, resends and cancellation. At the end, checker.py verifies
+that the results are strictly serializable.
+
+Transactions use every method, `one_of`, nested ranges, and *pinned views*, which are fixed states that a node
+keeps for a transaction's reads. During faults, half of the gets that skip the quorum round go to a random
+node, which may lag or be cut off.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ from tests.sim.settings import make_config
 from tests.sim.world import World
 
 FAULT_COUNT = 3
+"""The number of leader changes that a run forces."""
 LIMIT_S = 20.0
+"""How long a run waits for any one condition, in virtual time."""
 NESTING_SEEDS = range(7, 2**63, 8)
 """These seeds read only nested ranges, which random reads seldom produce."""
 GETTING_SEEDS = range(3, 2**63, 8)
@@ -41,12 +46,16 @@ EVENTS = (
     *("broken connection", "crash", "partition", "transfer", "installed"),
     *("find", "count", "one_of", "view.get", "view.scan", "view.find", "lost views", "stale gets"),
 )
+"""The events that a report counts. test_transactions.py requires that each occurs."""
 _SLOWNESSES = (3, 10, 20)
 """Slow disks fill the frames, and prolong the time in which a new leader has not applied the old entries."""
 
 
 def configure(node_id: str, peers: dict[str, str], random: Random, _: bool) -> Config:
-    """No archive and few snapshots, which cost time. Some nodes keep only a few frames of history."""
+    """Return a node's configuration, without an archive and with few snapshots, because those cost time.
+
+    Some nodes keep only a few frames of the history of changes.
+    """
     config = make_config(node_id, peers, random, False)
     return replace(
         config,
@@ -78,21 +87,27 @@ def run_script(
         finally:
             if keep_trace:
                 print("\n".join(world.trace.lines))
+
     counts = {event: world.counts[event] for event in events}
     counts["leader changes"] = len(world.election.leaders) - 1
-    virtual_s, operations = round(world.loop.time() - began_s, 6), world.counts["operations"]
+    virtual_s = round(world.loop.time() - began_s, 6)
+    operations = world.counts["operations"]
     return Report(seed, (), world.trace.digest(), world.loop.steps, virtual_s, operations, counts)
 
 
 async def _script(world: World, nests_ranges: bool, only_gets: bool) -> None:
     await form(world)
-    workload, random = Workload(world, nests_ranges, only_gets), world.random("faults")
+    workload = Workload(world, nests_ranges, only_gets)
+    random = world.random("faults")
     queueing = workload.queueing
-    plain = (*[workload.write] * 4, *[workload.increment] * 2, queueing.put)
+
+    # Five clients run transactions and two run plain operations, until the faults end. Two more take jobs.
+    plain_operations = (*[workload.write] * 4, *[workload.increment] * 2, queueing.put)
+    roles = [(workload.transact,)] * 5 + [plain_operations] * 2
     async with asyncio.TaskGroup() as group:
         clients = [
             group.create_task(workload.run(SimClient(world, f"c{number}"), choices, lambda: world.is_calm))
-            for number, choices in enumerate([*[(workload.transact,)] * 5, plain, plain])
+            for number, choices in enumerate(roles)
         ]
 
         def is_drained() -> bool:
@@ -100,6 +115,8 @@ async def _script(world: World, nests_ranges: bool, only_gets: bool) -> None:
 
         for name in ("w0", "w1"):
             group.create_task(workload.run(SimClient(world, name), (queueing.work,), is_drained))
+
+        # Inject the faults.
         for _ in range(FAULT_COUNT):
             for machine in world.machines:
                 machine.pace.slowness = random.choice(_SLOWNESSES)
@@ -107,6 +124,8 @@ async def _script(world: World, nests_ranges: bool, only_gets: bool) -> None:
             await change_leader(world, random)
         if random.random() < 0.5:
             await _install_snapshot(world, random)
+
+        # End the faults, and let all clients finish.
         world.calm()
         for machine in world.machines:
             machine.pace.slowness = 1
@@ -114,43 +133,61 @@ async def _script(world: World, nests_ranges: bool, only_gets: bool) -> None:
             lambda: all(task.done() for task in clients), LIMIT_S, "the end of every transaction"
         )
     await world.until(world.is_converged, LIMIT_S, "all replicas equal")
+
     await _contend_without_faults(world, workload)
     await world.until(world.is_converged, LIMIT_S, "all replicas equal")
+
+    # Check the clients' results and the rows of each node against the committed log.
     workload.check()
     for machine in world.machines:
         compare_rows(machine.name, world.replica(machine).store.view(), world.committed.model)
 
 
 async def _contend_without_faults(world: World, workload: Workload) -> None:
-    """Concurrent transactions of one client all succeed, and leave no view or turn behind."""
+    """Require that concurrent transactions of one client all succeed, and release their views and turns.
+
+    A *turn* is a transaction's place in the client's own queue for a contended row.
+    """
     db = SimClient(world, "calm", LIMIT_S)
-    views = [machine.running[1].views for machine in world.machines]
-    abandoned = sum(map(len, views))
-    first = len(workload.calls)
+    nodes = [node for _, node in (machine.running for machine in world.machines)]
+    views = [node.views for node in nodes]
+    abandoned_views = sum(map(len, views))  # Faults may have left some.
+    first_call = len(workload.calls)
+
     await asyncio.gather(*(workload.transact(db) for _ in range(6)))
-    for call in workload.calls[first:]:
+
+    for call in workload.calls[first_call:]:
         require(call.outcome in ("committed", "read"), f"{call.name} did not finish without faults")
-    require(sum(map(len, views)) <= abandoned, "a view was not released")
+    require(sum(map(len, views)) <= abandoned_views, "a view was not released")
     require(not db.transport.context.row_turns.queues, "a turn was not released")
+
+    # Complete the jobs that these transactions have enqueued.
     await workload.run(db, (workload.queueing.work,), workload.queueing.is_drained)
 
 
 async def _install_snapshot(world: World, random: Random) -> None:
-    """The leader, with its views and indexes, falls behind the others' logs. Then it leads again."""
+    """Make the leader, with its views and indexes, fall behind so far that it needs a snapshot.
+
+    Then it leads again.
+    """
     await world.until(world.leader, LIMIT_S, "a leader")
     machine = world.leading()
     others = [other for other in world.machines if other is not machine]
-    for each in world.machines:
-        each.pace.slowness = 1
+    for member in world.machines:
+        member.pace.slowness = 1
+
     world.fault("partition", machine.name)
     world.network.isolate(machine.name, [other.name for other in others])
     await world.until(lambda: world.leader() and world.leading() is not machine, LIMIT_S, "a new leader")
+
+    # The new leader fills segments and takes snapshots, so it drops the log that the old one lacks.
     process, node = world.leading().running
     for _ in range(2):
         filler = command.put("filler", "row", command.pack_value(random.randbytes(9000)), None)
         with suppress(NeumannError):  # The leader may change again.
             await process.call(node.write(command.encode(filler)))
             await process.call(node.snapshot())
+
     index = world.committed.last.index
     world.network.heal()
     await world.until(
@@ -161,27 +198,32 @@ async def _install_snapshot(world: World, random: Random) -> None:
 
 
 async def change_leader(world: World, random: Random) -> None:
+    """Replace the leader by a crash, a partition or a transfer."""
     await world.until(world.leader, LIMIT_S, "a leader")
-    machine, raft = world.leading(), world.leader().raft
+    machine = world.leading()
+    raft = world.leader().raft
     others = [other for other in world.machines if other is not machine]
-    for _ in range(100):  # strike while the followers have a write that is not committed
+
+    # Try to strike while the followers have a write that is not committed.
+    for _ in range(100):
         if all(world.replica(other).raft.last.index > raft.commit_index for other in others):
             break
         await asyncio.sleep(0.001)
     term = raft.term
 
-    async def replaced() -> None:
-        await world.until(lambda: (new := world.leader()) and new.raft.term > term, LIMIT_S, "a new leader")
+    def has_new_leader() -> bool:
+        leader = world.leader()
+        return leader is not None and leader.raft.term > term
 
     match random.choice(("crash", "crash", "partition", "transfer")):
         case "crash":
             world.crash(machine, loses_power=random.random() < 0.5)
-            await replaced()
+            await world.until(has_new_leader, LIMIT_S, "a new leader")
             await world.start(machine)
         case "partition":
             world.fault("partition", machine.name)
             world.network.isolate(machine.name, [other.name for other in others])
-            await replaced()
+            await world.until(has_new_leader, LIMIT_S, "a new leader")
             world.network.heal()
         case "transfer":
             await _transfer(world, machine, random.choice(others))

@@ -1,4 +1,8 @@
-"""A few seeds of the simulation of queues, and the planted bugs that it must find."""
+"""Runs a few seeds of the queue simulation, and checks that it finds bugs that are planted in the client.
+
+`queue_scenario.run(seed)` simulates producers and workers under leader changes. It raises Violation if a job
+is lost, duplicated or late, and otherwise returns a report that counts the events of the run.
+"""
 
 from collections import Counter
 
@@ -16,39 +20,49 @@ pytestmark = pytest.mark.integration
 
 def test_seeds_pass_and_repeat():
     reports = [queue_scenario.run(seed) for seed in range(3)]
+
     assert queue_scenario.run(0) == reports[0]
+    # Together, the seeds must have exercised every kind of event. Adding Counters drops counts of zero.
     totals = sum((Counter(report.counts) for report in reports), Counter())
     assert totals.keys() >= set(queue_scenario.EVENTS)
 
 
-def never_withdraw(patch):
+def never_withdraw(monkeypatch):
+    """A worker that stops waiting does not withdraw, so the rows offered to it stay reserved."""
+
     async def withdraw(self):
         pass
 
-    patch.setattr(DueRows, "withdraw", withdraw)
+    monkeypatch.setattr(DueRows, "withdraw", withdraw)
 
 
-def complete_at_shutdown(patch):
-    patch.setattr(Delivery, "put_back", lambda self, keep_position: self.end(None))
+def complete_at_shutdown(monkeypatch):
+    """A job that a shutdown interrupts is completed instead of put back."""
+    monkeypatch.setattr(Delivery, "put_back", lambda self, keep_position: self.end(None))
 
 
-def use_an_attempt_at_shutdown(patch):
-    patch.setattr(Delivery, "put_back", lambda self, keep_position: self.end(InterruptedError()))
+def use_an_attempt_at_shutdown(monkeypatch):
+    """A job that a shutdown interrupts counts as failed."""
+    monkeypatch.setattr(Delivery, "put_back", lambda self, keep_position: self.end(InterruptedError()))
 
 
-def overwrite_a_unique_key(patch):
+def overwrite_a_unique_key(monkeypatch):
+    """A unique key is written even if it exists."""
+
     def unconditional(table, key, value, if_absent, expires_in):
         return Put(table, key, value, expires_in=expires_in)
 
-    patch.setattr("neumann.client.queues.unique_jobs.Put", unconditional)
+    monkeypatch.setattr("neumann.client.queues.unique_jobs.Put", unconditional)
 
 
-def retry_together(patch):
-    patch.setattr("neumann.client.queues.redelivery._SPREAD_LEASES", 0)
+def retry_together(monkeypatch):
+    """The jobs of a crashed worker are retried without a random delay."""
+    monkeypatch.setattr("neumann.client.queues.redelivery._SPREAD_LEASES", 0)
 
 
-def ignore_the_time_limit(patch):
-    patch.setattr(TimeLimit, "enforce", lambda self, call: call)
+def ignore_the_time_limit(monkeypatch):
+    """A handler may run forever."""
+    monkeypatch.setattr(TimeLimit, "enforce", lambda self, call: call)
 
 
 @pytest.mark.release("planted")
@@ -64,7 +78,9 @@ def ignore_the_time_limit(patch):
     ],
 )
 def test_a_planted_bug_is_found(monkeypatch, plant, symptom):
+    """`symptom` is part of the message with which some seed must fail."""
     plant(monkeypatch)
+
     with pytest.raises(Violation, match=symptom):
         for seed in range(40):
             queue_scenario.run(seed)

@@ -1,4 +1,12 @@
-"""A few seeds of the simulation of transactions, and the planted bugs that it must find."""
+"""Runs a few seeds of the transaction simulation, and checks that it finds planted bugs.
+
+`scenario.run(seed)` simulates clients that contend for a few rows while the leader changes. It raises
+Violation if a result is not strictly serializable, and otherwise returns a report that counts the events of
+the run.
+
+Transactions are optimistic: at the commit, the leader checks that no write has touched the ranges that they
+read. Most planted bugs weaken that check.
+"""
 
 from __future__ import annotations
 
@@ -24,65 +32,79 @@ from tests.sim.world import World
 pytestmark = pytest.mark.integration
 
 SEEDS = 400
+"""How many seeds may be tried to find a planted bug."""
 
 
 def test_seeds_pass_and_repeat():
     reports = [scenario.run(seed) for seed in range(4)]
     assert scenario.run(0) == reports[0]
+
+    # Every kind of event must occur. Any change of the product moves the rare ones to other seeds, so run
+    # more seeds until they have. Adding Counters drops counts of zero.
     totals = sum((Counter(report.counts) for report in reports), Counter())
-    for seed in range(4, 20):  # Any change of the product moves the rare events to other seeds.
+    for seed in range(4, 20):
         if not totals.keys() >= set(scenario.EVENTS):
             totals += Counter(scenario.run(seed).counts)
     assert totals.keys() >= set(scenario.EVENTS)
 
 
-def ignore_writes_in_flight(patch):
-    patch.setattr(ProposedWrites, "touch", lambda self, order, bounds: False)
+def ignore_writes_in_flight(monkeypatch):
+    """The check overlooks writes that are proposed, but not applied yet."""
+    monkeypatch.setattr(ProposedWrites, "touch", lambda self, order, bounds: False)
 
 
-def ignore_deletes(patch):
+def ignore_deletes(monkeypatch):
+    """The check overlooks deletes."""
     decode = AppliedWrites._decode
-    patch.setattr(AppliedWrites, "_decode", lambda self: [(row, put) for row, put in decode(self) if put])
+    monkeypatch.setattr(
+        AppliedWrites, "_decode", lambda self: [(row, put) for row, put in decode(self) if put]
+    )
 
 
-def ignore_new_matches(patch):
+def ignore_new_matches(monkeypatch):
+    """A `find` protects only the rows that it returned, and not its query."""
     ranges = Found.ranges
-    patch.setattr(Found, "ranges", lambda self: ranges(self)[len(self.one_of) or 1 :])
+    monkeypatch.setattr(Found, "ranges", lambda self: ranges(self)[len(self.one_of) or 1 :])
 
 
-def ignore_returned_rows(patch):
-    patch.setattr(Found, "ranges", lambda self: self.one_of.queries(self.query))
+def ignore_returned_rows(monkeypatch):
+    """A `find` protects only its query, and not the rows that it returned."""
+    monkeypatch.setattr(Found, "ranges", lambda self: self.one_of.queries(self.query))
 
 
-def check_only_the_first_value(patch):
+def check_only_the_first_value(monkeypatch):
+    """A `find` with `one_of` protects the query for only its first value."""
     ranges = Found.ranges
-    patch.setattr(Found, "ranges", lambda self: ranges(replace(self, one_of=NO_PREFIXES)))
+    monkeypatch.setattr(Found, "ranges", lambda self: ranges(replace(self, one_of=NO_PREFIXES)))
 
 
-def check_too_early(patch):
+def check_too_early(monkeypatch):
     """A leader accepts commits before it has applied the entries of earlier terms."""
-    patch.setattr(
+    monkeypatch.setattr(
         Replica, "is_settled", property(lambda self: not self.has_ended and self.raft.role == "leader")
     )
 
 
-def shorten_an_enclosing_range(patch):
-    patch.setattr(
+def shorten_an_enclosing_range(monkeypatch):
+    """A range that is merged with one inside it ends where the inner one does."""
+    monkeypatch.setattr(
         "neumann.node.replica.changes.ranges.max", lambda outer_end, inner_end: inner_end, raising=False
     )
 
 
-def trust_missing_history(patch):
+def trust_missing_history(monkeypatch):
+    """The check passes over changes that the node no longer remembers."""
     advance = Ranges.advance
 
     def advance_over_gap(self, changes, *limit):
         self.since = max(self.since, changes.begin)
         return advance(self, changes, *limit)
 
-    patch.setattr(Ranges, "advance", advance_over_gap)
+    monkeypatch.setattr(Ranges, "advance", advance_over_gap)
 
 
-def trust_refusal_of_resent_commit(patch):
+def trust_refusal_of_resent_commit(monkeypatch):
+    """The client believes the refusal of a resent commit, although its first copy may have been applied."""
     call = SimClient.send
 
     async def send(self, address, method, params):
@@ -90,18 +112,20 @@ def trust_refusal_of_resent_commit(patch):
             raise ConditionFailed("refused")
         return await call(self, address, method, params)
 
-    patch.setattr(SimClient, "send", send)
+    monkeypatch.setattr(SimClient, "send", send)
 
 
-def skip_the_round_of_the_first_get(patch):
-    patch.setattr(Attempt, "_may_read_stale", lambda self: True)
+def skip_the_round_of_the_first_get(monkeypatch):
+    """Even the first get of an attempt skips the quorum round, and may be stale."""
+    monkeypatch.setattr(Attempt, "_may_read_stale", lambda self: True)
 
 
-def trust_stale_gets(patch):
+def trust_stale_gets(monkeypatch):
     """A run that returns or raises after nothing but gets is not validated."""
-    patch.setattr(Attempt, "_are_current", lambda self, rows: True)
+    monkeypatch.setattr(Attempt, "_are_current", lambda self, rows: True)
 
 
+# Only seeds with a special kind of reads find these bugs reliably.
 SEEDS_BY_BUG = {
     skip_the_round_of_the_first_get: scenario.GETTING_SEEDS[:50],
     trust_stale_gets: scenario.GETTING_SEEDS[:50],
@@ -127,7 +151,9 @@ SEEDS_BY_BUG = {
     ],
 )
 def test_a_planted_bug_is_found(monkeypatch, plant, symptom):
+    """`symptom` matches the message with which some seed must fail."""
     plant(monkeypatch)
+
     with pytest.raises(Violation, match=symptom):
         for seed in SEEDS_BY_BUG.get(plant, range(SEEDS)):
             scenario.run(seed)
@@ -139,11 +165,14 @@ async def commit_to_new_leaders(world):
     Random faults rarely cause that."""
     await form(world)
     world.calm()
-    workload, writer = Workload(world, nests_ranges=True, only_gets=False), SimClient(world, "writer", 20.0)
+    workload = Workload(world, nests_ranges=True, only_gets=False)
+    writer = SimClient(world, "writer", timeout_s=20.0)
     for machine in world.machines:
         machine.pace.slowness = 20
 
     class Overtaken(SimClient):
+        """A client that holds its first commit back until there is a new leader, and sends it there."""
+
         is_first_commit = True
 
         async def send(self, address, method, params):
@@ -153,22 +182,26 @@ async def commit_to_new_leaders(world):
             return await super().send(address, method, params)
 
     async def replace_the_leader():
+        """Leave uncommitted writes in the followers' logs, and return the address of the next leader."""
         old = world.leading()
         others = [machine for machine in world.machines if machine is not old]
+        # The followers still receive entries, but the leader no longer gets their acknowledgements.
         for other in others:
             world.network.cut(other.name, old.name)
         for _ in range(6):
             writes.create_task(workload.write(writer))
-        while not (elected := [one for one in others if world.replica(one).raft.role == "leader"]):
+
+        while not (elected := [other for other in others if world.replica(other).raft.role == "leader"]):
             await asyncio.sleep(0.001)
         world.network.heal()
         return elected[0].address
 
     for number in range(8):
-        await workload.write(writer)  # It finds the leader.
+        await workload.write(writer)  # This lets the writer find the current leader.
         async with asyncio.TaskGroup() as writes:
-            await workload.transact(Overtaken(world, f"c{number}", 20.0))
+            await workload.transact(Overtaken(world, f"c{number}", timeout_s=20.0))
         await world.until(world.is_converged, scenario.LIMIT_S, "all replicas equal")
+
     await workload.run(writer, (workload.queueing.work,), workload.queueing.is_drained)
     workload.check()
 
@@ -180,6 +213,7 @@ def test_a_leader_that_checks_too_early_is_found(monkeypatch):
                 world.loop.run(commit_to_new_leaders(world), 300.0)
 
     simulate()  # Without the bug, these commits do no harm.
+
     check_too_early(monkeypatch)
     with pytest.raises(Violation, match="not serializable"):
         simulate()

@@ -1,4 +1,11 @@
-"""What the clients of the queue scenario do, and what must be true of their jobs."""
+"""The operations of the clients in queue_scenario.py, and the checks of what happened to their jobs.
+
+No job may be lost, added twice, held by two workers at once, or delivered after it was cancelled. The checks
+read the simulation's model, which has every committed version of each row. The queue is stored in these
+tables: DUE (waiting jobs, and timers that recover abandoned ones), TAKEN, LEASES, FAILED and UNIQUE.
+
+A handler that completes its job in a transaction also writes a row, the job's *effect*.
+"""
 
 from __future__ import annotations
 
@@ -32,18 +39,21 @@ class _Failure(Exception):
 
 
 class Working:
-    """The value of each job is its name. `is_quiet` means that the clients have recovered from all faults."""
+    """Performs the operations, and records their results. The value of each job is its name.
+
+    `is_quiet` means that the clients have recovered from all faults.
+    """
 
     def __init__(self, world: World) -> None:
         self.is_quiet = False
         self._world = world
         self._count = 0
-        self._acknowledged: list[tuple[str, str]] = []
-        self._running: Counter[str] = Counter()
-        self._returned: set[str] = set()
+        self._acknowledged: list[tuple[str, str]] = []  # (name, job id) of each successful put
+        self._running: Counter[str] = Counter()  # the running handlers of each client
+        self._returned: set[str] = set()  # jobs whose handler returned without writing an effect
         self._cancelled: set[str] = set()
-        self._unanswered_cancels: Counter[str] = Counter()
-        self._quiet_jobs: set[str] = set()
+        self._unanswered_cancels: Counter[str] = Counter()  # These may have removed their job.
+        self._quiet_jobs: set[str] = set()  # Without faults, their number of attempts is exact.
         self._failures: Counter[str] = Counter()
         self._problems: list[str] = []  # `work` would only log what a handler raises.
 
@@ -62,25 +72,29 @@ class Working:
         self._acknowledged.append((name, job_id))
 
     async def put_unique(self, db: SimClient) -> None:
+        """Put a job with a unique key. The key changes every half second, so puts often collide."""
         name = f"unique-{int(self._world.loop.time() * 2)}"
         job_id = await db.queue(_QUEUE).put(name, unique=name)
         self._world.counts["duplicates"] += (name, job_id) in self._acknowledged
         self._acknowledged.append((name, job_id))
 
     async def cancel(self, db: SimClient) -> None:
+        """Cancel one of the two newest jobs, and check the result."""
         if not self._acknowledged:
             return
         name, job_id = db.random.choice(self._acknowledged[-2:])
-        before = self._waiting_rows(job_id)
+        waiting_before = self._waiting_rows(job_id)
+
         self._unanswered_cancels[name] += 1
         was_removed = await db.queue(_QUEUE).cancel(job_id)
         self._unanswered_cancels[name] -= 1
+
         if was_removed:
             require(name not in self._cancelled, f"{name} was cancelled twice")
             self._cancelled.add(name)
             self._world.counts["removed jobs"] += 1
         else:
-            require(not before & self._waiting_rows(job_id), f"cancel overlooked the waiting {name}")
+            require(not waiting_before & self._waiting_rows(job_id), f"cancel overlooked the waiting {name}")
 
     # --- workers ---------------------------------------------------------------------------------
 
@@ -97,6 +111,7 @@ class Working:
         if is_stopped:
             self._world.loop.call_later(duration_s, stop.set)
         grace_s = db.random.choice((0, 0.05))
+
         with suppress(TimeoutError):
             async with asyncio.timeout(None if is_stopped else duration_s):
                 await db.queue(_QUEUE).work(partial(self._handle, db), 2, grace_s, stop, **_OPTIONS)
@@ -119,6 +134,8 @@ class Working:
             self._world.counts["abandoned jobs"] += 1
 
     async def _handle(self, db: SimClient, job: Job) -> None:
+        """Handle a job: fail, complete it in a transaction, or just return."""
+
         async def complete(tx: Transaction) -> None:
             tx.put(_EFFECTS, name, job.attempts)
             tx.complete(job)
@@ -130,6 +147,7 @@ class Working:
             self._problems.append(
                 f"{name} is in attempt {job.attempts}, with {self._failures[name]} failures"
             )
+
         self._running[db.name] += 1
         try:
             await asyncio.sleep(db.random.choice((0, 0.02, 0.2)))
@@ -170,29 +188,50 @@ class Working:
     def check(self) -> None:
         """Check the history of a drained queue."""
         require(not self._problems, "; ".join(self._problems))
-        rows = self._world.committed.model.versions
-        added: dict[str, dict[str, int]] = defaultdict(dict)
-        keys: dict[str, dict[str, int]] = {}
-        for (table, key), versions in rows.items():
-            first = versions[0]
-            is_own = key.startswith(_PREFIX)
-            if table == DUE and is_own and not is_timer(key):
-                added[unpack_value(first.value)["value"]].setdefault(DueKey.parse(key).job_id, first.revision)
-            elif table == UNIQUE and is_own:
-                keys[split_key(key)[1]] = {unpack_value(first.value): first.revision}
-            elif table == LEASES:
+        self._check_one_worker_per_job()
+
+        added = self._added_jobs()
+        for name, job_id in self._acknowledged:
+            require(job_id in added[name], f"{name} was acknowledged with an id that no job has")
+        for name, ids in added.items():
+            require(len(ids) == 1, f"{name} was added twice")
+            self._check_ending(name)
+
+        unique_jobs = {name: ids for name, ids in added.items() if name.startswith("unique")}
+        require(self._unique_keys() == unique_jobs, "a unique key and its job were not written together")
+
+    def _check_one_worker_per_job(self) -> None:
+        """Require that claims were never overwritten. A version without a value is a delete."""
+        for (table, key), versions in self._world.committed.model.versions.items():
+            if table == LEASES:
                 is_overwritten = any(old.value and new.value for old, new in pairwise(versions))
                 require(not is_overwritten, f"two workers had the lease {key!r}")
             elif table == TAKEN:  # An expired lease may be deleted again, but a delivery ends only once.
                 alternates = all(bool(old.value) != bool(new.value) for old, new in pairwise(versions))
                 require(alternates, f"two workers had the job {key!r}")
-        for name, job_id in self._acknowledged:
-            require(job_id in added[name], f"{name} was acknowledged with an id that no job has")
-        for name, ids in added.items():
-            require(len(ids) == 1, f"{name} was added twice")
-            effects = len(rows.get((_EFFECTS, name), ()))
-            endings = effects + (name in self._cancelled)
-            require(endings <= 1, f"{name} was completed or cancelled {endings} times")
-            require(endings or name in self._returned or self._unanswered_cancels[name], f"{name} was lost")
-        unique_jobs = {name: ids for name, ids in added.items() if name.startswith("unique")}
-        require(keys == unique_jobs, "a unique key and its job were not written together")
+
+    def _check_ending(self, name: str) -> None:
+        """Require that the job ended at most once, and that it did not just vanish."""
+        effects = len(self._world.committed.model.versions.get((_EFFECTS, name), ()))
+        endings = effects + (name in self._cancelled)
+        require(endings <= 1, f"{name} was completed or cancelled {endings} times")
+        require(endings or name in self._returned or self._unanswered_cancels[name], f"{name} was lost")
+
+    def _added_jobs(self) -> dict[str, dict[str, int]]:
+        """Return {name: {job id: index at which it was first enqueued}}."""
+        added: dict[str, dict[str, int]] = defaultdict(dict)
+        for (table, key), versions in self._world.committed.model.versions.items():
+            if table == DUE and key.startswith(_PREFIX) and not is_timer(key):
+                first = versions[0]
+                name = unpack_value(first.value)["value"]
+                added[name].setdefault(DueKey.parse(key).job_id, first.revision)
+        return added
+
+    def _unique_keys(self) -> dict[str, dict[str, int]]:
+        """Return {unique key: {job id: index at which the key was first written}}."""
+        unique_keys = {}
+        for (table, key), versions in self._world.committed.model.versions.items():
+            if table == UNIQUE and key.startswith(_PREFIX):
+                first = versions[0]
+                unique_keys[split_key(key)[1]] = {unpack_value(first.value): first.revision}
+        return unique_keys

@@ -1,4 +1,9 @@
-"""What the clients do: random transactions, plain writes and increments on a few rows."""
+"""The operations of the clients in scenario.py: random transactions, plain writes and increments.
+
+They contend for nine rows, "a0" to "c2". The letter is the row's *group*, and each value has a color and a
+rank for queries. Each run of a transaction's function is an *attempt*. Its reads and writes are recorded as
+`Step` tuples, which checker.py describes and later repeats on the committed log.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +29,16 @@ from tests.sim.cancelling import cancel_at
 from tests.sim.checkers.violation import require
 from tests.sim.world import World
 
-_GROUPS, _KEYS_PER_GROUP = "abc", 3
-_CANCELLED_SHARE, _ENQUEUING_SHARE = 0.1, 0.15
+_GROUPS = "abc"
+_KEYS_PER_GROUP = 3
+_CANCELLED_SHARE = 0.1
+_ENQUEUING_SHARE = 0.15
 _COLORS = ("red", "green", "blue")
 _RANKS = 3
 _AWAITS_MAX = 12
+"""A cancellation strikes at one of an operation's first so many awaits."""
 _THINK_S = 0.03
+"""A client's mean pause between two operations."""
 _PAUSES_S = (0.0, 0.0, 0.01, 0.1)
 """Between a transaction's reads and its end. The longest outlasts the history of some nodes."""
 Work = Callable[[SimClient], Awaitable[None]]
@@ -54,15 +63,15 @@ class Workload:
         self._increments_begun = 0
 
     async def run(self, db: SimClient, choices: Sequence[Work], is_over: Callable[[], bool]) -> None:
-        """Do one of these after the other until then. During faults, some are cancelled."""
+        """Run random operations from `choices` until `is_over()`. During faults, some are cancelled."""
         random = db.random
         while not is_over():
             work = random.choice(choices)(db)
             self._world.counts["operations"] += 1
             with suppress(Unavailable, OutcomeUnknown):
                 if not self._world.is_calm and random.random() < _CANCELLED_SHARE:
-                    at, is_late = random.randrange(_AWAITS_MAX), random.random() < 0.5
-                    was_cancelled = await cancel_at(work, at, is_late=is_late)
+                    await_number = random.randrange(_AWAITS_MAX)
+                    was_cancelled = await cancel_at(work, await_number, is_late=random.random() < 0.5)
                     self._world.counts["cancelled"] += was_cancelled
                 else:
                     await work
@@ -70,11 +79,10 @@ class Workload:
 
     async def write(self, db: SimClient) -> None:
         key = _key(db.random, db.random.choice(_GROUPS))
-        await (
-            db.put(ROWS, key, _value(db.random, db.name))
-            if db.random.random() < 0.5
-            else db.delete(ROWS, key)
-        )
+        if db.random.random() < 0.5:
+            await db.put(ROWS, key, _value(db.random, db.name))
+        else:
+            await db.delete(ROWS, key)
 
     async def increment(self, db: SimClient) -> None:
         self._increments_begun += 1
@@ -82,49 +90,39 @@ class Workload:
         self._world.counts["increments"] += 1
 
     async def transact(self, db: SimClient) -> None:
-        world, random = self._world, db.random
+        """Run a random transaction that commits, only reads or raises, and record it in `calls`."""
+        world = self._world
+        random = db.random
         call = Call(f"{db.name}-{len(self.calls)}", world.committed.last.index)
         self.calls.append(call)
         weights = (3, 4, 2, 1) if self._only_gets else (6, 1, 1, 2)
-        (plan,) = random.choices(("commit", "read", "raise", "any"), weights)
-        ending = plan
+        (plan,) = random.choices(("commit", "read", "raise", "alternate"), weights)
+        ending = plan  # how the latest attempt ends
 
-        async def function(tx: Transaction) -> list[Step]:
+        async def attempt(tx: Transaction) -> list[Step]:
             nonlocal ending
-            if plan == "any":  # A run on a pinned view may then write.
+            if plan == "alternate":  # An attempt on a pinned view may then write.
                 ending = "commit" if len(call.attempts) % 2 else "read"
-            name, steps = f"{call.name}/{len(call.attempts)}", []
+            name = f"{call.name}/{len(call.attempts)}"
+            steps: list[Step] = []
             call.attempts.append(steps)
-            for _ in range(random.choice((1, 1, 2)) if ending == "commit" or self._only_gets else 2):
+
+            rounds = random.choice((1, 1, 2)) if ending == "commit" or self._only_gets else 2
+            for _ in range(rounds):
                 group = random.choice(_GROUPS)
                 if ending != "read" and random.random() < 0.3:
                     steps.append(_write(tx, random, name, group))
-                if self._nests_ranges:
-                    steps += await _scan_nested(tx, group)
-                elif self._only_gets:
-                    steps += [await _get(tx, _key(random, group)) for _ in range(random.choice((1, 3)))]
-                elif random.random() < 0.1:
-                    steps += await _get_many(tx, random)
-                else:
-                    steps.append(await _read(tx, random, group))
+                steps += await self._read_group(tx, random, group)
                 await asyncio.sleep(random.choice(_PAUSES_S))
+
             if ending != "read":
-                if random.random() < 0.2:
-                    steps += await _update(tx, random, name, group)
-                else:
-                    steps.append(_write(tx, random, name, group))
-                if random.random() < 0.15:
-                    steps.append(("increment", "orders", await tx.increment(COUNTERS, "orders")))
-                tx.put(COMMITS, name, True)
-                if random.random() < _ENQUEUING_SHARE:
-                    tx.queue(QUEUE).put(name)
-                    self.queueing.in_transactions.append(name)
+                await self._write_at_end(tx, random, name, group, steps)
             if ending == "raise":
                 raise _Abort
             return steps
 
         try:
-            assert await db.transact(function) is call.attempts[-1]
+            assert await db.transact(attempt) is call.attempts[-1]
             call.outcome = "committed" if ending == "commit" else "read"
         except _Abort:
             call.outcome = "read"
@@ -137,7 +135,34 @@ class Workload:
             world.counts["conflicts"] += max(0, len(call.attempts) - 1)
             world.note(call.outcome, call.name, call.attempts)
 
+    async def _read_group(self, tx: Transaction, random: Random, group: str) -> list[Step]:
+        """Read in the way that this seed prefers, mostly within the group."""
+        if self._nests_ranges:
+            return await _scan_nested(tx, group)
+        if self._only_gets:
+            return [await _get(tx, _key(random, group)) for _ in range(random.choice((1, 3)))]
+        if random.random() < 0.1:
+            return await _get_many(tx, random)
+        return [await _read(tx, random, group)]
+
+    async def _write_at_end(
+        self, tx: Transaction, random: Random, name: str, group: str, steps: list[Step]
+    ) -> None:
+        """Write a row and the attempt's marker in COMMITS, perhaps with an increment and a job."""
+        if random.random() < 0.2:
+            steps += await _update(tx, random, name, group)
+        else:
+            steps.append(_write(tx, random, name, group))
+        if random.random() < 0.15:
+            steps.append(("increment", "orders", await tx.increment(COUNTERS, "orders")))
+
+        tx.put(COMMITS, name, True)
+        if random.random() < _ENQUEUING_SHARE:
+            tx.queue(QUEUE).put(name)
+            self.queueing.in_transactions.append(name)
+
     def check(self) -> None:
+        """Check all recorded results against the committed log."""
         model = self._world.committed.model
         for call in self.calls:
             check_call(model, call)
@@ -154,7 +179,10 @@ def _value(random: Random, writer: str) -> dict[str, object]:
 
 
 def _write(tx: Transaction, random: Random, name: str, group: str) -> Step:
-    """Mostly in the group that is read, so that a resent commit conflicts with its first copy."""
+    """Put or delete a row, mostly in the group that is read.
+
+    A resent commit then conflicts with its first copy.
+    """
     key = _key(random, random.choice(3 * group + _GROUPS))
     if random.random() < 0.4:
         tx.delete(ROWS, key)
@@ -165,7 +193,8 @@ def _write(tx: Transaction, random: Random, name: str, group: str) -> Step:
 
 
 async def _update(tx: Transaction, random: Random, name: str, group: str) -> list[Step]:
-    key, steps = _key(random, group), []
+    key = _key(random, group)
+    steps = []
 
     def change(old: object) -> object:
         steps.append(("value", key, old))
@@ -177,13 +206,13 @@ async def _update(tx: Transaction, random: Random, name: str, group: str) -> lis
 
 async def _get(tx: Transaction, key: str) -> Step:
     row = await tx.get(ROWS, key)
-    return "get", key, [_plain(row)] if row else []
+    return "get", key, [_as_tuple(row)] if row else []
 
 
 async def _get_many(tx: Transaction, random: Random) -> list[Step]:
     keys = [_key(random, random.choice(_GROUPS)) for _ in range(3)]
     rows = await tx.get_many(ROWS, keys)
-    return [("get", key, [_plain(row)] if row else []) for key, row in zip(keys, rows, strict=True)]
+    return [("get", key, [_as_tuple(row)] if row else []) for key, row in zip(keys, rows, strict=True)]
 
 
 def _condition(random: Random) -> tuple[dict[str, object], Sequence[str]]:
@@ -195,37 +224,39 @@ def _condition(random: Random) -> tuple[dict[str, object], Sequence[str]]:
 
 
 async def _read(tx: Transaction, random: Random, group: str) -> Step:
+    """Run one random count, get, find or scan."""
     if random.random() < 0.12:
         where, colors = _condition(random)
         return "count", colors, await tx.count(ROWS, where)
     if random.random() < 0.2:
         return await _get(tx, _key(random, group))
-    limit, reverse = random.choice((None, None, 1, 2)), random.random() < 0.5
+
+    limit = random.choice((None, None, 1, 2))
+    reverse = random.random() < 0.5
     if random.random() < 0.35:
         where, colors = _condition(random)
         rank = random.choice((None, random.randrange(_RANKS)))
         order_by = None if rank is None else "rank"
         found = tx.find(ROWS, where, order_by=order_by, start=rank, limit=limit, reverse=reverse)
-        return "find", (colors, rank, limit, reverse), [_plain(row) async for row in found]
+        return "find", (colors, rank, limit, reverse), [_as_tuple(row) async for row in found]
+
     if random.random() < 0.4:  # Arbitrary bounds make the ranges of one transaction nest and overlap.
         start, stop = sorted([_key(random, group), _key(random, random.choice(_GROUPS))])
         scan = tx.scan(ROWS, start=start, stop=stop, limit=limit, reverse=reverse)
-        return "scan", (start, stop, limit, reverse), [_plain(row) async for row in scan]
-    rows = [_plain(row) async for row in tx.scan(ROWS, prefix=group, limit=limit, reverse=reverse)]
+        return "scan", (start, stop, limit, reverse), [_as_tuple(row) async for row in scan]
+
+    rows = [_as_tuple(row) async for row in tx.scan(ROWS, prefix=group, limit=limit, reverse=reverse)]
     return "scan", (group, group + "~", limit, reverse), rows
 
 
 async def _scan_nested(tx: Transaction, group: str) -> list[Step]:
     """Scan a group, and then its first key. Only the enclosing range protects the other keys."""
-    return [
-        (
-            "scan",
-            (start, stop, None, False),
-            [_plain(row) async for row in tx.scan(ROWS, start=start, stop=stop)],
-        )
-        for start, stop in ((group, f"{group}~"), (f"{group}0", f"{group}1"))
-    ]
+    steps = []
+    for start, stop in ((group, f"{group}~"), (f"{group}0", f"{group}1")):
+        rows = [_as_tuple(row) async for row in tx.scan(ROWS, start=start, stop=stop)]
+        steps.append(("scan", (start, stop, None, False), rows))
+    return steps
 
 
-def _plain(row: Row) -> tuple[str, object, int]:
+def _as_tuple(row: Row) -> tuple[str, object, int]:
     return row.key, row.value, row.revision
