@@ -1,4 +1,7 @@
-"""scripts/campaign sim-protection --seeds 0..1999 --jobs 2 [--encrypted] [--lasting]"""
+"""The command line of the campaign that __init__.py describes.
+
+Usage: scripts/campaign sim-protection --seeds 0..1999 --jobs 2 [--encrypted] [--lasting]
+"""
 
 import argparse
 import logging
@@ -13,6 +16,8 @@ from tests.support.environment import isolate
 
 
 def run(seed, key_file, faults, kind):
+    """Simulate one seed with the scenario class `kind`, and return the counts of its events."""
+    # Only the ordinary scenario gets these variations.
     variations = dict.fromkeys(("with_merges", "with_bandwidth", "with_mounts"), kind is Scenario)
     return simulate(seed, key_file, faults, kind, **variations).counts
 
@@ -31,17 +36,19 @@ def main():
         "--faults", nargs="+", choices=FAULTS + lasting.FAULTS, help="default: each seed chooses some"
     )
     parser.add_argument("--log", action="store_true", help="print the nodes' logs")
-    given = parser.parse_args()
-    scenario, faults = (lasting.Lasting, lasting.FAULTS) if given.lasting else (Scenario, FAULTS)
-    if not set(given.faults or ()) <= set(faults):
+    arguments = parser.parse_args()
+
+    scenario, faults = (lasting.Lasting, lasting.FAULTS) if arguments.lasting else (Scenario, FAULTS)
+    if not set(arguments.faults or ()) <= set(faults):
         parser.error(
-            f"{'with' if given.lasting else 'without'} --lasting, the faults are: {' '.join(faults)}"
+            f"{'with' if arguments.lasting else 'without'} --lasting, the faults are: {' '.join(faults)}"
         )
-    logging.basicConfig(level=logging.INFO if given.log else logging.CRITICAL)
+
+    logging.basicConfig(level=logging.INFO if arguments.log else logging.CRITICAL)
     with tempfile.TemporaryDirectory() as directory:
-        key_file = new_key_file(directory) if given.encrypted else ""
-        one = partial(run, key_file=key_file, faults=given.faults, kind=scenario)
-        return run_seeds(one, given.seeds, given.jobs)
+        key_file = new_key_file(directory) if arguments.encrypted else ""
+        run_seed = partial(run, key_file=key_file, faults=arguments.faults, kind=scenario)
+        return run_seeds(run_seed, arguments.seeds, arguments.jobs)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,8 @@
 """The simulated link to the repository: its latency, and a bandwidth each way that all transfers share.
 
-Blocking work takes effect in one step. Its result then waits until the link has carried its bytes.
+Blocking work takes effect on the repository in one step, while the link records the sizes of its transfers.
+Its result is then held back until the link has carried those bytes. world.py gives the link to the nodes'
+threads and jobs.
 """
 
 import asyncio
@@ -12,37 +14,46 @@ from neumann.backends.activity import note_received
 from tests.sim.interfaces import SimIoThread
 
 HANG_S = 25.0
+"""How long a call takes that begins while the link hangs."""
 _PIECE_BYTES = 8192
 
 
 class Link:
-    """It is also the pace of the threads that use it. During a blackout, calls hang.
+    """A link with the directions "up" (to the repository) and "down". Its bandwidth is unlimited by default.
 
-    `needless_repeats` counts the attempts that began beside a download, or two uploads, of the same work."""
+    Attributes:
+        is_hanging: While this is set, new calls hang instead of failing.
+        carried_bytes: The bytes carried so far in each direction, while its bandwidth was limited.
+        needless_repeats: Counts the attempts that began during a download, or two uploads, of the same work.
+    """
 
     def __init__(self, latency_s=0.005):
         self.latency_s = latency_s
-        self.is_black = False
+        self.is_hanging = False
         self.bytes_per_s = {"up": math.inf, "down": math.inf}
         self.carried_bytes = Counter()
         self.needless_repeats = 0
-        self._free_s = Counter()
-        self._flowing = Counter()
-        self._transfers = None
+        self._free_s = Counter()  # by direction: when the link is free again
+        self._flowing = Counter()  # by (work, direction): the transfers that are making progress
+        self._transfers = None  # the list that `record` is filling
 
     def lane_s(self, random):
-        return HANG_S if self.is_black else random.uniform(0.001, self.latency_s)
+        """Draw the duration of one piece of work. A simulated I/O thread calls this on its `pace`."""
+        return HANG_S if self.is_hanging else random.uniform(0.001, self.latency_s)
 
     def note_transfer(self, direction, size):
-        """The `on_transfer` of a Storage. The context tells which call receives the bytes."""
+        """Record a transfer that a Storage reports. The context identifies the call that gets the bytes."""
         if self._transfers is not None and self.bytes_per_s[direction] < math.inf:
             self._transfers.append((direction, size, copy_context()))
 
     def note_attempt(self, work):
-        self.needless_repeats += self._flowing[work, "down"] > 0 or self._flowing[work, "up"] > 1
+        is_downloading = self._flowing[work, "down"] > 0
+        is_uploading_twice = self._flowing[work, "up"] > 1
+        if is_downloading or is_uploading_twice:
+            self.needless_repeats += 1
 
     def record(self, work, transfers):
-        """Run `work`, and add what it sends and receives to the list."""
+        """Run `work`, and append what it sends and receives to `transfers`."""
         self._transfers = transfers
         try:
             return work()
@@ -50,7 +61,7 @@ class Link:
             self._transfers = None
 
     async def carry(self, work, transfers):
-        """Concurrent transfers take turns, piece by piece."""
+        """Wait until the recorded transfers have passed. Concurrent ones take turns, piece by piece."""
         loop = asyncio.get_running_loop()
         for direction, size, context in transfers:
             for offset in range(0, size, _PIECE_BYTES):
@@ -58,7 +69,9 @@ class Link:
                 self.carried_bytes[direction] += piece
                 begin_s = max(self._free_s[direction], loop.time())
                 self._free_s[direction] = begin_s + piece / self.bytes_per_s[direction]
-                flow = Counter({(work, direction): offset > 0})  # until then, nothing has arrived
+
+                # A transfer makes visible progress only once its first piece has arrived.
+                flow = Counter({(work, direction): offset > 0})
                 self._flowing += flow
                 await asyncio.sleep(self._free_s[direction] - loop.time())
                 self._flowing -= flow
@@ -67,10 +80,11 @@ class Link:
 
 
 class LinkThread(SimIoThread):
-    """An I/O thread whose pace is a Link."""
+    """An I/O thread that delivers each result only after its `pace`, a Link, has carried the bytes."""
 
     def submit(self, work, done):
-        link, transfers = self._pace, []
+        link = self._pace
+        transfers = []
 
         def carry(result, error):
             if transfers:

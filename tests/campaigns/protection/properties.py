@@ -1,4 +1,11 @@
-"""What a damaged repository promises, checked on copies of it while the damage is still there."""
+"""Checks what a damaged repository promises: whatever it lists as restorable must restore exactly.
+
+lasting.py calls these checks while the damage is still there. They work on copies, so they change nothing.
+Damage is *recorded* once a verification has noted it, and the listing must then allow for it. Until then it
+is *hidden*, and the checks undo it in their copy where it would be an unfair failure.
+
+A `cut` is the position in the log that a restore has reached.
+"""
 
 import contextlib
 import posixpath
@@ -18,11 +25,12 @@ from tests.sim.disk import SimDisk
 from tests.support.memory_backend import Storage
 
 _SAMPLES = 2
+"""How many writes `losing_nothing` tries as restore targets."""
 
 
 @dataclass
 class Damage:
-    """`stored` is the damaged object, which its hard links share, and `original` an intact copy of it."""
+    """One damaged file. `stored` is its content, shared by its hard links, and `original` an intact copy."""
 
     stored: bytes
     original: bytes
@@ -30,15 +38,20 @@ class Damage:
 
 
 class Properties:
-    """`writes` has the index of each acknowledged write, with the times of its request and its response."""
+    """The damage to one repository, and the checks of that repository.
+
+    `writes` has the index of each acknowledged write, with the times of its request and its response.
+    """
 
     def __init__(self, world, location, writes):
-        self.world, self.location, self.storage = world, location, world.storages[location]
+        self.world = world
+        self.location = location
+        self.storage = world.storages[location]
         self.damage: list[Damage] = []
         self.writes: list[tuple[int, int, int]] = writes
 
     def note_check(self, scope, report):
-        """Damage counts as recorded once a check has read everything, or has named one of its paths."""
+        """Mark damage as recorded once a verification has read everything, or has named one of its paths."""
         messages = " ".join(error.message for error in (*report.problems, *report.failures))
         objects = self.storage.objects
         named = [data for key, data in objects.items() if key.removeprefix("encrypted/") in messages]
@@ -49,69 +62,99 @@ class Properties:
         return any(self.storage.objects.get(key) is damage.stored for damage in self.damage)
 
     def check_listing(self):
-        """Every verified backup, and random times in every window, restore exactly. Damage that no check
-        has recorded is undone first, so it excuses nothing else."""
-        world, hidden = self.world, self._hidden()
+        """Assert that every verified backup, and random times in every window, restore exactly.
+
+        Hidden damage is undone first, so that it excuses nothing else.
+        """
+        hidden = self._hidden_damage()
         env, repository = self._copy(hidden)
         report = verify.verify(repository, verify.QUICK, env=env)
-        listing = list_repository(repository, Keep(), world.clock.wall_ns(), report)
-        if bad := {one.id for one in listing.backups if one.complete and one.problem}:
+        listing = list_repository(repository, Keep(), self.world.clock.wall_ns(), report)
+
+        if bad := {backup.id for backup in listing.backups if backup.complete and backup.problem}:
             assert listing.problems or listing.known_losses, f"{sorted(bad)} are bad, and nothing is reported"
-        for backup in (one for one in listing.backups if one.verified):
-            cut = self._must_restore("listed as verified", hidden, parse_target(backup=backup.id))
-            assert cut.index == backup.index
-            world.counts["backups restored"] += 1
+
+        for backup in listing.backups:
+            if backup.verified:
+                cut = self._must_restore("listed as verified", hidden, parse_target(backup=backup.id))
+                assert cut.index == backup.index
+                self.world.counts["backups restored"] += 1
+
         for window in sorted({window for timeline in listing.timelines for window in timeline.windows}):
-            first_ns, last_ns = window.first_time_ns or self.writes[0][1], window.last_time_ns
-            if first_ns > last_ns:
-                continue
-            busy = [end_ns for _, _, end_ns in self.writes if first_ns <= end_ns <= last_ns]
-            for time_ns in (world.random.randint(first_ns, last_ns), world.random.choice(busy or [last_ns])):
-                target = parse_target(time_text(time_ns))
-                cut = self._must_restore(f"listed in the window {window}", hidden, target, window.timeline)
-                for index, start_ns, end_ns in self.writes:
-                    assert index <= cut.index or end_ns >= time_ns, f"{target.text} lacks entry {index}"
-                    assert index > cut.index or start_ns <= time_ns, f"{target.text} has entry {index}"
-                world.counts["times restored"] += 1
+            self._check_window(window, hidden)
+
+    def _check_window(self, window, hidden):
+        """Restore to a random time in the window, and to the time of a random write in it."""
+        _, first_write_ns, _ = self.writes[0]
+        first_ns = window.first_time_ns or first_write_ns
+        last_ns = window.last_time_ns
+        if first_ns > last_ns:
+            return
+
+        random = self.world.random
+        write_times_ns = [end_ns for _, _, end_ns in self.writes if first_ns <= end_ns <= last_ns]
+        for time_ns in (random.randint(first_ns, last_ns), random.choice(write_times_ns or [last_ns])):
+            target = parse_target(time_text(time_ns))
+            cut = self._must_restore(f"listed in the window {window}", hidden, target, window.timeline)
+            for index, start_ns, end_ns in self.writes:
+                if index <= cut.index:
+                    assert start_ns <= time_ns, f"{target.text} has entry {index}"
+                else:
+                    assert end_ns >= time_ns, f"{target.text} lacks entry {index}"
+            self.world.counts["times restored"] += 1
 
     def check_latest(self, protected_index=0):
-        """`latest` is refused, or reaches as far as the records and backups show that its timeline went."""
-        if (cut := self._try_restore(LATEST)) is None:
+        """Assert that `latest` is refused, or reaches each index that its timeline is known to have had.
+
+        Those are known from the backups, from the record of the log's extent, and from `protected_index`.
+        """
+        cut = self._try_restore(LATEST)
+        if cut is None:
             self.world.counts["latest refused"] += 1
             return
+
         _, repository = self._copy()
         manifests = filter(None, (backup.manifest for backup in repository.backups()))
-        known = [one.point.index for one in manifests if one.history == cut.history]
+        backup_indexes = [manifest.point.index for manifest in manifests if manifest.history == cut.history]
         segments = repository.read_cache(LOG, EXTENT).get(str(cut.history.timeline), ())
-        known.append(protected_index)
-        known += [names.parse_segment(name)[1] for name in segments]
-        assert cut.index >= max(known, default=0), f"latest stops at {cut.index}, before {max(known)}"
+        segment_indexes = [names.parse_segment(name)[1] for name in segments]
+        highest_index = max([protected_index, *backup_indexes, *segment_indexes])
+        assert cut.index >= highest_index, f"latest stops at {cut.index}, before {highest_index}"
 
     @contextlib.contextmanager
     def losing_nothing(self):
-        """The commands and jobs in this block keep an intact copy of each table file that a backup needs,
-        and keep restorable what retention promises."""
-        world, hidden, tables = self.world, self._hidden(), self._intact_tables()
+        """Assert that the commands and jobs in this block destroy nothing that is still needed.
+
+        They must keep an intact copy of each table file that a backup needs, and keep restorable what
+        retention promises.
+        """
+        world = self.world
+        hidden = self._hidden_damage()
+        tables = self._intact_tables()
         sample = world.random.sample(self.writes, min(_SAMPLES, len(self.writes)))
         targets = [(parse_target(until_index=index), start_ns) for index, start_ns, _ in sample]
         restorable = [(target, time_ns) for target, time_ns in targets if self._try_restore(target)]
+
         yield
-        needed = {name for backup in self._copy()[1].backups() for name in backup.tables}
+
+        _, repository = self._copy()
+        needed = {name for backup in repository.backups() for name in backup.tables}
         removed = (tables & needed) - self._intact_tables()
         assert not removed, f"the last good copy was removed: {sorted(removed)}"
+
         for target, time_ns in restorable:
             if time_ns > world.clock.wall_ns() - world.backup.keep_full_days * DAY_NS:
                 self._must_restore("kept by retention", hidden, target)
 
     def undamaged_objects(self):
-        """The stored objects, with the original in place of each corrupt one."""
+        """Return the stored objects, with the original in place of each corrupt one."""
         return self._objects(self.damage)
 
     def _objects(self, undone):
         originals = {id(damage.stored): damage.original for damage in undone}
         return {key: originals.get(id(data), data) for key, data in self.storage.objects.items()}
 
-    def _hidden(self):
+    def _hidden_damage(self):
         return [damage for damage in self.damage if not damage.is_recorded]
 
     def _intact_tables(self):
@@ -119,24 +162,28 @@ class Properties:
         return {posixpath.basename(key) for key in keys if not self.is_damaged(key)}
 
     def _copy(self, undone=()):
-        """(Env, repository) of the stored bytes, without the `undone` damage."""
+        """Return (Env, repository) for a copy of the stored bytes, without the `undone` damage."""
         world = self.world
         storage = Storage(self._objects(undone), bad_sectors=self.storage.bad_sectors)
         env = world.file_env(SimDisk(), {self.location: storage})
         return env, RepositoryFiles(env.backends, self.location, b"judge", world.key_file)
 
     def _restore(self, undone, target, timeline=""):
+        """Restore from a copy, compare the rows with the model, and return the cut."""
         cut, keys = restore_target(*self._copy(undone), target, timeline)
-        assert not (wrong := self.world.wrong_rows(cut.index, keys)), f"{target.text} has wrong rows {wrong}"
+        wrong = self.world.wrong_rows(cut.index, keys)
+        assert not wrong, f"{target.text} has wrong rows {wrong}"
         return cut
 
     def _try_restore(self, target):
+        """Return the cut of a restore with all damage in place, or None if it fails."""
         try:
             return self._restore((), target)
         except (NeumannError, OSError):
             return None
 
     def _must_restore(self, promise, undone, target, timeline=""):
+        """Return the cut of a restore. `promise` says why it must not fail."""
         try:
             return self._restore(undone, target, timeline)
         except (NeumannError, OSError) as error:

@@ -1,4 +1,8 @@
-"""A slice of `scripts/campaign sim-protection --lasting`."""
+"""Runs a few seeds of `scripts/campaign sim-protection --lasting`, which damages a repository permanently.
+
+`simulate` asserts the invariants itself (properties.py). The tests add that the run really exercised them,
+using its `counts` of events. Seeds marked by `in_release` run only before a release.
+"""
 
 import pytest
 
@@ -8,10 +12,20 @@ from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
+# The event that shows that a fault had its intended effect. For the other faults, it is the fault's name.
+EVENT_BY_FAULT = {
+    "two_corrupt_files": "one of two files repaired",
+    "lost_log": "latest refused",
+    "partial_copies": "losses accepted",
+}
+
 
 @pytest.mark.parametrize("seed", [1, 2, *in_release("campaigns", [0, *range(3, 8)])])
 def test_a_seed(seed, tmp_path):
-    counts = simulate(seed, new_key_file(tmp_path) if seed % 2 else "", kind=Lasting).counts
+    key_file = new_key_file(tmp_path) if seed % 2 else ""  # Odd seeds encrypt the repository.
+
+    counts = simulate(seed, key_file, kind=Lasting).counts
+
     assert counts["backups restored"]
     assert counts["times restored"]
 
@@ -19,9 +33,6 @@ def test_a_seed(seed, tmp_path):
 @pytest.mark.parametrize("seed", [0, 2], ids=["directory", "bucket"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_alone(fault, seed):
-    outcome = {
-        "two_corrupt_files": "one of two files repaired",
-        "lost_log": "latest refused",
-        "partial_copies": "losses accepted",
-    }.get(fault, fault)
-    assert simulate(seed, faults=[fault], kind=Lasting).counts[outcome]
+    counts = simulate(seed, faults=[fault], kind=Lasting).counts
+
+    assert counts[EVENT_BY_FAULT.get(fault, fault)]

@@ -1,4 +1,8 @@
-"""`[backup] protect`: one line of configuration, real nodes, and the loss of all disks."""
+"""Tests of `[backup] protect`, with which the leader archives its log and takes backups automatically.
+
+Most of them run in virtual time (simulated.py). The sets below name the gauges that tests expect a node to
+export with `copy_every` and with `protect`.
+"""
 
 COPY_METRICS = {
     "copy_ok",

@@ -1,4 +1,9 @@
-"""One cluster claims a repository, and an unused claim differs from a repository that has lost its files."""
+"""One cluster claims an empty repository, and an unused claim differs from a repository that lost its files.
+
+The *claim* consists of two files: OWNER, which is created before any other upload, and USED, which follows
+the first upload of log. If a claim is unused, `unused_history` returns the owner's history, and a new start
+may continue that empty cluster. `ensure_history` is a cluster's first contact with its repository.
+"""
 
 import asyncio
 import contextlib
@@ -10,7 +15,7 @@ from neumann.backup.archive import claim
 from neumann.backup.archive.writer import ensure_history
 from neumann.backup.data_directory.adopt import INDEX_JUMP, Fork, empty_base, rebase
 from neumann.errors import Corrupt, WrongHistory
-from tests.node.protection.simulated import BOTH, new_history, simulated
+from tests.node.protection.simulated import for_bucket_and_directory, new_history, simulated
 from tests.sim.disk import SimDisk
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 
@@ -29,7 +34,10 @@ def backend_on(storage, kind=OBJECT_STORE):
 
 
 def race(kind, overtaken_at):
-    """A second start runs completely before that request of the first. Returns the files and the winners."""
+    """Run a whole second start just before request number `overtaken_at` of a first start.
+
+    Returns the storage, and the histories of the starts that succeeded.
+    """
     storage = Storage()
     winners = []
 
@@ -48,14 +56,18 @@ def race(kind, overtaken_at):
     return storage, winners
 
 
-@BOTH
+@for_bucket_and_directory
 def test_the_loser_of_two_first_starts_uploads_nothing(kind):
     undisturbed, _ = race(kind, overtaken_at=None)
-    for request in range(undisturbed.requests.total()):
-        storage, (winner,) = race(kind, request)
-        alone = Storage()
-        ensure_history(backend_on(alone, kind), winner, is_new=True)
-        assert storage.objects == alone.objects
+    request_count = undisturbed.requests.total()
+    assert request_count > 0
+
+    for request in range(request_count):
+        storage, [winner] = race(kind, overtaken_at=request)
+
+        winner_alone = Storage()
+        ensure_history(backend_on(winner_alone, kind), winner, is_new=True)
+        assert storage.objects == winner_alone.objects
 
 
 def test_a_claim_that_the_owner_recreates_in_an_emptied_bucket_is_not_unused():
@@ -63,8 +75,10 @@ def test_a_claim_that_the_owner_recreates_in_an_emptied_bucket_is_not_unused():
     backend = backend_on(storage)
     ensure_history(backend, new_history(1), is_new=True)
     assert unused_history(backend) == new_history(1)
+
     storage.objects.clear()
     ensure_history(backend, new_history(1))
+
     assert OWNER in storage.objects
     assert unused_history(backend) is None
 
@@ -76,7 +90,9 @@ def test_a_claim_beside_any_trace_of_a_backup_is_not_unused(trace):
     backend = backend_on(storage)
     ensure_history(backend, new_history(1), is_new=True)
     assert unused_history(backend) == new_history(1)
+
     backend.write(trace, b"what is left of a backup")
+
     assert unused_history(backend) is None
 
 
@@ -84,7 +100,10 @@ def test_the_index_jump_after_an_empty_state_counts_from_its_creation():
     """Counted from 1970, a few killed starts would push revisions beyond what a JSON number holds."""
     now_ns = 1_800_000_000 * 10**9
     empty = empty_base("n1", "", b"s" * 16, now_ns, b"c" * 16, 1, 4096)
+
     continued = rebase(empty, Fork("continued"), empty.configuration.members[0], now_ns=now_ns, random64=2)
+
+    # A fork normally adds the time that has passed to this minimum jump.
     assert continued.point.index == INDEX_JUMP
 
 
@@ -96,13 +115,15 @@ def test_a_corrupt_claim_is_not_taken_over():
 
 
 @pytest.mark.integration
-@BOTH
+@for_bucket_and_directory
 @simulated
-async def test_the_owner_recreates_a_missing_claim(it, kind):
-    storage = await it.start(kind, nodes=3)
+async def test_the_owner_recreates_a_missing_claim(cluster, kind):
+    storage = await cluster.start(kind, nodes=3)
     owners = claim.owners(backend_on(storage))
+
     del storage.objects[OWNER]
     del storage.objects[USED]
     await asyncio.sleep(90)
+
     assert claim.owners(backend_on(storage)) == owners
     assert USED in storage.objects

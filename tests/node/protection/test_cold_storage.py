@@ -1,4 +1,12 @@
-"""A lifecycle rule moves files that `latest` needs to cold storage, in virtual time."""
+"""An S3 lifecycle rule moves files that a restore of `latest` needs to cold storage, where they are
+unreadable.
+
+The leader must report that, take a new backup, and not treat the cold files as damage.
+
+`@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory. Keys in
+`storage.cold` are in cold storage. `problem_steps()` returns the kinds of problems in the status.
+`is_uploaded()` tells whether a restore would have the last write.
+"""
 
 import asyncio
 
@@ -17,99 +25,121 @@ from tests.sim.disk import SimDisk
 pytestmark = pytest.mark.integration
 
 
-async def start_with_table_files(it, **settings):
-    storage = await it.start(**settings)
-    await it.world.write()
-    it.world.leader().node.host.protector.request_backup()
+async def start_with_table_files(cluster, **settings):
+    """Start a node, take a backup with rows, and archive one more segment. Return the storage."""
+    storage = await cluster.start(**settings)
+    await cluster.world.write()
+    cluster.request_backup()
     await asyncio.sleep(10)
-    await it.segments(1)
+    await cluster.segments(1)
     return storage
 
 
 @pytest.mark.parametrize("variant", ["default", "encrypted", "no schedule", "old log too"])
 @simulated
-async def test_a_new_backup_follows_and_the_cold_one_stays(it, tmp_path, caplog, variant):
+async def test_a_new_backup_follows_and_the_cold_one_stays(cluster, tmp_path, caplog, variant):
     settings = {"backup_every": 0} if variant == "no schedule" else {}
     if variant == "encrypted":
-        settings["encryption_key_file"] = it.world.key_file = new_key_file(tmp_path)
-    storage = await start_with_table_files(it, **settings)
-    before = set(it.keys("manifest"))
-    storage.cold.update(it.keys(".table"), it.keys(".wal")[:-1] if variant == "old log too" else ())
-    protection = (await it.ask()).protection
+        settings["encryption_key_file"] = cluster.world.key_file = new_key_file(tmp_path)
+    storage = await start_with_table_files(cluster, **settings)
+    before = set(cluster.manifests())
+
+    # The backup's table files become cold, so nothing can be restored.
+    storage.cold.update(cluster.keys(".table"))
+    if variant == "old log too":
+        storage.cold.update(cluster.keys(".wal")[:-1])
+    protection = (await cluster.request_status()).protection
     assert protection.window is None
     assert [problem.step for problem in protection.problems] == ["restore"]
+
+    # The leader takes one more backup, and warns about the rule.
     await asyncio.sleep(60)
-    status = await it.ask()
+    status = await cluster.request_status()
     assert status.verdict == "SAFE"
     assert status.protection.damage is None
-    assert it.is_uploaded()
-    assert before < set(it.keys("manifest"))
-    assert len(it.keys("manifest")) == len(before) + 1
+    assert cluster.is_uploaded()
+    assert before < set(cluster.manifests())
+    assert len(cluster.manifests()) == len(before) + 1
     assert "lifecycle rule" in caplog.text
 
 
 @simulated
-async def test_a_rule_that_moves_every_new_backup_does_not_fill_the_bucket(it):
-    storage = await start_with_table_files(it)
+async def test_a_rule_that_moves_every_new_backup_does_not_fill_the_bucket(cluster):
+    storage = await start_with_table_files(cluster)
 
     def move_before_each_probe(operation, key):
-        if key.endswith(".history"):
-            storage.cold.update(it.keys(".table"))
+        if key.endswith(".history"):  # The leader's periodic probe of the repository reads this file.
+            storage.cold.update(cluster.keys(".table"))
 
     storage.on_request = move_before_each_probe
     await asyncio.sleep(120)
-    assert len(it.keys("manifest")) < 15
-    assert "restore" in await it.steps()
+
+    assert len(cluster.manifests()) < 15
+    assert "restore" in await cluster.problem_steps()
 
 
 @pytest.mark.parametrize("variant", ["all", "encrypted", "oldest"])
 @simulated
-async def test_backups_continue_beside_cold_manifests(it, tmp_path, variant):
+async def test_backups_continue_beside_cold_manifests(cluster, tmp_path, variant):
     """Bug: every probe and backup failed on them."""
-    world, settings = it.world, {}
+    world = cluster.world
+    settings = {}
     if variant == "encrypted":
         settings["encryption_key_file"] = world.key_file = new_key_file(tmp_path)
-    storage = await start_with_table_files(it, **settings)
-    before = it.keys("manifest")
+    storage = await start_with_table_files(cluster, **settings)
+    before = cluster.manifests()
+
+    # Manifests become cold. If the newest is among them, restores fail until the leader takes a new backup.
     if variant == "oldest":
-        storage.cold.add(next(key for key in storage.objects if key in before))
+        oldest = next(key for key in storage.objects if key in before)  # `objects` is in upload order.
+        storage.cold.add(oldest)
     else:
         storage.cold.update(before)
-        protection = (await it.ask()).protection
+        protection = (await cluster.request_status()).protection
         assert protection.window is None
         assert [problem.step for problem in protection.problems] == ["restore"]
         assert "lifecycle rule" in protection.problems[0].remedy
         with pytest.raises(ColdObject):
             restore_latest(world.file_env(SimDisk()), world.hosts[0].config)
         await asyncio.sleep(60)
-        assert len(it.keys("manifest")) == len(before) + 1
-    count = len(it.keys("manifest"))
+        assert len(cluster.manifests()) == len(before) + 1
+
+    # The next daily backup succeeds, and the cold ones stay. Only expiry may be blocked.
+    count = len(cluster.manifests())
     await world.write()
-    it.suspend(1)
+    cluster.suspend(days=1)
     await asyncio.sleep(60)
-    assert len(it.keys("manifest")) == count + 1
-    assert set(before) < set(it.keys("manifest"))
-    status = await it.ask()
+    assert len(cluster.manifests()) == count + 1
+    assert set(before) < set(cluster.manifests())
+    status = await cluster.request_status()
     assert status.protection.window is not None
     assert status.protection.damage is None
-    assert await it.steps() <= {"expire"}
-    await world.hosts[0].stop()
-    world.hosts[0].disk = SimDisk()
-    restore_latest(world.file_env(world.hosts[0].disk), world.hosts[0].config)
-    history = load_newest(world.hosts[0].disk, Paths(world.hosts[0].config.node.data_dir).store).history
-    assert history.records[-1].fork_index >= world.acknowledged[-1][1]
-    await world.hosts[0].boot()
+    assert await cluster.problem_steps() <= {"expire"}
+
+    # A restore has the last write, and the restored node works beside the cold manifests too.
+    [host] = world.hosts
+    await host.stop()
+    host.disk = SimDisk()
+    restore_latest(world.file_env(host.disk), host.config)
+    history = load_newest(host.disk, Paths(host.config.node.data_dir).store).history
+    _, last_written_index = world.acknowledged[-1]
+    assert history.records[-1].fork_index >= last_written_index
+    await host.boot()
     await asyncio.sleep(60)
-    assert await it.steps() <= {"expire"}
+    assert await cluster.problem_steps() <= {"expire"}
+
+    # Once the files are readable again, all problems end.
     storage.cold.clear()
-    await it.until_safe()
+    await cluster.until_safe()
 
 
 @simulated
-async def test_cold_manifests_do_not_admit_another_cluster(it):
-    storage = await start_with_table_files(it)
-    storage.cold.update(it.keys("manifest"))
-    repository = RepositoryFiles(it.world.file_env(SimDisk()).backends, it.world.location, b"test")
-    own = it.world.leader().node.replica.manifest
+async def test_cold_manifests_do_not_admit_another_cluster(cluster):
+    storage = await start_with_table_files(cluster)
+    storage.cold.update(cluster.manifests())
+    repository = RepositoryFiles(cluster.world.file_env(SimDisk()).backends, cluster.world.location, b"test")
+    manifest = cluster.world.leader().node.replica.manifest
+    manifest_of_another_cluster = manifest._replace(history=new_history(1), point=manifest.history.base)
+
     with pytest.raises(ColdObject):
-        check_owner(repository, own._replace(history=new_history(1), point=own.history.base))
+        check_owner(repository, manifest_of_another_cluster)

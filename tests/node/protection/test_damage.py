@@ -1,4 +1,9 @@
-"""What the leader does about corrupt backups, and what it reports."""
+"""The leader repairs backups that a verification has found corrupt, and reports the damage until then.
+
+`@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory. Its
+`Unversioned` backend does not show changes in listings, so only `verify` finds a flipped bit.
+`assert_recovers()` waits for the verdict SAFE, and confirms it by a restore.
+"""
 
 import asyncio
 
@@ -6,47 +11,64 @@ import pytest
 
 from neumann.backup.verify import ONE_BACKUP, verify
 from tests.campaigns.protection.world import DAY_S, Unversioned
-from tests.node.protection.simulated import BOTH, simulated
+from tests.node.protection.simulated import for_bucket_and_directory, simulated
 
 pytestmark = pytest.mark.integration
 
 
-async def daily_backups(it, kind, days):
-    storage = await it.start(kind, Unversioned)
+async def daily_backups(cluster, kind, days):
+    """Take a backup on each day. All of them share a table file with the many rows of the first day.
+
+    Returns the repository's storage, and an operator's Env and repository.
+    """
+    storage = await cluster.start(kind, Unversioned)
     for day in range(days):
-        for _ in range(1 if day else 60):
-            await it.world.write()
-        it.suspend(1)
-        await asyncio.sleep(28)  # the last probe is old enough for a status request to start another
-    return storage, *it.world.direct()
+        for _ in range(60 if day == 0 else 1):
+            await cluster.world.write()
+        cluster.suspend(days=1)
+        await asyncio.sleep(28)  # The last probe is then old enough for a status request to start another.
+    return storage, *cluster.world.open_as_operator()
 
 
-@BOTH
+def corrupt_a_shared_table_file(cluster, first_backup, second_backup):
+    shared_name = min(first_backup.tables & second_backup.tables)
+    cluster.world.storage.corrupt(cluster.keys(shared_name)[0], offset=20)
+
+
+@for_bucket_and_directory
 @simulated
-async def test_damage_in_an_old_backup_that_the_newest_shares_is_repaired_immediately(it, kind):
-    storage, env, repository = await daily_backups(it, kind, 2)
+async def test_damage_in_an_old_backup_that_the_newest_shares_is_repaired_immediately(cluster, kind):
+    _, env, repository = await daily_backups(cluster, kind, days=2)
     newest, older, *_ = repository.backups()
-    storage.corrupt(it.keys(min(newest.tables & older.tables))[0], 20)
+
+    corrupt_a_shared_table_file(cluster, newest, older)
     assert not verify(repository, ONE_BACKUP._replace(backup=older.id), env=env).ok
-    status = await it.ask()
+
+    status = await cluster.request_status()
     assert status.verdict == "DEGRADED"
     assert status.protection.damage.backups == 2
-    await it.heals()
-    assert (await it.ask()).protection.damage is None
+
+    await cluster.assert_recovers()
+    assert (await cluster.request_status()).protection.damage is None
     assert verify(repository, ONE_BACKUP._replace(backup=older.id), env=env).ok
 
 
-@BOTH
+@for_bucket_and_directory
 @simulated
-async def test_the_status_has_the_lost_part_of_the_window(it, kind):
-    storage, env, repository = await daily_backups(it, kind, 3)
+async def test_the_status_has_the_lost_part_of_the_window(cluster, kind):
+    storage, env, repository = await daily_backups(cluster, kind, days=3)
     newest, _, oldest, *earlier = repository.backups()
     for backup in earlier:
         repository.remove_backup(backup)
-    del storage.objects[it.keys(".wal")[0]]  # the log no longer leads from the empty state
-    storage.corrupt(it.keys(min(newest.tables & oldest.tables))[0], 20)
+    del storage.objects[
+        cluster.keys(".wal")[0]
+    ]  # A restore can no longer replay the log from the empty state.
+    corrupt_a_shared_table_file(cluster, newest, oldest)
+
     assert not verify(repository, ONE_BACKUP, env=env).ok
-    damage = (await it.ask()).protection.damage
+
+    # All three backups are lost, and with them the two days from the oldest to the newest.
+    damage = (await cluster.request_status()).protection.damage
     assert damage.backups == 3
     assert round(damage.lost_s / DAY_S) == 2
     assert abs(damage.first_time_ns - oldest.published.time_ns) < 10**9

@@ -1,4 +1,11 @@
-"""The first backup of a restored node: what is logged, and how long a stop waits for it, in virtual time."""
+"""The first backup of a restored node: how the wait for it is logged, and how long a stop waits for it.
+
+The node is DEGRADED until its new timeline has a backup. `ChangeLog` samples the verdict and logs its
+changes. On a `BusyHost`, the background jobs around a backup are slow.
+
+`@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory.
+`segments(n)` writes and archives n log segments.
+"""
 
 import asyncio
 import contextlib
@@ -17,25 +24,30 @@ pytestmark = pytest.mark.integration
 
 @pytest.mark.parametrize(("backup", "level"), [("slow", logging.INFO), ("failing", logging.WARNING)])
 @simulated
-async def test_the_wait_for_a_first_backup_is_a_warning_only_if_it_fails(it, caplog, backup, level):
-    storage = await it.start()
-    await it.segments(1)
-    restored = await restore_in_place(it)
-    host = BusyHost(it.world, it.world.network, restored.config)  # The wait must span several samples.
-    host.disk, it.world.hosts = restored.disk, [host]
+async def test_the_wait_for_a_first_backup_is_a_warning_only_if_it_fails(cluster, caplog, backup, level):
+    storage = await cluster.start()
+    await cluster.segments(1)
+    restored = await restore_in_place(cluster)
+    host = BusyHost(
+        cluster.world, cluster.world.network, restored.config
+    )  # The wait must span several samples.
+    host.disk = restored.disk
+    cluster.world.hosts = [host]
     if backup == "failing":
         storage.fail("put", "snapshots/*", times=1000)
     caplog.set_level(logging.INFO, change_log.__name__)
     caplog.clear()
+
     await host.boot()
     with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(change_log.ChangeLog(host.node.host).run(), 60)
+        await asyncio.wait_for(change_log.ChangeLog(host.node.host).run(), 60)  # It runs until the timeout.
+
     verdicts = [record for record in caplog.records if record.getMessage().startswith("DEGRADED")]
     assert max(record.levelno for record in verdicts) == level
 
 
 class StarvedJobs:
-    """Jobs of the lowest priority take some seconds each."""
+    """Wraps a node's jobs so that those of the lowest priority take four seconds longer."""
 
     def __init__(self, jobs):
         self._jobs = jobs
@@ -54,22 +66,30 @@ class BusyHost(Host):
 
 @pytest.mark.parametrize("is_embedded", [True, False])
 @simulated
-async def test_only_an_embedded_job_gets_more_time_to_verify_and_expire(it, is_embedded):
-    await it.start()
-    await it.segments(1)
-    [old] = it.world.hosts
+async def test_only_an_embedded_job_gets_more_time_to_verify_and_expire(cluster, is_embedded):
+    """A server's stop ends after SHUTDOWN_S, but the `close` of an embedded store may finish these jobs."""
+    await cluster.start()
+    await cluster.segments(1)
+    [old] = cluster.world.hosts
     await old.stop()
-    backup = replace(old.config.backup, restore_if_missing=True, keep_min=2)  # a new policy makes expiry due
-    host = BusyHost(it.world, it.world.network, replace(old.config, backup=backup))
-    it.world.hosts = [host]
+
+    # A new node restores, and a changed retention policy makes expiry due.
+    backup = replace(old.config.backup, restore_if_missing=True, keep_min=2)
+    host = BusyHost(cluster.world, cluster.world.network, replace(old.config, backup=backup))
+    cluster.world.hosts = [host]
     await host.boot()
-    while it.world.leader() is None:
+    while cluster.world.leader() is None:
         await asyncio.sleep(0.1)
+
+    # It stops as soon as it leads.
     if is_embedded:
-        host.node.host.protector.expect_last_upload(0, retries=True)
+        host.node.host.protector.expect_last_upload(0, retries=True)  # as `close` does
     timeline = str(host.node.replica.identity.timeline)
-    started_s = it.world.loop.time()
+    started_s = cluster.world.loop.time()
     await host.stop()
-    assert (it.world.loop.time() - started_s > SHUTDOWN_S + 0.5) == is_embedded
-    [expiry] = it.keys("expiry.json")
-    assert (timeline.encode() in it.world.storage.objects[expiry]) == is_embedded
+
+    took_longer = cluster.world.loop.time() - started_s > SHUTDOWN_S + 0.5
+    assert took_longer == is_embedded
+    [expiry_record] = cluster.keys("expiry.json")
+    has_expired = timeline.encode() in cluster.world.storage.objects[expiry_record]
+    assert has_expired == is_embedded

@@ -1,4 +1,9 @@
-"""The first probe after a restore, whose parent timeline may lack its cache, as it does in a copy."""
+"""The first probe after a restore has to know the ends of the parent timeline's segments.
+
+A *probe* is the leader's inspection of its repository. Until the new timeline has a backup, it checks that
+the parent's backup and log lead to the fork, and then reports `uses_parent`. A cache in the repository has
+the ends of the segments, but a copy of the repository may lack it. The probe then reads them, up to a limit.
+"""
 
 import pytest
 
@@ -17,28 +22,38 @@ BASE_INDEX = 10**12
 
 @pytest.mark.parametrize(
     ("has_cache", "limit", "uses_parent", "reads"),
-    [(True, SEGMENTS - 1, True, 0), (False, SEGMENTS, True, SEGMENTS), (False, SEGMENTS - 1, False, 0)],
+    [
+        pytest.param(True, SEGMENTS - 1, True, 0, id="cached"),
+        pytest.param(False, SEGMENTS, True, SEGMENTS, id="uncached and within the limit"),
+        pytest.param(False, SEGMENTS - 1, False, 0, id="uncached and beyond the limit"),
+    ],
 )
 def test_it_reads_all_unknown_segments_or_none(tmp_path, monkeypatch, has_cache, limit, uses_parent, reads):
+    # The parent has SEGMENTS segments after its backup. A restored timeline forks at their end.
     write_aged(tmp_path, 2 * SEGMENTS, SEGMENTS, rows_a_segment=1)
     [path] = tmp_path.glob("wal/*.history")
     parent = history_format.decode(path.read_bytes(), str(path))
-    last_index, time_ns = 4 * SEGMENTS, time_of(2 * SEGMENTS)  # Each segment has a row and a seal.
+    last_index = 4 * SEGMENTS  # Each segment has a row and a seal.
+    time_ns = time_of(2 * SEGMENTS)
     fork = HistoryRecord(
         Timeline(2, 1), parent.timeline, last_index, time_ns, BASE_INDEX, 1, time_ns, LATEST_IF_MISSING
     )
     restored = History(parent.cluster_id, (*parent.records, fork))
-    read, read_seal = [], log_files.read_seal
+
+    segments_read = []
+    read_seal = log_files.read_seal
 
     def note_read(backend, name, entry):
-        read.append(name)
+        segments_read.append(name)
         return read_seal(backend, name, entry)
 
     with opened(str(tmp_path)) as (_, repository):
         ensure_history(repository.backend, restored, is_new=True)
         if has_cache:
-            probe.probe(repository, parent, NO_END, None, {})
+            probe.probe(repository, parent, NO_END, None, {})  # This writes the cache.
         monkeypatch.setattr(probe, "_NEW_SEGMENTS_MAX", limit)
         monkeypatch.setattr(log_files, "read_seal", note_read)
         findings = probe.probe(repository, restored, BASE_INDEX, None, {})
-    assert (findings.uses_parent, len(read)) == (uses_parent, reads)
+
+    assert findings.uses_parent == uses_parent
+    assert len(segments_read) == reads

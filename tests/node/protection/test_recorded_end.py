@@ -1,4 +1,10 @@
-"""The leader records the end of its log often enough for a restore to notice its loss, in virtual time."""
+"""The leader records the end of its archived log often enough for a restore to notice the loss of that end.
+
+The record is written after at most five segments, and earlier if one more would take it beyond five minutes.
+`archive_timeout` is the number of seconds after which a segment is sealed.
+
+`@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -26,23 +32,27 @@ def test_longer_segments_are_recorded_after_fewer_of_them(archive_timeout, segme
 
 @pytest.mark.integration
 @simulated
-async def test_a_restore_notices_the_loss_of_seven_minutes_of_long_segments(it):
+async def test_a_restore_notices_the_loss_of_seven_minutes_of_long_segments(cluster):
     """Bug: the record was written after five segments, however long each of them was."""
-    [host] = it.create_hosts()
+    [host] = cluster.create_hosts()
     wal = replace(host.config.wal, archive_timeout=300.0, segment_bytes_max=2**18)
+    # With the default settings for snapshots, only the timeout ends a segment.
     host.config = replace(host.config, wal=wal, snapshot=type(host.config.snapshot)())
     await host.boot()
     await asyncio.sleep(30)
-    await it.until_safe()
-    earlier = set(it.keys(LOG_FILES))
-    for _ in range(14):
-        await it.world.write()
-        await asyncio.sleep(30)
-    assert not await it.steps()
-    assert it.is_uploaded()
+    await cluster.until_safe()
 
-    for key in set(it.keys(LOG_FILES)) - earlier:
-        del it.world.storage.objects[key]
+    # Write for seven minutes, without a problem in the status.
+    earlier = set(cluster.keys(LOG_FILES))
+    for _ in range(14):
+        await cluster.world.write()
+        await asyncio.sleep(30)
+    assert not await cluster.problem_steps()
+    assert cluster.is_uploaded()
+
+    # The repository loses all log of that time.
+    for key in set(cluster.keys(LOG_FILES)) - earlier:
+        del cluster.world.storage.objects[key]
     with pytest.raises(ArchiveGap) as refused:
-        restore_target(*it.world.direct(is_copy=True), LATEST, "")
+        restore_target(*cluster.world.open_as_operator(is_copy=True), LATEST, "")
     assert refused.value.detail["reason"] == "lost_end"

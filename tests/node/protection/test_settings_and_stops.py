@@ -1,4 +1,9 @@
-"""What a reload and a shutdown write to the repository, in virtual time."""
+"""What a reload of the configuration and a shutdown may write to the repository.
+
+`@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory. `start`
+returns that `storage`, whose `objects` are the files by key. `is_uploaded()` tells whether a restore would
+have the last write.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -12,32 +17,42 @@ pytestmark = pytest.mark.integration
 
 
 @simulated
-async def test_no_clear_text_is_uploaded_after_a_reload_has_set_a_key(it, tmp_path):
-    storage = await it.start()
-    host = it.world.leader()
-    plain = host.node.config
-    keyed = replace(plain, backup=replace(plain.backup, encryption_key_file=new_key_file(tmp_path)))
-    host.process.run(lambda: host.node.take_config(keyed))
+async def test_no_clear_text_is_uploaded_after_a_reload_has_set_a_key(cluster, tmp_path):
+    storage = await cluster.start()
+    host = cluster.world.leader()
+    unencrypted_config = host.node.config
+    encrypted_config = replace(
+        unencrypted_config,
+        backup=replace(unencrypted_config.backup, encryption_key_file=new_key_file(tmp_path)),
+    )
+
+    # The repository is not encrypted, so with a key the node uploads nothing at all.
+    host.process.run(lambda: host.node.take_config(encrypted_config))
     await asyncio.sleep(1)
     before = dict(storage.objects)
-    await it.world.write()
+    await cluster.world.write()
     await asyncio.sleep(10)
     assert storage.objects == before
-    assert (await it.ask()).verdict != "SAFE"
-    host.process.run(lambda: host.node.take_config(plain))
-    await it.until_safe()
-    assert it.is_uploaded()
+    assert (await cluster.request_status()).verdict != "SAFE"
+
+    # Without the key, it catches up.
+    host.process.run(lambda: host.node.take_config(unencrypted_config))
+    await cluster.until_safe()
+    assert cluster.is_uploaded()
 
 
 @simulated
-async def test_an_idle_node_has_nothing_to_upload_when_it_stops(it):
-    """It logs an entry then, which must not make its shutdown depend on the repository."""
-    storage = await it.start()
-    await it.world.write()
+async def test_an_idle_node_has_nothing_to_upload_when_it_stops(cluster):
+    """A stop logs one more entry, which must not make the shutdown depend on the repository."""
+    storage = await cluster.start()
+    await cluster.world.write()
     await asyncio.sleep(10)
-    replica, before = it.world.leader().node.replica, dict(storage.objects)
+    replica = cluster.world.leader().node.replica
+    before = dict(storage.objects)
     last = replica.wal.synced.point
-    await it.call("stop")
+
+    await cluster.call("stop")
+
     assert replica.wal.synced.point.index == last.index + 1
     assert storage.objects == before
-    assert it.is_uploaded()
+    assert cluster.is_uploaded()

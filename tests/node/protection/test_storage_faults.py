@@ -1,4 +1,14 @@
-"""Parts that change or vanish in the repository, and a volume that is gone at the next start."""
+"""The leader copes with parts that change or vanish, and with a volume that is gone at the next start.
+
+A *part* is an uploaded piece of the log segment that is still open. The sealed segment (`.wal`) replaces it
+later. A *probe* is the periodic inspection of the repository by the leader. A status request also causes one,
+unless the last is very recent. The remedy with `--init` appears when a directory that was a repository is
+found empty.
+
+`@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory. `start`
+returns that `storage`, whose `objects` are the files by key. `is_uploaded()` tells whether a restore would
+have the last write. `assert_recovers()` waits for the verdict SAFE, and confirms it by a restore.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -10,104 +20,126 @@ from neumann.errors import NotFound, Unavailable
 from neumann.node.protection import log_files
 from neumann.remedy import free_repository
 from tests.campaigns.protection.scenario import new_key_file
-from tests.node.protection.simulated import BOTH, simulated
+from tests.node.protection.simulated import for_bucket_and_directory, simulated
 from tests.sim.disk import SimDisk
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend
 
+JUNK = b"x" * 99
 
-async def write_parts(it, count=3):
+
+async def write_parts(cluster, count=3):
     for _ in range(count):
-        await it.world.write()
+        await cluster.world.write()
         await asyncio.sleep(1)
 
 
 @pytest.mark.integration
-@BOTH
+@for_bucket_and_directory
 @pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("when", ["before a probe", "after a probe", "during an outage"])
 @pytest.mark.parametrize("change", ["truncated", "extended"])
 @simulated
 async def test_a_part_of_another_size_is_replaced_by_its_segment(
-    it, kind, is_encrypted, when, change, tmp_path
+    cluster, kind, is_encrypted, when, change, tmp_path
 ):
-    it.world.key_file = new_key_file(tmp_path) if is_encrypted else ""
-    storage = await it.start(kind, encryption_key_file=it.world.key_file)
-    await write_parts(it)
+    cluster.world.key_file = new_key_file(tmp_path) if is_encrypted else ""
+    storage = await cluster.start(kind, encryption_key_file=cluster.world.key_file)
+    await write_parts(cluster)
     if when == "after a probe":
-        await it.ask()
-    key = it.keys(".part")[-2:][0]
+        await cluster.request_status()
+
+    key = cluster.keys(".part")[-2:][0]  # the last but one, or the only one
     data = storage.objects[key]
-    storage.objects[key] = data[:-20] if change == "truncated" else data + b"x" * 99
-    if when == "during an outage":  # the stream attaches again before a probe sees it
+    storage.objects[key] = data[:-20] if change == "truncated" else data + JUNK
+    if when == "during an outage":  # The uploads resume before a probe sees the change.
         storage.fail("put")
-        await write_parts(it, 1)
+        await write_parts(cluster, 1)
     await asyncio.sleep(20)
-    assert (await it.ask()).verdict == "SAFE"
-    assert it.is_uploaded()
+
+    assert (await cluster.request_status()).verdict == "SAFE"
+    assert cluster.is_uploaded()
+    # The part is either gone or intact again.
     assert storage.objects.get(key, data).startswith(data)
-    assert b"x" * 99 not in storage.objects.get(key, b"")
+    assert JUNK not in storage.objects.get(key, b"")
 
 
 @pytest.mark.integration
-@BOTH
+@for_bucket_and_directory
 @simulated
-async def test_intact_encrypted_parts_cause_no_seal(it, kind, tmp_path):
-    it.world.key_file = new_key_file(tmp_path)
-    await it.start(kind, encryption_key_file=it.world.key_file)
-    segments = it.keys(".wal")
-    await write_parts(it)
+async def test_intact_encrypted_parts_cause_no_seal(cluster, kind, tmp_path):
+    cluster.world.key_file = new_key_file(tmp_path)
+    await cluster.start(kind, encryption_key_file=cluster.world.key_file)
+    segments = cluster.keys(".wal")
+
+    await write_parts(cluster)
     await asyncio.sleep(20)
-    assert it.keys(".wal") == segments
-    assert (await it.ask()).verdict == "SAFE"
+
+    assert cluster.keys(".wal") == segments
+    assert (await cluster.request_status()).verdict == "SAFE"
+
+
+async def new_host_and_empty_directory(cluster):
+    """Return the only host with an empty disk, and an empty directory as its repository. It is still off."""
+    await cluster.start(FILE_SYSTEM, backup_every=0)
+    [host] = cluster.world.hosts
+    await host.stop()
+    host.disk = SimDisk()
+    cluster.world.storage.objects = {}
+    return host
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("end", ["stop", "crash"])
 @pytest.mark.parametrize("stored", [".history", ".part"])
 @simulated
-async def test_after_a_short_first_run_nothing_is_written_to_an_empty_mount_point(it, end, stored):
+async def test_after_a_short_first_run_nothing_is_written_to_an_empty_mount_point(cluster, end, stored):
     """No segment gets into the repository, so the log never says that the archive has started."""
-    await it.start(FILE_SYSTEM, backup_every=0)
-    [host], storage = it.world.hosts, it.world.storage
-    await host.stop()
-    host.disk, storage.objects = SimDisk(), {}
+    host = await new_host_and_empty_directory(cluster)
+    storage = cluster.world.storage
+
+    # The first run stores only its history file, or also parts.
     storage.fail("put", "*.wal" if stored == ".part" else "*.wal*", times=10_000)
     await host.boot()
     await asyncio.sleep(5)
-    assert it.keys(stored)
-    assert not it.keys(".wal")
-    await host.stop() if end == "stop" else host.crash(loses_power=True)
+    assert cluster.keys(stored)
+    assert not cluster.keys(".wal")
+    if end == "stop":
+        await host.stop()
+    else:
+        host.crash(loses_power=True)
+
+    # At the next start, uploads would work, but the volume is not mounted.
     volume, storage.objects = storage.objects, {}
     storage._planned.clear()
     await host.boot()
     await asyncio.sleep(20)
-    assert "--init" in (await it.ask()).remedy
+    assert "--init" in (await cluster.request_status()).remedy
     await host.stop()
     assert not storage.objects
+
+    # The volume is back.
     storage.objects = volume
     await host.boot()
-    await it.until_safe()
+    await cluster.until_safe()
 
 
 @simulated
-async def test_a_clean_stop_leaves_the_start_of_the_archive_in_the_log(it):
-    """Other members, and a copy of the directory, have no note of it."""
-    await it.start(FILE_SYSTEM, backup_every=0)
-    [host], storage = it.world.hosts, it.world.storage
-    await host.stop()
-    host.disk, storage.objects = SimDisk(), {}
-    storage.fail("put", "*.wal", times=4)
+async def test_a_clean_stop_leaves_the_start_of_the_archive_in_the_log(cluster):
+    """Only the log can tell other members, or a copy of the data directory, that the archive has started."""
+    host = await new_host_and_empty_directory(cluster)
+    cluster.world.storage.fail("put", "*.wal", times=4)
     await host.boot()
-    while it.world.leader() is None or not it.keys(".part"):
+    while cluster.world.leader() is None or not cluster.keys(".part"):
         await asyncio.sleep(0.01)
     replica = host.node.replica
     assert not replica.state.archiving.through
+
     await host.stop()
     assert replica.state.archiving.through
 
 
 class Forgetful(MemoryBackend):
-    """Reports a listed part as missing, a number of times."""
+    """A backend that reports a listed part as missing, once for each item in `denials`."""
 
     denials = None
 
@@ -120,15 +152,17 @@ class Forgetful(MemoryBackend):
 
 @pytest.mark.parametrize("times", [1, 99])
 @simulated
-async def test_a_listed_part_that_is_not_found_is_never_the_end_of_the_log(it, times, monkeypatch):
-    storage = await it.start(FILE_SYSTEM, Forgetful)
-    await write_parts(it)
-    env, repository = it.world.direct()
-    replica, before = it.world.leader().node.replica, dict(storage.objects)
-    history, last = replica.manifest.history, it.world.acknowledged[-1][1]
+async def test_a_listed_part_that_is_not_found_is_never_the_end_of_the_log(cluster, times, monkeypatch):
+    """Both ways to find the end of the log retry a missing part, and fail if it stays missing."""
+    storage = await cluster.start(FILE_SYSTEM, Forgetful)
+    await write_parts(cluster)
+    env, repository = cluster.world.open_as_operator()
+    history = cluster.world.leader().node.replica.manifest.history
+    before = dict(storage.objects)
+    _, last_written_index = cluster.world.acknowledged[-1]
 
     def catalog_end():
-        catalog = Catalog(env.backends, f"{it.world.location}/wal")
+        catalog = Catalog(env.backends, f"{cluster.world.location}/wal")
         return catalog.scan(catalog.last_to_begin(history.timeline), bodies=True).last.index
 
     def stream_end():
@@ -137,7 +171,7 @@ async def test_a_listed_part_that_is_not_found_is_never_the_end_of_the_log(it, t
     for find in (catalog_end, stream_end):
         monkeypatch.setattr(Forgetful, "denials", [None] * times)
         if times == 1:
-            assert find() >= last
+            assert find() >= last_written_index
         else:
             with pytest.raises((Unavailable, FileNotFoundError)):
                 find()
@@ -145,35 +179,44 @@ async def test_a_listed_part_that_is_not_found_is_never_the_end_of_the_log(it, t
 
 
 @pytest.mark.integration
-@BOTH
+@for_bucket_and_directory
 @simulated
-async def test_a_backup_without_any_log_is_not_safe(it, kind):
-    storage = await it.start(kind, upload_interval=5.0)
+async def test_a_backup_without_any_log_is_not_safe(cluster, kind):
+    storage = await cluster.start(kind, upload_interval=5.0)
     await asyncio.sleep(10)
-    [host] = it.world.hosts
+
+    # With rare uploads, a backup can be newer than the archived log.
+    [host] = cluster.world.hosts
     backup = replace(host.config.backup, upload_interval=60.0)
     host.process.run(host.node.take_config, replace(host.config, backup=backup))
-    await it.world.write()
+    await cluster.world.write()
     await asyncio.sleep(1)
     host.process.run(host.node.host.protector.request_backup)
     await asyncio.sleep(10)
-    for key in it.keys(".wal") + it.keys(".part"):
+
+    # All log is lost, so a restore of `latest` fails.
+    for key in cluster.keys(".wal") + cluster.keys(".part"):
         del storage.objects[key]
     await asyncio.sleep(5)
     with pytest.raises(NotFound):
-        it.is_uploaded()
-    assert "restore" in await it.steps()
-    await it.heals()
+        cluster.is_uploaded()
+    assert "restore" in await cluster.problem_steps()
+
+    await cluster.assert_recovers()
 
 
 @pytest.mark.integration
 @simulated
-async def test_a_bucket_with_room_for_parts_but_not_for_their_segment_is_reported_as_full(it):
-    storage = await it.start()
+async def test_a_bucket_with_room_for_parts_but_not_for_their_segment_is_reported_as_full(cluster):
+    storage = await cluster.start()
+    # The write fits once, as parts, but not a second time.
     storage.capacity_bytes = storage.used_bytes() + 150_000
-    await it.world.write_large(100_000)
+
+    await cluster.world.write_large(100_000)
     await asyncio.sleep(10)
-    [problem] = (await it.ask()).protection.problems
-    assert (problem.step, problem.remedy) == ("archive", free_repository(it.world.location, ""))
+
+    [problem] = (await cluster.request_status()).protection.problems
+    assert (problem.step, problem.remedy) == ("archive", free_repository(cluster.world.location, ""))
+
     storage.capacity_bytes = None
-    await it.heals()
+    await cluster.assert_recovers()

@@ -1,4 +1,11 @@
-"""The last upload of a node that keeps serving, and its time limits, in virtual time."""
+"""An embedded store uploads its log when the application begins to exit, and keeps serving afterwards.
+
+Later exit handlers may delete the data directory, which is called the *cleanup*. The node `expects_cleanup`
+while that would lose no write. SHUTDOWN_S is the time that it may spend on a last upload.
+
+`@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory.
+`is_uploaded()` tells whether a restore would have the last write.
+"""
 
 import asyncio
 
@@ -7,7 +14,7 @@ import pytest
 from neumann.embedded.closing import upload_before_exit
 from neumann.errors import Unavailable
 from neumann.node.replica.archive.archiving import SHUTDOWN_S
-from tests.node.protection.simulated import BOTH, simulated
+from tests.node.protection.simulated import for_bucket_and_directory, simulated
 
 pytestmark = pytest.mark.integration
 
@@ -16,75 +23,90 @@ async def begin_exit(host, is_exiting=lambda: True):
     await host.process.call(upload_before_exit(host.node, is_exiting))
 
 
-@BOTH
+@for_bucket_and_directory
 @pytest.mark.parametrize("nodes", [1, 3])
 @simulated
-async def test_it_uploads_at_once_and_then_returns_to_the_interval(it, kind, nodes):
-    await it.start(kind, nodes=nodes, upload_interval=30.0)
-    await it.world.write()
-    await asyncio.gather(*(begin_exit(it.world.leader()) for _ in range(16)))
-    assert it.is_uploaded()
+async def test_it_uploads_at_once_and_then_returns_to_the_interval(cluster, kind, nodes):
+    await cluster.start(kind, nodes=nodes, upload_interval=30.0)
+    await cluster.world.write()
+
+    await asyncio.gather(*(begin_exit(cluster.world.leader()) for _ in range(16)))
+    assert cluster.is_uploaded()
+
+    # Later writes wait for the upload interval again.
     for _ in range(2):  # The first write after a pause is uploaded immediately.
         await asyncio.sleep(1)
-        await it.world.write()
+        await cluster.world.write()
     await asyncio.sleep(5)
-    assert not it.is_uploaded()
+    assert not cluster.is_uploaded()
 
 
-@BOTH
+@for_bucket_and_directory
 @simulated
-async def test_the_last_member_uploads_without_a_quorum(it, kind):
-    await it.start(kind, nodes=3)
-    last = it.world.leader()
-    it.world.storage.is_down = True
-    await it.world.write()
-    await asyncio.gather(*(host.stop() for host in it.world.hosts if host is not last))
+async def test_the_last_member_uploads_without_a_quorum(cluster, kind):
+    await cluster.start(kind, nodes=3)
+    last = cluster.world.leader()
+
+    # The leader loses its quorum while it has a write that it could not upload.
+    cluster.world.storage.is_down = True
+    await cluster.world.write()
+    await asyncio.gather(*(host.stop() for host in cluster.world.hosts if host is not last))
     await asyncio.sleep(5)
-    it.world.storage.is_down = False
+    cluster.world.storage.is_down = False
     assert not last.node.replica.leads
-    assert not it.is_uploaded()
+    assert not cluster.is_uploaded()
+
     await begin_exit(last)
-    assert it.is_uploaded()
+    assert cluster.is_uploaded()
 
 
 @simulated
-async def test_a_follower_leaves_later_writes_to_its_leader(it):
-    await it.start(nodes=3)
-    follower = next(host for host in it.world.hosts if host is not it.world.leader())
+async def test_a_follower_leaves_later_writes_to_its_leader(cluster):
+    await cluster.start(nodes=3)
+    follower = cluster.follower()
+
     await begin_exit(follower)
-    await it.world.write()
+    await cluster.world.write()
     await asyncio.sleep(1)
+
     assert follower.node.replica.archiving.expects_cleanup
 
 
 @pytest.mark.parametrize("writes", [False, True])
 @simulated
-async def test_a_repository_that_hangs_is_awaited_twice_only_for_missing_writes(it, writes):
-    await it.start()
-    [host] = it.world.hosts
-    it.world.link.is_black = True
+async def test_a_repository_that_hangs_is_awaited_twice_only_for_missing_writes(cluster, writes):
+    await cluster.start()
+    [host] = cluster.world.hosts
+    cluster.world.link.is_hanging = True
     await asyncio.sleep(5)
-    started_s = it.world.loop.time()
+
+    started_s = cluster.world.loop.time()
     if writes:
-        await it.world.write()
+        await cluster.world.write()
         with pytest.raises(Unavailable):
             await begin_exit(host)
     else:
         await begin_exit(host)
     await host.stop()
-    assert it.world.loop.time() - started_s < (2 if writes else 1) * SHUTDOWN_S + 1
+
+    assert cluster.world.loop.time() - started_s < (2 if writes else 1) * SHUTDOWN_S + 1
 
 
 @simulated
-async def test_a_cleanup_is_expected_until_a_write_or_another_application(it):
-    await it.start()
-    [host], newcomers = it.world.hosts, []
+async def test_a_cleanup_is_expected_until_a_write_or_another_application(cluster):
+    await cluster.start()
+    [host] = cluster.world.hosts
     archiving = host.node.replica.archiving
+
     await begin_exit(host)
     await asyncio.sleep(600)
     assert archiving.expects_cleanup
-    await it.world.write()
+
+    await cluster.world.write()
     assert not archiving.expects_cleanup
+
+    # The exit of one application does not count once another one has attached to the node.
+    newcomers = []
     await begin_exit(host, is_exiting=lambda: not newcomers)
     assert archiving.expects_cleanup
     newcomers.append("worker")
@@ -92,9 +114,11 @@ async def test_a_cleanup_is_expected_until_a_write_or_another_application(it):
 
 
 @simulated
-async def test_the_first_backup_of_a_new_store_does_not_run_beside_the_cleanup(it):
-    [host] = it.create_hosts()
+async def test_the_first_backup_of_a_new_store_does_not_run_beside_the_cleanup(cluster):
+    [host] = cluster.create_hosts()
     await host.boot()
+
+    # The backup and its expiry are finished before any cleanup can begin.
     await begin_exit(host)
-    assert it.keys("/manifest")
-    assert it.keys("expiry.json")
+    assert cluster.keys("/manifest")
+    assert cluster.keys("expiry.json")

@@ -1,49 +1,68 @@
-"""The operation behind `Store.wait_protected`, in virtual time."""
+"""The operation behind `Store.wait_protected`, which waits until the repository has all acknowledged writes.
+
+A client polls for that. `poll_protected` is one such request, whose reply has a `problem` until the writes
+are protected, and `becomes_protected` continues to poll after a reply.
+
+`@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory.
+`is_uploaded()` tells whether a restore would have the last write.
+"""
 
 import asyncio
 
 import pytest
 
-from tests.node.protection.simulated import BOTH, simulated, step, steps
+from tests.node.protection.simulated import (
+    becomes_protected,
+    for_bucket_and_directory,
+    poll_protected,
+    simulated,
+)
 
 pytestmark = pytest.mark.integration
 
 
-@BOTH
+@for_bucket_and_directory
 @simulated
-async def test_a_follower_confirms_a_write_only_after_the_outage(it, kind):
-    storage = await it.start(kind, nodes=3)
-    follower = next(host for host in it.world.hosts if host is not it.world.leader())
+async def test_a_follower_confirms_a_write_only_after_the_outage(cluster, kind):
+    storage = await cluster.start(kind, nodes=3)
+    follower = cluster.follower()
+
     storage.is_down = True
-    await it.world.write()
-    reply = await step(follower)
+    await cluster.world.write()
+    reply = await poll_protected(follower)
     assert reply["problem"]
-    assert not await steps(follower, reply, 20)
+    assert not await becomes_protected(follower, reply, polls=20)
+
     storage.is_down = False
-    assert await steps(follower, reply, 20)
-    assert it.is_uploaded()
+    assert await becomes_protected(follower, reply, polls=20)
+    assert cluster.is_uploaded()
 
 
 @simulated
-async def test_a_waiting_client_does_not_wait_for_the_upload_interval(it):
-    await it.start(upload_interval=60.0)
-    leader = it.world.leader()
+async def test_a_waiting_client_does_not_wait_for_the_upload_interval(cluster):
+    await cluster.start(upload_interval=60.0)
+    leader = cluster.world.leader()
+
     for _ in range(3):
-        await it.world.write()
-        assert await steps(leader, await step(leader), 2)
-        assert it.is_uploaded()
-    await it.world.write()
+        await cluster.world.write()
+        assert await becomes_protected(leader, await poll_protected(leader), polls=2)
+        assert cluster.is_uploaded()
+
+    # Without a waiting client, the interval applies.
+    await cluster.world.write()
     await asyncio.sleep(5)
-    assert not it.is_uploaded()
+    assert not cluster.is_uploaded()
 
 
 @simulated
-async def test_a_leader_that_missed_the_first_step_uploads_at_once(it):
-    await it.start(upload_interval=60.0)
-    leader = it.world.leader()
-    await it.world.write()
+async def test_a_leader_that_missed_the_first_step_uploads_at_once(cluster):
+    """The client's first request went to another leader, so this one only gets a request with an index."""
+    await cluster.start(upload_interval=60.0)
+    leader = cluster.world.leader()
+    await cluster.world.write()
     await asyncio.sleep(5)
-    await it.world.write()
-    assert not it.is_uploaded()
-    assert await steps(leader, {"index": leader.node.replica.raft.last.index}, 2)
-    assert it.is_uploaded()
+    await cluster.world.write()
+    assert not cluster.is_uploaded()
+
+    assert await becomes_protected(leader, {"index": leader.node.replica.raft.last.index}, polls=2)
+    assert cluster.is_uploaded()
