@@ -60,9 +60,8 @@ async def test_the_status_has_the_lost_part_of_the_window(cluster, kind):
     newest, _, oldest, *earlier = repository.backups()
     for backup in earlier:
         repository.remove_backup(backup)
-    del storage.objects[
-        cluster.keys(".wal")[0]
-    ]  # A restore can no longer replay the log from the empty state.
+    # A restore can no longer replay the log from the empty state.
+    del storage.objects[cluster.keys(".wal")[0]]
     corrupt_a_shared_table_file(cluster, newest, oldest)
 
     assert not verify(repository, ONE_BACKUP, env=env).ok

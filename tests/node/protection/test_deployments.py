@@ -47,9 +47,8 @@ async def after_long_runs(cluster, runs, segments=12):
         await cluster.segments(segments)
         disks.append(await deploy(cluster))
     await asyncio.sleep(5)
-    await (
-        cluster.request_status()
-    )  # Until the next probe, only the look of `wait_protected` can notice anything.
+    # Until the next probe, only the look of `wait_protected` can notice anything.
+    await cluster.request_status()
     return disks
 
 
@@ -78,11 +77,10 @@ async def test_wait_protected_lists_the_earlier_logs_concurrently(cluster):
             listings_by_time[cluster.world.loop.time()] += 1
 
     storage.on_request = count
-    cluster.world.link.lane_s = lambda random: (
-        random.uniform(0.9, 1) * cluster.world.link.latency_s
-    )  # nearly constant
+    # Each request takes nearly the same time.
+    cluster.world.link.lane_s = lambda random: random.uniform(0.9, 1) * cluster.world.link.latency_s
 
-    # The look takes one listing for each of the six timelines, and they overlap in time.
+    # The look takes at most one listing for each of the six timelines, and they overlap in time.
     assert not (await poll_protected(cluster.world.leader()))["problem"]
     assert listings_by_time.total() <= 6
     assert max(listings_by_time.values()) <= 2
@@ -148,9 +146,8 @@ async def test_listings_that_hang_leave_threads_for_the_uploads(cluster, is_canc
     cluster.world.link.is_hanging = True
     if is_cancelled:
         for _ in range(6):
-            await poll_protected(
-                leader
-            )  # Without a new write, each call runs its own look, and gives up on it.
+            # Without a new write, each call runs its own look, and gives up on it.
+            await poll_protected(leader)
     else:
         monitor_of(leader).rivals.request_look()
         await asyncio.sleep(16)

@@ -28,9 +28,8 @@ async def test_the_wait_for_a_first_backup_is_a_warning_only_if_it_fails(cluster
     storage = await cluster.start()
     await cluster.segments(1)
     restored = await restore_in_place(cluster)
-    host = BusyHost(
-        cluster.world, cluster.world.network, restored.config
-    )  # The wait must span several samples.
+    # The wait must span several samples.
+    host = BusyHost(cluster.world, cluster.world.network, restored.config)
     host.disk = restored.disk
     cluster.world.hosts = [host]
     if backup == "failing":

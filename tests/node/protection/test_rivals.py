@@ -137,9 +137,8 @@ async def test_protection_without_a_backup_needs_the_whole_path_through_the_pare
     disk = restored_disk(cluster.world)
 
     if lost == "manifest":
-        del storage.objects[
-            cluster.keys(".wal")[0]
-        ]  # Otherwise a restore could replay the log from the empty state.
+        # Otherwise a restore could replay the log from the empty state.
+        del storage.objects[cluster.keys(".wal")[0]]
     if lost:
         del storage.objects[cluster.keys(lost)[-1]]
 
