@@ -1,2 +1,4 @@
-"""What the clients of a cluster did and heard, as a file, and the judges of it. Pure; uses no product
-code."""
+"""Records the requests of a cluster's clients as a history, and checks that history for consistency.
+
+It uses no code of the product.
+"""

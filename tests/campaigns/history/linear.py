@@ -1,15 +1,17 @@
-"""Linearizability of one key's operations, with the search of Wing and Gong and the memo of Lowe.
+"""Checks that the operations of one key are linearizable, with Wing and Gong's search and Lowe's memo.
 
-Judging each key alone is enough, because a history is linearizable if that of each object is (Herlihy and
-Wing, theorem 1). The order must also be that of the log: operations with a revision come in the order of
-their revisions. So there is little left to search:
+The search looks for one order of all operations that respects real time and explains every result. Checking
+each key alone is enough, because a history is linearizable if that of each object is (Herlihy and Wing,
+theorem 1). The order must also be that of the log: operations with a revision come in the order of their
+revisions. So there is little left to search:
 
-* Writes and failed conditions with a known revision have a fixed order. An unknown write whose value was read
-  has a known revision too.
-* A get that fits the present row, and may come next, is taken at once. It changes nothing, so taking it early
-  can't spoil an order in which it comes later.
-* Only an unknown write that nobody saw may come at any time from its invocation on, or never. Of several with
-  the same effect, the one that was invoked first is tried, because it may come wherever the others may.
+* Writes and failed conditions with a known revision, the "entries", have a fixed order. A write with an
+  unknown outcome has a known revision too, if its value was read.
+* A get that fits the present row, and may come next, is placed immediately. It changes nothing, so placing it
+  early cannot spoil an order in which it comes later.
+* Only an "unseen" write, whose outcome is unknown and whose value was never read, may come at any time from
+  its invocation on, or never. Of several with the same effect, the one that was invoked first is tried,
+  because it may come wherever the others may.
 """
 
 from __future__ import annotations
@@ -20,42 +22,48 @@ from itertools import pairwise
 
 from tests.campaigns.history.record import DELETE, GET, INSERT, NEVER_NS, PUT, REPLACE, Operation, Outcome
 
-_Row = tuple[str, int]
-"""(value, revision) of the row."""
+_Row = tuple[str, int]  # the value and the revision
 _ABSENT: _Row = ("", 0)
-_UNSEEN: _Row = ("?", -1)  # of a write that nobody read: no get and no `if_revision` can name it
+_UNSEEN: _Row = ("?", -1)  # the row after an unseen write, which no get and no `if_revision` can match
+_State = tuple[int, int, int, _Row]  # (placed, pending, next_entry, row), as described in `_Search`
 _STEPS_MAX = 2_000_000
 
 
 class Illegal(Exception):
-    """There is no legal order; the text says what does not fit."""
+    """The operations have no legal order. The message says which of them does not fit."""
 
 
 def check_key(operations: Iterable[Operation]) -> None:
     """Raise Illegal unless these operations, all of one key, are linearizable."""
-    told = [one for one in operations if one.outcome is not Outcome.REFUSED]
-    gets = [one for one in told if one.kind == GET and one.outcome is Outcome.OK]
-    seen = _revisions_seen(operations, gets)
+    not_refused = [op for op in operations if op.outcome is not Outcome.REFUSED]
+    gets = [op for op in not_refused if op.kind == GET and op.outcome is Outcome.OK]
+    revision_read = _revisions_read(operations, gets)
+
     entries: list[Operation] = []
     unseen: list[Operation] = []
-    for one in told:
-        if one.kind == GET:
+    for op in not_refused:
+        if op.kind == GET:
             continue
-        if one.outcome is Outcome.UNKNOWN and (one.kind == DELETE or one.value not in seen):
-            unseen.append(one)
+        if op.outcome is Outcome.UNKNOWN and (op.kind == DELETE or op.value not in revision_read):
+            unseen.append(op)
         else:
-            entries.append(one)
-    ordered = sorted((_revision(one, seen), one.id, one) for one in entries)
-    for (revision, _, before), (other, _, after) in pairwise(ordered):
-        if revision == other:
-            raise Illegal(f"two operations at revision {revision}: {before}; {after}")
-    _Search([(revision, one) for revision, _, one in ordered], gets, unseen).run()
+            entries.append(op)
+
+    ordered = sorted((op.revision or revision_read[op.value], op.id, op) for op in entries)
+    for (revision, _, op), (next_revision, _, next_op) in pairwise(ordered):
+        if revision == next_revision:
+            raise Illegal(f"two operations at revision {revision}: {op}; {next_op}")
+
+    _Search([(revision, op) for revision, _, op in ordered], gets, unseen).run()
 
 
-def _revisions_seen(operations: Iterable[Operation], gets: Sequence[Operation]) -> dict[str, int]:
-    """Value -> the revision at which it was read. Each must come from a write, and have only one revision."""
-    writers = {one.value: one for one in operations if one.kind in (PUT, INSERT, REPLACE)}
-    seen: dict[str, int] = {}
+def _revisions_read(operations: Iterable[Operation], gets: Sequence[Operation]) -> dict[str, int]:
+    """Return the revision at which each value was read.
+
+    Raises Illegal if a value does not come from a write that may have taken effect, or has two revisions.
+    """
+    writers = {op.value: op for op in operations if op.kind in (PUT, INSERT, REPLACE)}
+    revisions: dict[str, int] = {}
     for get in gets:
         if not get.value:
             if get.revision:
@@ -64,109 +72,124 @@ def _revisions_seen(operations: Iterable[Operation], gets: Sequence[Operation]) 
         writer = writers.get(get.value)
         if writer is None or writer.outcome in (Outcome.REFUSED, Outcome.CONDITION):
             raise Illegal(f"phantom: nobody's write, or one that was not done, was read: {get}; {writer}")
-        known = seen.setdefault(get.value, writer.revision or get.revision)
-        if known != get.revision:
-            raise Illegal(f"one write at the revisions {known} and {get.revision}: {get}; {writer}")
-    return seen
-
-
-def _revision(one: Operation, seen: dict[str, int]) -> int:
-    return one.revision or seen[one.value]
+        expected = revisions.setdefault(get.value, writer.revision or get.revision)
+        if expected != get.revision:
+            raise Illegal(f"one write at the revisions {expected} and {get.revision}: {get}; {writer}")
+    return revisions
 
 
 class _Search:
-    """A depth-first search. `done` has a bit for each operation that already has its place in the order."""
+    """A depth-first search that places the operations in order, one by one.
+
+    A state of the search is a tuple of:
+
+    - `placed`: a bit for each operation that has its place in the order
+    - `pending`: the position in `_by_end` of the first operation that is not placed
+    - `next_entry`: the position in `_entries` of the first entry that is not placed
+    - `row`: the row after the placed operations
+    """
 
     def __init__(
         self, entries: list[tuple[int, Operation]], gets: list[Operation], unseen: list[Operation]
     ) -> None:
         self._entries = entries
-        everything = [one for _, one in entries] + gets + unseen
-        self._bit = {one.id: 1 << place for place, one in enumerate(everything)}
-        self._by_end = sorted((one for one in everything if one.ended_ns < NEVER_NS), key=_ended)
-        self._gets: dict[_Row, list[Operation]] = defaultdict(list)
-        for get in sorted(gets, key=_invoked):
-            self._gets[get.value, get.revision].append(get)
-        self._unseen = sorted(unseen, key=_invoked)
+        everything = [op for _, op in entries] + gets + unseen
+        self._bit = {op.id: 1 << position for position, op in enumerate(everything)}
+        # The operations that were answered, and so must be placed, by the time of their end.
+        self._by_end = sorted((op for op in everything if op.ended_ns < NEVER_NS), key=_ended_ns)
+        self._gets_of_row: dict[_Row, list[Operation]] = defaultdict(list)
+        for get in sorted(gets, key=_invoked_ns):
+            self._gets_of_row[get.value, get.revision].append(get)
+        self._unseen = sorted(unseen, key=_invoked_ns)
 
     def run(self) -> None:
-        """Raise Illegal unless every operation that ended finds its place."""
-        stack = [(0, 0, 0, _ABSENT)]
-        met = set(stack)
-        best = -1, _ABSENT, 0
+        """Raise Illegal unless every answered operation can be placed."""
+        stack: list[_State] = [(0, 0, 0, _ABSENT)]
+        visited = set(stack)
+        furthest = -1, _ABSENT, 0  # the arguments of `_dead_end` for the state that got furthest
         for _ in range(_STEPS_MAX):
             if not stack:
-                raise self._stuck(*best)
-            done, ended, entry, row = stack.pop()
-            done, ended = self._take_gets(done, ended, row)
-            if ended == len(self._by_end):
+                raise self._dead_end(*furthest)
+
+            placed, pending, next_entry, row = stack.pop()
+            placed, pending = self._place_gets(placed, pending, row)
+            if pending == len(self._by_end):
                 return
-            best = max(best, (ended, row, done))
-            for found in self._next(done, ended, entry, row):
-                if found not in met:
-                    met.add(found)
-                    stack.append(found)
-        raise Illegal(f"not decided within {_STEPS_MAX} steps: {self._stuck(*best)}")
 
-    def _take_gets(self, done: int, ended: int, row: _Row) -> tuple[int, int]:
-        """All gets that fit, and how many of `_by_end`, from the front, are done."""
-        ended = self._advance(done, ended)
-        for get in self._gets.get(row, ()):
-            if ended < len(self._by_end) and get.invoked_ns > self._by_end[ended].ended_ns:
+            furthest = max(furthest, (pending, row, placed))
+            for state in self._next_states(placed, pending, next_entry, row):
+                if state not in visited:
+                    visited.add(state)
+                    stack.append(state)
+        raise Illegal(f"not decided within {_STEPS_MAX} steps: {self._dead_end(*furthest)}")
+
+    def _place_gets(self, placed: int, pending: int, row: _Row) -> tuple[int, int]:
+        """Place all gets that returned this row and may come now. Returns the new `placed` and `pending`."""
+        pending = self._skip_placed(placed, pending)
+        for get in self._gets_of_row.get(row, ()):
+            if pending < len(self._by_end) and get.invoked_ns > self._by_end[pending].ended_ns:
                 break
-            done |= self._bit[get.id]
-            ended = self._advance(done, ended)
-        return done, ended
+            placed |= self._bit[get.id]
+            pending = self._skip_placed(placed, pending)
+        return placed, pending
 
-    def _advance(self, done: int, ended: int) -> int:
-        while ended < len(self._by_end) and done & self._bit[self._by_end[ended].id]:
-            ended += 1
-        return ended
+    def _skip_placed(self, placed: int, pending: int) -> int:
+        while pending < len(self._by_end) and placed & self._bit[self._by_end[pending].id]:
+            pending += 1
+        return pending
 
-    def _next(self, done: int, ended: int, entry: int, row: _Row) -> list[tuple[int, int, int, _Row]]:
-        """What may follow, the likeliest last. Nothing may follow that was invoked after another one's
-        end."""
-        limit_ns = self._by_end[ended].ended_ns
-        found: dict[tuple[str, int], tuple[int, int, int, _Row]] = {}
-        for one in self._unseen:
-            if one.invoked_ns > limit_ns:
+    def _next_states(self, placed: int, pending: int, next_entry: int, row: _Row) -> list[_State]:
+        """Return the states after placing one more write. The likeliest is last, so it is tried first."""
+        # An operation that was invoked after the end of the pending one cannot come before it.
+        limit_ns = self._by_end[pending].ended_ns
+
+        # Try the earliest unseen write of each effect.
+        state_by_effect: dict[tuple[str, int], _State] = {}
+        for op in self._unseen:
+            if op.invoked_ns > limit_ns:
                 break
-            same = (one.kind, one.if_revision)
-            if same not in found and not done & self._bit[one.id] and _holds(one, row):
-                then = _ABSENT if one.kind == DELETE else _UNSEEN
-                found[same] = (done | self._bit[one.id], ended, entry, then)
-        options = list(found.values())
-        if entry < len(self._entries):
-            revision, one = self._entries[entry]
-            if one.invoked_ns <= limit_ns and _holds(one, row) != (one.outcome is Outcome.CONDITION):
-                options.append((done | self._bit[one.id], ended, entry + 1, _after(one, revision, row)))
-        return options
+            effect = (op.kind, op.if_revision)
+            if effect not in state_by_effect and not placed & self._bit[op.id] and _condition_holds(op, row):
+                next_row = _ABSENT if op.kind == DELETE else _UNSEEN
+                state_by_effect[effect] = (placed | self._bit[op.id], pending, next_entry, next_row)
+        states = list(state_by_effect.values())
 
-    def _stuck(self, ended: int, row: _Row, done: int) -> Illegal:
-        one = self._by_end[ended]
-        is_ = f"{row[0]!r} at {row[1]}" if row[1] else "absent"
-        left = sum(not done & self._bit[other.id] for other in self._by_end)
-        return Illegal(f"no place for {one}: at best the row is {is_} then ({left} operations are left)")
+        # Try the next entry, if the row explains its outcome.
+        if next_entry < len(self._entries):
+            revision, op = self._entries[next_entry]
+            was_applied = op.outcome is not Outcome.CONDITION
+            if op.invoked_ns <= limit_ns and _condition_holds(op, row) == was_applied:
+                next_row = _row_after(op, revision, row)
+                states.append((placed | self._bit[op.id], pending, next_entry + 1, next_row))
+        return states
 
-
-def _invoked(one: Operation) -> int:
-    return one.invoked_ns
-
-
-def _ended(one: Operation) -> int:
-    return one.ended_ns
+    def _dead_end(self, pending: int, row: _Row, placed: int) -> Illegal:
+        """Return the error that names the operation which could not be placed."""
+        op = self._by_end[pending]
+        value, revision = row
+        row_text = f"{value!r} at {revision}" if revision else "absent"
+        left = sum(not placed & self._bit[other.id] for other in self._by_end)
+        return Illegal(f"no place for {op}: at best the row is {row_text} then ({left} operations are left)")
 
 
-def _holds(one: Operation, row: _Row) -> bool:
-    """Whether the operation's condition holds for that row."""
-    if one.kind == INSERT:
+def _invoked_ns(op: Operation) -> int:
+    return op.invoked_ns
+
+
+def _ended_ns(op: Operation) -> int:
+    return op.ended_ns
+
+
+def _condition_holds(op: Operation, row: _Row) -> bool:
+    """Return whether the operation's condition holds for this row. One without a condition always holds."""
+    if op.kind == INSERT:
         return row == _ABSENT
-    if one.kind == REPLACE:
-        return row[1] == one.if_revision
+    if op.kind == REPLACE:
+        return row[1] == op.if_revision
     return True
 
 
-def _after(one: Operation, revision: int, row: _Row) -> _Row:
-    if one.outcome is Outcome.CONDITION:
+def _row_after(op: Operation, revision: int, row: _Row) -> _Row:
+    if op.outcome is Outcome.CONDITION:
         return row
-    return _ABSENT if one.kind == DELETE else (one.value, revision)
+    return _ABSENT if op.kind == DELETE else (op.value, revision)

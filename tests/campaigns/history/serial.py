@@ -23,25 +23,36 @@ class Call(NamedTuple):
 
 
 def check(writers, readers):
-    """`writers` are in the order of the log. Position N is the state after the first N of them."""
+    """Raise NotSerializable unless the calls are strictly serializable.
+
+    `writers` are in the order of the log. Position N is the state after the first N of them.
+    """
     states = [{}]
     positions = {}
     for call in writers:
         positions[call.name] = len(states) - 1
         states.append(states[-1] | call.writes)
 
+    # Go through the calls in real time. `earliest` is the lowest position for a call that begins now.
     calls = [*writers, *readers]
     events = [(call.begun_ns, "begin", call) for call in calls]
     events += [(call.ended_ns, "end", call) for call in calls]
     earliest = 0
     for _, event, call in sorted(events):
         if event == "end":
-            earliest = max(earliest, positions[call.name] + bool(call.writes))
+            position_after = positions[call.name] + (1 if call.writes else 0)
+            earliest = max(earliest, position_after)
             continue
+
+        # A writer's position is fixed by the log, and a reader takes the first one that fits.
         candidates = [positions[call.name]] if call.writes else range(earliest, len(states))
         for position in candidates:
-            if position >= earliest and call.reads == {key: states[position].get(key) for key in call.reads}:
+            if position >= earliest and _reads_hold(call, states[position]):
                 positions[call.name] = position
                 break
         else:
             raise NotSerializable(f"{call} fits no position from {earliest} on: {states[earliest]}")
+
+
+def _reads_hold(call, state):
+    return call.reads == {key: state.get(key) for key in call.reads}

@@ -1,4 +1,8 @@
-"""The checker of transactions, on the textbook anomalies."""
+"""The checker of transactions (serial.py) accepts concurrent readers, and finds the textbook anomalies.
+
+`check` takes the transactions that wrote, in the order of the log, and those that only read. A read of None
+means that the key was absent.
+"""
 
 import pytest
 
@@ -6,22 +10,37 @@ from tests.campaigns.history.serial import Call, NotSerializable, check
 
 pytestmark = pytest.mark.integration
 
-WRITE = Call("write", 10, 20, {"c": None}, {"a": 1, "b": 1})
+
+def reader(name, *, during, reads):
+    return Call(name, *during, reads, writes={})
+
+
+WRITE = Call("write", begun_ns=10, ended_ns=20, reads={"c": None}, writes={"a": 1, "b": 1})
+
+# The writers and the readers of each anomaly
 ANOMALIES = {
-    "read skew": ([WRITE], [Call("r", 0, 30, {"a": None, "b": 1}, {})]),
-    "stale read": ([WRITE], [Call("r", 21, 22, {"a": None}, {})]),
-    "read of the future": ([WRITE], [Call("r", 1, 2, {"a": 1}, {})]),
-    "reads that go back": ([WRITE], [Call("r", 11, 12, {"a": 1}, {}), Call("s", 13, 14, {"b": None}, {})]),
-    "write skew": ([WRITE, Call("w", 10, 20, {"a": None}, {"c": 2})], []),
-    "reordered writes": ([WRITE, Call("w", 1, 2, {}, {"d": 2})], []),
+    "read skew": ([WRITE], [reader("r", during=(0, 30), reads={"a": None, "b": 1})]),
+    "stale read": ([WRITE], [reader("r", during=(21, 22), reads={"a": None})]),
+    "read of the future": ([WRITE], [reader("r", during=(1, 2), reads={"a": 1})]),
+    "reads that go back": (
+        [WRITE],
+        [reader("r", during=(11, 12), reads={"a": 1}), reader("s", during=(13, 14), reads={"b": None})],
+    ),
+    "write skew": ([WRITE, Call("w", begun_ns=10, ended_ns=20, reads={"a": None}, writes={"c": 2})], []),
+    "reordered writes": ([WRITE, Call("w", begun_ns=1, ended_ns=2, reads={}, writes={"d": 2})], []),
 }
 
 
 def test_concurrent_readers_may_see_either_state():
-    check([WRITE], [Call("r", 11, 14, {"a": 1, "b": 1}, {}), Call("s", 13, 30, {"a": None}, {})])
+    sees_the_write = reader("r", during=(11, 14), reads={"a": 1, "b": 1})
+    misses_the_write = reader("s", during=(13, 30), reads={"a": None})
+
+    check([WRITE], [sees_the_write, misses_the_write])
 
 
 @pytest.mark.parametrize("anomaly", ANOMALIES)
 def test_an_anomaly_is_found(anomaly):
+    writers, readers = ANOMALIES[anomaly]
+
     with pytest.raises(NotSerializable):
-        check(*ANOMALIES[anomaly])
+        check(writers, readers)

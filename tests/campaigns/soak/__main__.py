@@ -1,5 +1,7 @@
-"""`scripts/campaign soak`: a cluster under real faults for as long as asked, and a verdict on what its
-clients saw."""
+"""`scripts/campaign soak`: runs a cluster under real faults, and checks what its clients saw.
+
+This is the command line. The run itself is in soak.py.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ from tests.support.environment import isolate
 _FAILURES_SHOWN = 20
 
 
-def arguments() -> argparse.Namespace:
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/campaign soak",
         description="Three servers in network namespaces under kills, partitions, pauses and a full disk, "
@@ -47,25 +49,28 @@ def arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-async def _until_told(run: Coroutine[Any, Any, Report]) -> Report:
-    """SIGTERM ends the run and its servers."""
+async def _cancel_on_sigterm(run: Coroutine[Any, Any, Report]) -> Report:
+    """Await the run. SIGTERM cancels it, which also stops its servers."""
     task = asyncio.create_task(run)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     return await task
 
 
 def main() -> int:
-    options = arguments()
-    if why := why_impossible():
-        print(f"scripts/campaign soak: {why}", file=sys.stderr)
+    options = parse_arguments()
+    if reason := why_impossible():
+        print(f"scripts/campaign soak: {reason}", file=sys.stderr)
         return 2
+
+    # This runs the module again in private namespaces, and returns only in that process.
     enter("tests.campaigns.soak")
     seed = options.seed if options.seed is not None else random.randrange(1 << 32)
     print(f"seed {seed}", flush=True)
     root = Path(tempfile.mkdtemp(prefix="neumann-soak-"))
     try:
         goal = Goal(options.minutes * 60, options.kills, options.partitions, options.faults)
-        report = uvloop.run(_until_told(soak(root, options.history or root / "history", seed, goal)))
+        history = options.history or root / "history"
+        report = uvloop.run(_cancel_on_sigterm(soak(root, history, seed, goal)))
     except asyncio.CancelledError:
         return 128 + signal.SIGTERM
     finally:
@@ -73,11 +78,12 @@ def main() -> int:
             print(f"kept: {root}", file=sys.stderr)
         else:
             shutil.rmtree(root, ignore_errors=True)
+
     print(report)
     if options.json:
         options.json.write_text(json.dumps(report.to_json(), indent=2) + "\n")
-    for text in report.failures[:_FAILURES_SHOWN]:
-        print(f"FAILED {text}")
+    for failure in report.failures[:_FAILURES_SHOWN]:
+        print(f"FAILED {failure}")
     return 1 if report.failures else 0
 
 

@@ -1,9 +1,11 @@
-"""The clients of a run. They share registers, write a journal of rows that are written once, and record
-everything.
+"""The clients of a soak run. They record each request and its result, for the checks in ../history.
 
-There are three kinds: one request at a time through any node; pipelined bursts through any node; and the
-public client, which finds the leader. No request is sent twice, and each value is written once. There are new
-registers every few seconds, so that the history of each stays short.
+They write two tables. The rows of `registers` are shared, and all clients read, overwrite and delete them.
+Each row of `journal` is written once. The registers get new keys every few seconds, so that the history of
+each key stays short.
+
+A client sends one request at a time or pipelined bursts, either through any node or through the public
+client, which finds the leader. No request is sent twice, and each value is written once.
 """
 
 from __future__ import annotations
@@ -24,61 +26,70 @@ from tests.campaigns.history.record import DELETE, GET, INSERT, PUT, REPLACE, Re
 REGISTERS, JOURNAL = "registers", "journal"
 TABLES = (REGISTERS, JOURNAL)
 _REGISTER_COUNT = 16
-_REGISTERS_LIVE_S = 10.0
+_REGISTER_LIFETIME_S = 10.0
 _TIMEOUT_S = 3.0
-_THINK_S = 0.03
-_AFTER_FAILURE_S = 0.2
+_MEAN_THINK_TIME_S = 0.03
+_PAUSE_AFTER_FAILURE_S = 0.2
+_SWITCH_NODE_PROBABILITY = 0.1
 _BURST_MAX = 30
 _PADDING_MAX = 300
-_NOT_DONE = (Unavailable, Paused)
-_UNKNOWN = (OutcomeUnknown, StorageFailed)
+_OPERATION_WEIGHTS = {GET: 25, PUT: 30, REPLACE: 14, INSERT: 8, DELETE: 8, JOURNAL: 15}
+
+# The errors that a client may get: the request either had no effect, or may have had one.
+_REFUSED_ERRORS = (Unavailable, Paused)
+_UNKNOWN_OUTCOME_ERRORS = (OutcomeUnknown, StorageFailed)
 
 
 class Tally:
-    """What all clients of a run saw: when writes were acknowledged, and errors that nobody expects."""
+    """Counts the acknowledged writes of all clients, and collects their unexpected errors.
+
+    `longest_gap_ns` is the longest time without an acknowledged write, and `longest_gap_at_ns` its start.
+    """
 
     def __init__(self) -> None:
         self.began_ns = self.acknowledged_ns = time.monotonic_ns()
         self.acknowledged = 0
         self.longest_gap_ns = 0
         self.longest_gap_at_ns = 0
-        self.surprises: list[str] = []
+        self.unexpected_errors: list[str] = []
 
     def acknowledge(self, now_ns: int) -> None:
-        """A write was acknowledged. Since the previous call, no client got one acknowledged."""
+        """Count a write that was acknowledged at this time."""
         self.acknowledged += 1
-        if now_ns - self.acknowledged_ns > self.longest_gap_ns:
-            self.longest_gap_ns, self.longest_gap_at_ns = now_ns - self.acknowledged_ns, self.acknowledged_ns
+        gap_ns = now_ns - self.acknowledged_ns
+        if gap_ns > self.longest_gap_ns:
+            self.longest_gap_ns = gap_ns
+            self.longest_gap_at_ns = self.acknowledged_ns
         self.acknowledged_ns = now_ns
 
 
-class Way(Protocol):
-    """How a client sends requests. `write` and `get` raise NeumannError. `node` is for the record."""
+class Transport(Protocol):
+    """How a client sends its requests. `write` and `get` raise NeumannError if they fail."""
 
-    def choose(self, random: Random) -> str:
-        """Choose another node, at random or by a rule; returns its name."""
+    def choose_node(self, random: Random) -> str:
+        """Choose the node for the next requests, and return its name for the history."""
         ...
 
     async def write(self, raw: bytes) -> tuple[int, int]:
-        """(index, Outcome)."""
+        """Send an encoded command, and return its log index and its `Outcome`."""
         ...
 
     async def get(self, table: str, key: str) -> tuple[Any, int] | None:
-        """(value, revision)."""
+        """Return the row's value and revision, or None if it does not exist."""
         ...
 
     async def close(self) -> None: ...
 
 
-class AnyNode:
-    """Sends requests to one node after the other, on the connection that peers use among themselves."""
+class PeerTransport:
+    """Sends requests to a random node, with the protocol that the nodes use among themselves."""
 
     def __init__(self, addresses: Mapping[str, str]) -> None:
         self._addresses = addresses
         self._net = RealNet()
         self._node = next(iter(addresses))
 
-    def choose(self, random: Random) -> str:
+    def choose_node(self, random: Random) -> str:
         self._node = random.choice(list(self._addresses))
         return self._node
 
@@ -87,8 +98,11 @@ class AnyNode:
         return index, outcome
 
     async def get(self, table: str, key: str) -> tuple[Any, int] | None:
-        found = await self._call("get", [table, key, False])
-        return (command.unpack_value(found[0]), found[1]) if found is not None else None
+        stale = False
+        row = await self._call("get", [table, key, stale])
+        if row is None:
+            return None
+        return command.unpack_value(row[0]), row[1]
 
     async def close(self) -> None:
         await self._net.close()
@@ -97,14 +111,16 @@ class AnyNode:
         return await self._net.call(self._addresses[self._node], method, params, _TIMEOUT_S)
 
 
-class Leader:
-    """The public client. It does not report the index at which a condition failed, so it gets no
-    conditions."""
+class PublicTransport:
+    """Sends requests with the public client, which finds the leader.
+
+    That client does not report the index at which a condition failed, so it gets no conditional writes.
+    """
 
     def __init__(self, addresses: Mapping[str, str]) -> None:
         self._client = neumann.connect(",".join(addresses.values()), timeout_s=_TIMEOUT_S)
 
-    def choose(self, random: Random) -> str:
+    def choose_node(self, random: Random) -> str:
         return "leader"
 
     async def write(self, raw: bytes) -> tuple[int, int]:
@@ -119,57 +135,66 @@ class Leader:
 
 
 class Client:
-    """One client. It has at most `burst` requests in flight."""
+    """Sends random operations, with at most `burst` of them in flight."""
 
     def __init__(
-        self, name: str, way: Way, random: Random, recorder: Recorder, tally: Tally, *, burst: int = 1
+        self,
+        name: str,
+        transport: Transport,
+        random: Random,
+        recorder: Recorder,
+        tally: Tally,
+        *,
+        burst: int = 1,
     ) -> None:
         self._name = name
-        self._way = way
+        self._transport = transport
         self._random = random
         self._recorder = recorder
         self._tally = tally
         self._burst = burst
-        self._conditions = not isinstance(way, Leader)
+        self._can_send_conditions = not isinstance(transport, PublicTransport)
         self._serial = 0
-        self._node = way.choose(random)
-        self._revisions: dict[str, int] = {}
+        self._node = transport.choose_node(random)
+        self._revisions: dict[str, int] = {}  # the last revision seen of each key
 
     async def run(self, is_over: Callable[[], bool]) -> None:
-        """Send requests until then."""
+        """Send requests until `is_over` returns True. After a failure, pause and choose a node again."""
         is_served = True
         try:
             while not is_over():
                 count = self._random.randrange(1, self._burst + 1) if is_served else 1
-                answers = await asyncio.gather(*(self._operate() for _ in range(count)))
-                is_served = all(answers)
+                results = await asyncio.gather(*(self._operate() for _ in range(count)))
+                is_served = all(results)
                 if not is_served:
-                    self._node = self._way.choose(self._random)
-                    await asyncio.sleep(_AFTER_FAILURE_S)
-                elif self._random.random() < 0.1:
-                    self._node = self._way.choose(self._random)
-                await asyncio.sleep(self._random.expovariate(1 / _THINK_S))
+                    self._node = self._transport.choose_node(self._random)
+                    await asyncio.sleep(_PAUSE_AFTER_FAILURE_S)
+                elif self._random.random() < _SWITCH_NODE_PROBABILITY:
+                    self._node = self._transport.choose_node(self._random)
+                await asyncio.sleep(self._random.expovariate(1 / _MEAN_THINK_TIME_S))
         finally:
-            await self._way.close()
+            await self._transport.close()
 
     async def _operate(self) -> bool:
-        """Do one operation. False if it was not answered as it should be."""
+        """Send one random operation, and return whether it was answered without an error."""
         random = self._random
         self._serial += 1
         value = f"{self._name}-{self._serial}"
-        generation = (time.monotonic_ns() - self._tally.began_ns) // int(_REGISTERS_LIVE_S * 1e9)
+        generation = (time.monotonic_ns() - self._tally.began_ns) // int(_REGISTER_LIFETIME_S * 1e9)
         key = f"{generation}/{random.randrange(_REGISTER_COUNT)}"
-        kind = random.choices((GET, PUT, REPLACE, INSERT, DELETE, JOURNAL), (25, 30, 14, 8, 8, 15))[0]
+        [kind] = random.choices(list(_OPERATION_WEIGHTS), list(_OPERATION_WEIGHTS.values()))
+
         if kind == GET:
             return await self._get(key)
         if kind == JOURNAL:
-            kind = INSERT if self._conditions else PUT
+            kind = INSERT if self._can_send_conditions else PUT
             return await self._write(kind, JOURNAL, value, value)
         if kind == DELETE:
             return await self._write(DELETE, REGISTERS, key, "")
-        return await self._write(kind if self._conditions else PUT, REGISTERS, key, value)
+        return await self._write(kind if self._can_send_conditions else PUT, REGISTERS, key, value)
 
     async def _write(self, kind: str, table: str, key: str, value: str) -> bool:
+        """Send a write and record its result. Returns False if it raised an error."""
         condition: tuple[object, ...] | None = None
         if_revision = self._revisions.get(key, 1) if kind == REPLACE else 0
         if kind == INSERT:
@@ -181,60 +206,68 @@ class Client:
         else:
             packed = command.pack_value([value, "x" * self._random.randrange(_PADDING_MAX)])
             raw = command.encode_put(table, key, packed, condition)
-        number = self._recorder.invoke(
+
+        operation_id = self._recorder.invoke(
             time.monotonic_ns(), self._name, self._node, kind, f"{table}/{key}", value, if_revision
         )
         try:
-            index, outcome = await self._way.write(raw)
+            index, outcome = await self._transport.write(raw)
         except NeumannError as error:
-            return self._failed(number, error)
+            return self._record_failure(operation_id, error)
+
         now_ns = time.monotonic_ns()
         match Outcome(outcome):
             case Outcome.APPLIED:
-                self._recorder.ok(number, now_ns, index)
+                self._recorder.ok(operation_id, now_ns, index)
                 self._tally.acknowledge(now_ns)
                 self._revisions[key] = index
             case Outcome.CONDITION_FAILED:
-                self._recorder.condition_failed(number, now_ns, index)
+                self._recorder.condition_failed(operation_id, now_ns, index)
             case other:
-                self._recorder.refused(number, now_ns, other.name)
+                self._recorder.refused(operation_id, now_ns, other.name)
         return True
 
     async def _get(self, key: str) -> bool:
-        number = self._recorder.invoke(time.monotonic_ns(), self._name, self._node, GET, f"{REGISTERS}/{key}")
+        """Read a register and record the result. Returns False if the read raised an error."""
+        operation_id = self._recorder.invoke(
+            time.monotonic_ns(), self._name, self._node, GET, f"{REGISTERS}/{key}"
+        )
         try:
-            found = await self._way.get(REGISTERS, key)
+            row = await self._transport.get(REGISTERS, key)
         except NeumannError as error:
-            return self._failed(number, error)
-        value, revision = found if found is not None else ([""], 0)
-        self._recorder.ok(number, time.monotonic_ns(), revision, value[0])
+            return self._record_failure(operation_id, error)
+
+        # A stored value is the unique text and its padding. An absent row counts as "" at revision 0.
+        value, revision = row if row is not None else ([""], 0)
+        self._recorder.ok(operation_id, time.monotonic_ns(), revision, value[0])
         if revision:
             self._revisions[key] = revision
         return True
 
-    def _failed(self, number: int, error: NeumannError) -> bool:
+    def _record_failure(self, operation_id: int, error: NeumannError) -> bool:
+        """Record a request that raised this error, and return False."""
         text = f"{error.code}: {error.message}"
-        if isinstance(error, _NOT_DONE):
-            self._recorder.refused(number, time.monotonic_ns(), text)
+        if isinstance(error, _REFUSED_ERRORS):
+            self._recorder.refused(operation_id, time.monotonic_ns(), text)
         else:
-            self._recorder.unknown(number, time.monotonic_ns(), text)
-        if not isinstance(error, _NOT_DONE + _UNKNOWN):
-            self._tally.surprises.append(text)
+            self._recorder.unknown(operation_id, time.monotonic_ns(), text)
+        if not isinstance(error, _REFUSED_ERRORS + _UNKNOWN_OUTCOME_ERRORS):
+            self._tally.unexpected_errors.append(text)
         return False
 
 
 def make_clients(
     addresses: Mapping[str, str], random: Random, recorder: Recorder, tally: Tally
 ) -> list[Client]:
-    """Four clients that wait for each answer, four that pipeline, and two that follow the leader."""
+    """Return four clients that wait for each response, four that pipeline, and two public clients."""
 
-    def client(number: int, way: Way, burst: int) -> Client:
-        own = Random(random.getrandbits(64))
-        return Client(f"c{number}", way, own, recorder, tally, burst=burst)
+    def client(number: int, transport: Transport, burst: int) -> Client:
+        client_random = Random(random.getrandbits(64))
+        return Client(f"c{number}", transport, client_random, recorder, tally, burst=burst)
 
     return [
-        *(client(number, AnyNode(addresses), 1) for number in range(1, 5)),
-        *(client(number, AnyNode(addresses), _BURST_MAX) for number in range(5, 9)),
-        client(9, Leader(addresses), 1),
-        client(10, Leader(addresses), _BURST_MAX),
+        *(client(number, PeerTransport(addresses), burst=1) for number in range(1, 5)),
+        *(client(number, PeerTransport(addresses), burst=_BURST_MAX) for number in range(5, 9)),
+        client(9, PublicTransport(addresses), burst=1),
+        client(10, PublicTransport(addresses), burst=_BURST_MAX),
     ]

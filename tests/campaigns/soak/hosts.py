@@ -1,11 +1,10 @@
-"""The three machines of a run, each with a server in its own namespace, and the faults that they can have.
+"""The three servers of a soak run, each in its own network namespace, and the faults that they can have.
 
-The last machine's data are on a small tmpfs, which can be filled and freed. The others' are on ext4 images,
-which can be frozen and thawed. Meanwhile every writer hangs in the kernel, and can't even be killed. If the
-machine has no loop devices, the data are in plain directories, and `freezable` is empty.
+The data of n3 is on a small tmpfs, which can be filled and freed. That of the others is on ext4 images, which
+can be frozen and thawed. While a disk is frozen, every writer hangs in the kernel, and cannot even be killed.
+If the machine has no loop devices, the data is in plain directories, and `freezable` is empty.
 
-If a server ends without being told to, `ended` has a note of it: servers must survive everything that is done
-to them here.
+The servers must survive all of these faults. If one exits by itself, `unexpected_exits` reports it.
 """
 
 from __future__ import annotations
@@ -25,33 +24,34 @@ SMALL_DISK = "n3"
 _PAGE_BYTES = 4096
 _SMALL_DISK_BYTES = 256 * 1024 * 1024
 _IMAGE_BYTES = 2 * 1024 * 1024 * 1024
+# These are small, so that segments, snapshots, compactions and installs happen within seconds.
 SETTINGS: Sections = {
     "wal": {"segment_bytes_max": "4MiB", "retain_entries": 5000},
     "snapshot": {"interval_entries": 2000, "publish_interval_s": 5, "keep_age_min_s": 0},
     "store": {"disk_free_bytes_min": "16MiB"},
     "security": {"insecure": True},
 }
-"""These are small, so that segments, snapshots, compactions and installs happen within seconds."""
 
 
 class Hosts:
-    """The servers of one cluster. Use it only from the thread that made it, because servers end with it."""
+    """The servers of one cluster. Use it only from the thread that created it: the servers exit with it."""
 
     def __init__(self, network: Network, root: Path) -> None:
         self.network = network
-        self.ended: list[str] = []
+        self.unexpected_exits: list[str] = []
         addresses = {node: network.address(node) for node in NODES}
         self.cluster = Cluster(root, NODES, SETTINGS, addresses)
         self._paused: set[str] = set()
-        small = self.cluster[SMALL_DISK].data
-        must("mount", "-t", "tmpfs", "-o", f"size={_SMALL_DISK_BYTES}", "small-disk", small.parent)
-        small.mkdir()
-        self._ballast = small.parent / "ballast"
+
+        small_data = self.cluster[SMALL_DISK].data
+        must("mount", "-t", "tmpfs", "-o", f"size={_SMALL_DISK_BYTES}", "small-disk", small_data.parent)
+        small_data.mkdir()
+        self._ballast = small_data.parent / "ballast"  # the file that fills the small disk
         self._frozen: set[str] = set()
         self.freezable = [node for node in NODES if node != SMALL_DISK and self._mount_image(node)]
 
     def _mount_image(self, node: str) -> bool:
-        """Mount an ext4 image for that machine's data. False if there are no loop devices."""
+        """Mount an ext4 image for the node's data. Returns False if there are no loop devices."""
         member = self.member(node)
         image = member.directory / "image"
         with image.open("wb") as file:
@@ -68,16 +68,17 @@ class Hosts:
         return self.cluster[node]
 
     def start(self, node: str) -> None:
-        """Start its server, unless it runs."""
-        self.look_for_ended()
+        """Start the node's server, unless it is running."""
+        self.collect_unexpected_exits()
         if not self.member(node).is_running():
             launcher = (*self.network.launcher(node), str(BIN / "neumann"))
             self.member(node).start("--bootstrap", launcher=launcher)
 
     async def kill(self, node: str) -> bool:
-        """Send SIGKILL, and wait for the end. False if it doesn't run."""
-        self.look_for_ended()
-        process, self.member(node).process = self.member(node).process, None
+        """Send SIGKILL, and wait for the exit. Returns False if the server was not running."""
+        self.collect_unexpected_exits()
+        process = self.member(node).process
+        self.member(node).process = None
         self._paused.discard(node)
         if process is None:
             return False
@@ -86,7 +87,7 @@ class Hosts:
         return True
 
     def pause(self, node: str) -> bool:
-        """Send SIGSTOP, which stops all its threads. False if it doesn't run or is stopped already."""
+        """Suspend the server with SIGSTOP. Returns False if it is not running or already suspended."""
         if not self.member(node).is_running() or node in self._paused:
             return False
         self._signal(node, signal.SIGSTOP)
@@ -94,22 +95,20 @@ class Hosts:
         return True
 
     def resume(self, node: str) -> None:
-        """Send SIGCONT."""
+        """Send SIGCONT, if the server is suspended."""
         if node in self._paused:
             self._paused.remove(node)
             self._signal(node, signal.SIGCONT)
 
     async def freeze(self, node: str) -> None:
-        """Freeze its disk, which then accepts and answers nothing."""
+        """Freeze the node's disk, so that writes to it hang."""
         self._frozen.add(node)
         await asyncio.to_thread(must, "fsfreeze", "--freeze", self.member(node).data.parent)
 
     def is_frozen(self, node: str) -> bool:
-        """Whether its disk is frozen."""
         return node in self._frozen
 
     def thaw_all(self) -> None:
-        """Thaw every disk."""
         while self._frozen:
             must("fsfreeze", "--unfreeze", self.member(self._frozen.pop()).data.parent)
 
@@ -119,12 +118,12 @@ class Hosts:
         process.send(number)
 
     def fill_disk(self, leave_bytes: int) -> None:
-        """Fill the small disk, except for that many bytes."""
+        """Fill the small disk until only `leave_bytes` are free."""
         with self._ballast.open("wb") as file:
             while (wanted := self._free_bytes() - leave_bytes) > 0:
                 try:
                     os.posix_fallocate(file.fileno(), 0, wanted)
-                except OSError as error:  # its server was faster
+                except OSError as error:  # The server has used some of the space in the meantime.
                     if error.errno != errno.ENOSPC:
                         raise
                     leave_bytes += _PAGE_BYTES
@@ -132,22 +131,25 @@ class Hosts:
                     break
 
     def _free_bytes(self) -> int:
-        found = os.statvfs(self._ballast.parent)
-        return found.f_bavail * found.f_frsize
+        stats = os.statvfs(self._ballast.parent)
+        return stats.f_bavail * stats.f_frsize
 
     def free_disk(self) -> None:
-        """Make the room free again."""
+        """Undo `fill_disk`."""
         self._ballast.unlink(missing_ok=True)
 
     def wipe(self, node: str) -> None:
-        """Give it an empty disk. Only while its server is down."""
+        """Delete all of the node's data. Its server must be down."""
         assert not self.member(node).is_running()
         for path in self.member(node).data.iterdir():
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
 
-    def mend_all(self) -> None:
-        """Restore the initial state, with every server running."""
-        self.network.mend_all()
+    def repair_all(self) -> None:
+        """Undo every fault, and start the servers that are down."""
+        self.network.repair_all()
         self.free_disk()
         self.thaw_all()
         for node in NODES:
@@ -156,44 +158,46 @@ class Hosts:
 
     def close(self) -> None:
         """Stop every server, and release the disks."""
-        self.network.mend_all()
+        self.network.repair_all()
         self.thaw_all()
         for node in NODES:
             self.resume(node)
-        self.look_for_ended()
+        self.collect_unexpected_exits()
         self.cluster.stop()
         for node in (SMALL_DISK, *self.freezable):
             must("umount", self.member(node).data.parent)
 
-    def look_for_ended(self) -> None:
-        """Note servers that ended by themselves."""
+    def collect_unexpected_exits(self) -> None:
+        """Add the servers that have exited by themselves to `unexpected_exits`."""
         for member in self.cluster.members:
             process = member.process
             if process is not None and (code := process.exit_code()) is not None:
                 member.process = None
                 self._paused.discard(member.id)
-                self.ended.append(f"{member.id} ended with {code}: {process.log_tail(3)}")
+                self.unexpected_exits.append(f"{member.id} ended with {code}: {process.log_tail(3)}")
 
-    def votes(self, node: str) -> bool:
-        """Whether it reports that the configuration names it as a voter with its present disk."""
+    def is_voter(self, node: str) -> bool:
+        """Return whether the node reports that it is a voter, with the storage id of its present disk."""
         member = self.member(node)
         if not member.is_running() or node in self._paused:
             return False
         try:
-            answer = member.request("GET", "/admin/cluster", timeout_s=2.0)
+            response = member.request("GET", "/admin/cluster", timeout_s=2.0)
         except OSError:
             return False
-        if answer.status != 200:
+        if response.status != 200:
             return False
-        own = [one for one in answer.body["members"] if one["node_id"] == node and one["role"] == "voter"]
-        return bool(own) and own[0]["storage_id"] == answer.body["storage_id"]
 
-    def all_vote(self) -> bool:
-        """Whether all of them vote."""
-        return all(self.votes(node) for node in NODES)
+        for listed in response.body["members"]:
+            if listed["node_id"] == node and listed["role"] == "voter":
+                return listed["storage_id"] == response.body["storage_id"]
+        return False
+
+    def all_are_voters(self) -> bool:
+        return all(self.is_voter(node) for node in NODES)
 
     def leader(self) -> str:
-        """The leader's name, as far as a quick look shows; else ""."""
+        """Return the leader that a running node reports within half a second, or "" if none does."""
         for member in self.cluster.running():
             if member.id not in self._paused:
                 leader = member.status(timeout_s=0.5).get("leader")

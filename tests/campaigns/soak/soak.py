@@ -1,8 +1,12 @@
-"""One run: start a cluster, cause faults under load, repair them, read every key, and judge the history.
+"""One soak run: start a cluster, inject faults under load, repair them, read all keys, check the history.
 
-A run fails if an acknowledged write is lost, a key's history is not linearizable, replicas differ at the end,
-the cluster does not serve again once everything is repaired, a server ended by itself, a client got an
-answer that no client may get, or a quiet server keeps a deleted table file open.
+The history is the record of every request and its result (../history). The clients are in clients.py, and the
+faults in nemesis.py. A run fails if:
+
+- an acknowledged write is lost, or a key's history is not linearizable;
+- the cluster does not serve again once everything is repaired, or the replicas differ at the end;
+- a server exits by itself, or a client gets an unexpected error;
+- an idle server keeps a deleted table file open.
 """
 
 from __future__ import annotations
@@ -37,39 +41,41 @@ from tests.campaigns.soak.world import Network
 from tests.support.cluster import Cluster
 from tests.support.open_files import deleted_table_files
 
-CALM_S = 1.0
-RECOVERY_LIMIT_S = 60.0
-_CLOSE_LIMIT_S = 15.0
+_WARM_UP_S = 1.0  # how long the clients run before the faults begin
+_RECOVERY_TIMEOUT_S = 60.0
+_RECOVERY_WRITES = 100  # The cluster has recovered when it has acknowledged this many more writes.
+_CLOSE_FILES_TIMEOUT_S = 15.0
 _PAGE_ROWS = 1000
 
-_Rows = dict[str, tuple[Any, int]]
-"""table/key -> (value, revision)."""
+_Rows = dict[str, tuple[Any, int]]  # the value and the revision of each "table/key"
 
 
 @dataclass(slots=True)
 class Goal:
-    """When a run ends: after that many seconds, or earlier once the requested number of faults has happened;
-    and the kinds of faults."""
+    """Says which kinds of faults a run injects, and when it ends.
+
+    It ends after `seconds`. If `kills` or `partitions` are set, it ends as soon as both are reached.
+    """
 
     seconds: float
     kills: int = 0
     partitions: int = 0
     kinds: Collection[str] = KINDS
 
-    def until(self, began_s: float) -> Callable[[Counter[str]], bool]:
-        """Whether these counts are enough, or the time is over."""
-        asked = bool(self.kills or self.partitions)
+    def end_condition(self, began_s: float) -> Callable[[Counter[str]], bool]:
+        """Return a function that tells from the counts of faults whether the run is over."""
+        has_fault_targets = bool(self.kills or self.partitions)
 
         def is_over(counts: Counter[str]) -> bool:
-            done = counts[KILL] >= self.kills and counts[PARTITION] >= self.partitions
-            return (asked and done) or time.monotonic() - began_s >= self.seconds
+            has_reached_targets = counts[KILL] >= self.kills and counts[PARTITION] >= self.partitions
+            return (has_fault_targets and has_reached_targets) or time.monotonic() - began_s >= self.seconds
 
         return is_over
 
 
 @dataclass(slots=True)
 class Report:
-    """What happened in a run, and what was found. `failures` is empty if the run passed."""
+    """The counts and the findings of a run. `failures` is empty if the run passed."""
 
     seed: int
     seconds: float = 0.0
@@ -94,7 +100,7 @@ class Report:
     failures: list[str] = field(default_factory=list)
 
     def to_json(self) -> dict[str, Any]:
-        """The object of `--json`."""
+        """Return the object that `--json` writes."""
         return asdict(self)
 
     def __str__(self) -> str:
@@ -107,7 +113,7 @@ class ConvergeFailed(Exception):
 
 
 async def soak(root: Path, history: Path, seed: int, goal: Goal) -> Report:
-    """Do one run with its servers below `root`. The history is written to that file during the run."""
+    """Run the campaign once, with the servers' files below `root`, and write its history to `history`."""
     random = Random(seed)
     report = Report(seed)
     hosts = Hosts(Network(NODES), root)
@@ -119,73 +125,88 @@ async def soak(root: Path, history: Path, seed: int, goal: Goal) -> Report:
                 hosts.start(node)
             await asyncio.to_thread(hosts.cluster.wait_serving)
             await asyncio.to_thread(hosts.cluster.wait_voters, len(NODES))
+
+            # Measure the gaps between writes only from here on, when the cluster has formed.
             tally = Tally()
-            await _break(hosts, random, recorder, tally, goal, report)
+            await _run_with_faults(hosts, random, recorder, tally, goal, report)
             try:
-                await _look(hosts, recorder, report)
+                await _read_and_compare_replicas(hosts, recorder, report)
                 await _check_deleted_files(hosts, report)
             except (ConvergeFailed, NeumannError) as error:
                 report.failures.append(f"after all was mended: {error}")
     finally:
         hosts.close()
-    report.failures += hosts.ended
-    report.failures += [f"a client was told: {text}" for text in tally.surprises]
+
+    report.failures += hosts.unexpected_exits
+    report.failures += [f"a client was told: {text}" for text in tally.unexpected_errors]
     report.longest_unavailability_s = round(tally.longest_gap_ns / 1e9, 3)
-    _judge(history, report)
+    _check_history(history, report)
     return report
 
 
-async def _break(
+async def _run_with_faults(
     hosts: Hosts, random: Random, recorder: Recorder, tally: Tally, goal: Goal, report: Report
 ) -> None:
-    """Run clients and faults. At the end everything is repaired, and writes are accepted again."""
+    """Run the clients and the faults. Then repair everything, and wait until writes succeed again."""
     began_s = time.monotonic()
     addresses = {member.id: member.address for member in hosts.cluster.members}
     clients = make_clients(addresses, Random(random.getrandbits(64)), recorder, tally)
-    over = asyncio.Event()
-    nemesis = Nemesis(hosts, random, recorder, goal.until(began_s), lambda: tally.acknowledged, goal.kinds)
+    stop_clients = asyncio.Event()
+    nemesis = Nemesis(
+        hosts, random, recorder, goal.end_condition(began_s), lambda: tally.acknowledged, goal.kinds
+    )
+
     async with asyncio.TaskGroup() as group:
         for client in clients:
-            group.create_task(client.run(over.is_set))
-        await asyncio.sleep(CALM_S)
+            group.create_task(client.run(stop_clients.is_set))
+        await asyncio.sleep(_WARM_UP_S)
         await nemesis.run()
-        hosts.mend_all()
-        mended_ns, before = time.monotonic_ns(), tally.acknowledged
-        recorder.fault(mended_ns, "all mended")
-        while tally.acknowledged < before + 100:
-            if time.monotonic_ns() - mended_ns > RECOVERY_LIMIT_S * 1e9:
-                report.failures.append(f"no writes within {RECOVERY_LIMIT_S:g} s after all was mended")
+
+        hosts.repair_all()
+        repaired_ns = time.monotonic_ns()
+        acknowledged_before = tally.acknowledged
+        recorder.fault(repaired_ns, "all mended")
+        while tally.acknowledged < acknowledged_before + _RECOVERY_WRITES:
+            if time.monotonic_ns() - repaired_ns > _RECOVERY_TIMEOUT_S * 1e9:
+                report.failures.append(f"no writes within {_RECOVERY_TIMEOUT_S:g} s after all was mended")
                 break
             await asyncio.sleep(0.05)
-        report.recovery_s = round((time.monotonic_ns() - mended_ns) / 1e9, 3)
-        over.set()
+        report.recovery_s = round((time.monotonic_ns() - repaired_ns) / 1e9, 3)
+        stop_clients.set()
+
     report.seconds = round(time.monotonic() - began_s, 1)
     counts = nemesis.counts
-    report.kills, report.partitions = counts[KILL], counts[PARTITION]
-    report.pauses, report.full_disks = counts[PAUSE], counts[FULL_DISK]
-    report.frozen_disks, report.wipes = counts[FROZEN_DISK], counts[WIPE]
+    report.kills = counts[KILL]
+    report.partitions = counts[PARTITION]
+    report.pauses = counts[PAUSE]
+    report.full_disks = counts[FULL_DISK]
+    report.frozen_disks = counts[FROZEN_DISK]
+    report.wipes = counts[WIPE]
 
 
-async def _look(hosts: Hosts, recorder: Recorder, report: Report) -> None:
-    """Read every row linearizably into the history, and read all replicas' rows, which must be the same."""
+async def _read_and_compare_replicas(hosts: Hosts, recorder: Recorder, report: Report) -> None:
+    """Add a linearizable read of every row to the history, and wait until each replica has those rows."""
     net = RealNet()
-    deadline_s = time.monotonic() + RECOVERY_LIMIT_S
+    deadline_s = time.monotonic() + _RECOVERY_TIMEOUT_S
     try:
-        while not await asyncio.to_thread(hosts.all_vote):
+        while not await asyncio.to_thread(hosts.all_are_voters):
             if time.monotonic() > deadline_s:
                 raise ConvergeFailed("not every machine is a voter with the disk that it has")
             await asyncio.sleep(0.2)
+
         began_ns = time.monotonic_ns()
-        rows = await _rows(net, hosts.member(NODES[0]).address, stale=False)
-        _record(recorder, began_ns, rows)
+        rows = await _scan_tables(net, hosts.member(NODES[0]).address, stale=False)
+        _record_final_reads(recorder, began_ns, rows)
+
+        # A stale read is answered from the node's own replica.
         for member in hosts.cluster.members:
-            while (theirs := await _rows(net, member.address, stale=True)) != rows:
+            while (replica := await _scan_tables(net, member.address, stale=True)) != rows:
                 if time.monotonic() > deadline_s:
-                    differ = sorted(
-                        key for key in rows.keys() | theirs.keys() if rows.get(key) != theirs.get(key)
-                    )
-                    raise ConvergeFailed(f"{member.id} differs in {len(differ)} rows: {differ[:5]}")
+                    keys = rows.keys() | replica.keys()
+                    differing = sorted(key for key in keys if rows.get(key) != replica.get(key))
+                    raise ConvergeFailed(f"{member.id} differs in {len(differing)} rows: {differing[:5]}")
                 await asyncio.sleep(0.5)
+
         status = hosts.member(NODES[0]).status()
         report.leader_terms = int(status.get("term", 0))
     finally:
@@ -193,9 +214,9 @@ async def _look(hosts: Hosts, recorder: Recorder, report: Report) -> None:
 
 
 async def _check_deleted_files(hosts: Hosts, report: Report) -> None:
-    """Replace every table file that the run has read. No server may keep one of them open."""
+    """Replace every table file by a compaction, and report each server that keeps a deleted one open."""
     await asyncio.to_thread(_compact, hosts.cluster)
-    deadline_s = time.monotonic() + _CLOSE_LIMIT_S
+    deadline_s = time.monotonic() + _CLOSE_FILES_TIMEOUT_S
     for member in hosts.cluster.running():
         assert member.process is not None
         while paths := deleted_table_files(member.process.pid, member.data):
@@ -206,16 +227,16 @@ async def _check_deleted_files(hosts: Hosts, report: Report) -> None:
 
 
 def _compact(cluster: Cluster) -> None:
-    """A request ends with its leader's term, so ask the next leader after an election."""
-    deadline_s = time.monotonic() + RECOVERY_LIMIT_S
-    while (ended := cluster.leader().admin("compact", "--upgrade")).code:
-        was_deposed = ended.code == OutcomeUnknown.exit_code and "stopped leading" in ended.err
+    """Run a compaction. It fails if the leader changes, so repeat it on the next leader."""
+    deadline_s = time.monotonic() + _RECOVERY_TIMEOUT_S
+    while (result := cluster.leader().admin("compact", "--upgrade")).code:
+        was_deposed = result.code == OutcomeUnknown.exit_code and "stopped leading" in result.err
         if not was_deposed or time.monotonic() > deadline_s:
-            raise ConvergeFailed(f"compact ended with {ended.code}: {ended.err}")
+            raise ConvergeFailed(f"compact ended with {result.code}: {result.err}")
 
 
-async def _rows(net: RealNet, address: str, *, stale: bool) -> _Rows:
-    """All rows that clients wrote. Nobody writes meanwhile."""
+async def _scan_tables(net: RealNet, address: str, *, stale: bool) -> _Rows:
+    """Return all rows that the clients wrote, in pages. The clients must have stopped."""
     rows: _Rows = {}
     for table in TABLES:
         start = ""
@@ -231,26 +252,31 @@ async def _rows(net: RealNet, address: str, *, stale: bool) -> _Rows:
     return rows
 
 
-def _record(recorder: Recorder, began_ns: int, rows: _Rows) -> None:
-    """The final reads: a get of every key that was used, or that exists anyway."""
+def _record_final_reads(recorder: Recorder, began_ns: int, rows: _Rows) -> None:
+    """Record the final scan as one get of each key that was used or that exists."""
     ended_ns = time.monotonic_ns()
     for key in [*recorder.keys, *sorted(rows.keys() - recorder.keys.keys())]:
-        number = recorder.invoke(began_ns, "last", NODES[0], GET, key)
+        operation_id = recorder.invoke(began_ns, "last", NODES[0], GET, key)
         value, revision = rows.get(key, ("", 0))
-        recorder.ok(number, ended_ns, revision, value)
+        recorder.ok(operation_id, ended_ns, revision, value)
 
 
-def _judge(history: Path, report: Report) -> None:
+def _check_history(history: Path, report: Report) -> None:
+    """Check the recorded history, and add its counts and failures to the report."""
     with history.open() as file:
         operations = read(file)
     verdict = judge(operations)
+
     report.operations = len(operations)
-    report.keys = len({one.key for one in operations})
-    report.acknowledged, report.gets = verdict.acknowledged, verdict.gets
-    report.condition_failed, report.refused = verdict.condition_failed, verdict.refused
+    report.keys = len({operation.key for operation in operations})
+    report.acknowledged = verdict.acknowledged
+    report.gets = verdict.gets
+    report.condition_failed = verdict.condition_failed
+    report.refused = verdict.refused
     report.unknown = verdict.unknown
     report.lost_writes = len(verdict.lost)
     report.non_linearizable_keys = len(verdict.non_linearizable)
+
     report.failures += [f"lost: {text}" for text in verdict.lost]
     report.failures += [f"not linearizable: {key}: {text}" for key, text in verdict.non_linearizable.items()]
     report.failures += [f"not one log: {text}" for text in verdict.disorder]

@@ -1,9 +1,11 @@
-"""A private world for a run: its own network, where hosts are namespaces on one bridge, and its own mounts.
+"""A "world": private network and mount namespaces, for the soak and Kubernetes campaigns.
 
-`enter` replaces this process with itself in new network and mount namespaces. So nothing that a run makes is
-visible outside, and the kernel removes all of it when the run's last process ends, however that happens.
-Servers are started so that they end with this process. A cut is a rule that drops packets in the receiver's
-namespace: nobody is told, and the other direction still works.
+`enter` replaces this process with itself in new namespaces. So nothing that a run creates is visible outside,
+and the kernel removes all of it when the run's last process ends, however that happens. Servers are started
+so that they end with this process.
+
+`Network` gives each host a network namespace on one bridge. A cut is a rule that silently drops packets in
+the receiver's namespace, so the other direction still works.
 """
 
 from __future__ import annotations
@@ -15,20 +17,24 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-_INSIDE = "TESTS_IN_FAULTS_WORLD"
-_TOOLS = {"ip": "iproute2", "iptables": "iptables", "mkfs.ext4": "e2fsprogs", "setpriv": "util-linux"}
+_INSIDE = "TESTS_IN_FAULTS_WORLD"  # an environment variable that only the process in the world has
+_PACKAGE_OF_TOOL = {
+    "ip": "iproute2",
+    "iptables": "iptables",
+    "mkfs.ext4": "e2fsprogs",
+    "setpriv": "util-linux",
+}
 _UNSHARE = ("unshare", "--net", "--mount")
-CLIENTS = "clients"
-"""The host that is this process's own namespace."""
+CLIENTS = "clients"  # the name of the host that is this process's own namespace
 
 
 def why_impossible() -> str:
-    """The reason why this machine can't have such a world, in one line; "" if it can."""
+    """Return why this machine cannot create a world, or "" if it can."""
     if os.environ.get(_INSIDE):
         return ""
     if os.geteuid() != 0:
         return "only root can make network namespaces"
-    missing = sorted({package for tool, package in _TOOLS.items() if shutil.which(tool) is None})
+    missing = sorted({package for tool, package in _PACKAGE_OF_TOOL.items() if shutil.which(tool) is None})
     if missing:
         return f"system packages are missing: apt-get install {' '.join(missing)}"
     if subprocess.run([*_UNSHARE, "true"], capture_output=True).returncode:
@@ -37,20 +43,20 @@ def why_impossible() -> str:
 
 
 def enter(module: str) -> None:
-    """Start `module` again in a new world, with the same arguments. Returns only inside that world."""
+    """Run `module` again in a new world, with the same arguments. Inside that world, return immediately."""
     if os.environ.get(_INSIDE):
         return
     environ = {**os.environ, _INSIDE: "1"}
-    words = [*_UNSHARE, sys.executable, "-m", module, *sys.argv[1:]]
-    os.execvpe(words[0], words, environ)
+    command = [*_UNSHARE, sys.executable, "-m", module, *sys.argv[1:]]
+    os.execvpe(command[0], command, environ)
 
 
 def must(*words: str | Path) -> str:
-    """The output of a command that must succeed."""
+    """Run a command and return its output. Raises OSError if it fails."""
     done = subprocess.run([str(word) for word in words], capture_output=True, text=True)
     if done.returncode:
-        said = (done.stderr or done.stdout).strip()
-        raise OSError(f"`{' '.join(str(word) for word in words)}` ended with {done.returncode}: {said}")
+        output = (done.stderr or done.stdout).strip()
+        raise OSError(f"`{' '.join(str(word) for word in words)}` ended with {done.returncode}: {output}")
     return done.stdout
 
 
@@ -66,21 +72,21 @@ class Network:
         must("ip", "link", "add", "br0", "type", "bridge")
         must("ip", "address", "add", f"{self.address(CLIENTS)}/24", "dev", "br0")
         must("ip", "link", "set", "br0", "up")
+
         for host in hosts:
-            wire = f"to-{host}"
+            veth = f"to-{host}"
             must("ip", "netns", "add", host)
-            must("ip", "link", "add", wire, "type", "veth", "peer", "name", "eth0", "netns", host)
-            must("ip", "link", "set", wire, "master", "br0", "up")
+            must("ip", "link", "add", veth, "type", "veth", "peer", "name", "eth0", "netns", host)
+            must("ip", "link", "set", veth, "master", "br0", "up")
             must("ip", "-n", host, "address", "add", f"{self.address(host)}/24", "dev", "eth0")
             for link in ("lo", "eth0"):
                 must("ip", "-n", host, "link", "set", link, "up")
 
     def address(self, host: str) -> str:
-        """Its IP address."""
         return f"10.78.0.{254 if host == CLIENTS else self._hosts.index(host) + 1}"
 
     def launcher(self, host: str) -> tuple[str, ...]:
-        """The prefix that runs a command there, as a process that ends with the thread that started it."""
+        """Return the prefix that runs a command on this host. It is killed when its starting thread ends."""
         return ("nsenter", f"--net=/run/netns/{host}", "setpriv", "--pdeathsig", "KILL")
 
     def cut(self, source: str, target: str) -> None:
@@ -89,17 +95,17 @@ class Network:
             self._cuts.add((source, target))
             self._iptables(target, "--append", source)
 
-    def mend(self, source: str, target: str) -> None:
-        """Let them through again."""
+    def repair(self, source: str, target: str) -> None:
+        """Undo one `cut`."""
         if (source, target) in self._cuts:
             self._cuts.remove((source, target))
             self._iptables(target, "--delete", source)
 
-    def mend_all(self) -> None:
-        """Take back all cuts."""
+    def repair_all(self) -> None:
         for source, target in sorted(self._cuts):
-            self.mend(source, target)
+            self.repair(source, target)
 
-    def _iptables(self, where: str, action: str, source: str) -> None:
-        inside = () if where == CLIENTS else ("nsenter", f"--net=/run/netns/{where}")
-        must(*inside, "iptables", "--wait", action, "INPUT", "--source", self.address(source), "-j", "DROP")
+    def _iptables(self, target: str, action: str, source: str) -> None:
+        """Append or delete the rule on `target` that drops the packets from `source`."""
+        nsenter = () if target == CLIENTS else ("nsenter", f"--net=/run/netns/{target}")
+        must(*nsenter, "iptables", "--wait", action, "INPUT", "--source", self.address(source), "-j", "DROP")
