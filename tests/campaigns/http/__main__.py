@@ -1,10 +1,10 @@
-"""Runs the HTTP guide's Node program behind the guide's load balancer, on a cluster with TLS, while leaders
-are killed, stopped and frozen, and writes are paused.
+"""Tests the Node program of docs/guides/http.md behind the guide's load balancer, on a cluster with TLS.
 
-After each fault, every client must continue, every counter must equal its acknowledged increments, and every
-copy that listed and then watched a table must equal that table. No follower may keep waiting for a frozen
-leader, and behind HAProxy no client may. Exits 1 otherwise, as it does with --release 0.8.0. It needs the
-Debian packages nodejs, and haproxy or nginx.
+Meanwhile, leaders are killed, stopped and frozen, and writes are paused. After each fault, every client must
+continue, every counter must equal its acknowledged increments, and every copy that listed and then watched a
+table must equal that table. No follower may keep waiting for a frozen leader, and behind HAProxy no client
+may. Exits with 1 otherwise, as it does with --release 0.8.0. It needs the Debian packages nodejs, and haproxy
+or nginx.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from tests.campaigns.http.scenario import FREEZE, KILL, PAUSE, STOP, SUSPEND, TH
 from tests.support.environment import isolate
 from tests.support.releases import RELEASED, check_out
 
+_COMMAND = "scripts/campaign http"
 
-def main() -> int:
-    """The command line."""
-    parser = argparse.ArgumentParser(prog="scripts/campaign http", description=__doc__)
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog=_COMMAND, description=__doc__)
     parser.add_argument("--kills", type=int, default=10, metavar="N", help="leaders that get SIGKILL (10)")
     parser.add_argument("--stops", type=int, default=5, metavar="N", help="leaders that get SIGTERM (5)")
     parser.add_argument("--suspends", type=int, default=5, metavar="N", help="leaders frozen for 2 s (5)")
@@ -36,23 +37,30 @@ def main() -> int:
     )
     parser.add_argument("--seed", type=int, default=1, metavar="S", help="decides their order and times (1)")
     parser.add_argument("--release", choices=RELEASED, help="run the nodes of an earlier release")
-    given = parser.parse_args()
-    faults = [KILL] * given.kills + [STOP] * given.stops + [SUSPEND] * given.suspends
-    faults += [FREEZE] * given.freezes + [PAUSE] * given.pauses
-    Random(given.seed).shuffle(faults)
+    return parser.parse_args()
+
+
+def main() -> int:
+    options = parse_arguments()
+    faults = [KILL] * options.kills + [STOP] * options.stops + [SUSPEND] * options.suspends
+    faults += [FREEZE] * options.freezes + [PAUSE] * options.pauses
+    Random(options.seed).shuffle(faults)
+
     root = Path(tempfile.mkdtemp(prefix="neumann-http-"))
     print(f"The logs are in {root}, which is kept if the campaign fails.")
-    launcher = check_out(root, given.release).launcher if given.release else THIS_RELEASE
+    launcher = check_out(root, options.release).launcher if options.release else THIS_RELEASE
+
     increments = copies = problems = 0
-    for number, result in enumerate(run(root, faults, given.seed, given.balancer, launcher), 1):
+    for number, result in enumerate(run(root, faults, options.seed, options.balancer, launcher), 1):
         summary = f"{number}. {result.fault}: {result.increments} increments, {result.copies} copies"
         print(summary, *result.problems, sep="\n  WRONG: ", flush=True)
         increments += result.increments
         copies += result.copies
         problems += len(result.problems)
+
     print(f"{len(faults)} faults, {increments} increments, {copies} copies, {problems} problems")
     if problems:
-        print(f"To repeat it: {parser.prog} {shlex.join(sys.argv[1:])}")
+        print(f"To repeat it: {_COMMAND} {shlex.join(sys.argv[1:])}")
         return 1
     shutil.rmtree(root)
     return 0

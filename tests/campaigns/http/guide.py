@@ -1,4 +1,7 @@
-"""The load balancers and the Node program of docs/guides/http.md, with this machine's addresses."""
+"""Takes the load balancers' configurations and the Node program from docs/guides/http.md.
+
+It replaces the page's example addresses by those of a test cluster, so that tests run what the guide shows.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,16 @@ from tests.support.pages import DOCS, blocks
 from tests.support.ports import free_ports
 
 PAGE = DOCS / "guides/http.md"
+
 _PROGRAM = DOCS / "examples/web/visits.mjs"
+# The values in the page that are replaced
 _PROXY = "127.0.0.1:8080"
 _NODES = ("10.0.0.1:9090", "10.0.0.2:9090", "10.0.0.3:9090")
 _CA_FILE = "/etc/ssl/neumann-ca.pem"
 
 
 def printed(section: str, language: str, replaced: dict[str, str]) -> str:
-    """Return the only such block of the page, with other addresses."""
+    """Return the section's only code block in this language, with each key of `replaced` replaced."""
     [text] = [block.text for block in blocks(PAGE) if (block.section, block.language) == (section, language)]
     for old, new in replaced.items():
         assert old in text, f"{section} no longer has {old}"
@@ -30,12 +35,14 @@ def printed(section: str, language: str, replaced: dict[str, str]) -> str:
 
 
 def _configuration(section: str, language: str, cluster: Cluster, port: int, ca_file: str) -> str:
-    """Return a balancer's block. For a cluster without TLS, it has the changes that the page describes."""
+    """Return a balancer's configuration. Without TLS, it has the changes that the page describes."""
     nodes = cycle(f"{member.host}:{member.admin_port}" for member in cluster.members)
-    replaced = {name: next(nodes) for name in _NODES} | {_PROXY: f"127.0.0.1:{port}"}
+    replaced = {address: next(nodes) for address in _NODES} | {_PROXY: f"127.0.0.1:{port}"}
     if cluster.access:
         return printed(section, language, replaced | {_CA_FILE: ca_file or cluster.access["ca_file"]})
-    return re.sub(r".*ssl.*\n", "", printed(section, language, replaced)).replace("https:", "http:")
+
+    without_ssl_lines = re.sub(r".*ssl.*\n", "", printed(section, language, replaced))
+    return without_ssl_lines.replace("https:", "http:")
 
 
 @contextmanager
@@ -59,6 +66,7 @@ BALANCERS = {"haproxy": behind_haproxy, "nginx": behind_nginx}
 
 
 def program(address: str) -> str:
+    """Return the source of the guide's Node program, for the balancer at this address."""
     text = _PROGRAM.read_text()
     assert _PROXY in text, f"{_PROGRAM.name} no longer has {_PROXY}"
     return text.replace(_PROXY, address)

@@ -1,4 +1,9 @@
-"""A slice of `scripts/campaign http`, and a check that it finds the faults of earlier releases."""
+"""A short run of `scripts/campaign http` passes, and the campaign finds the bugs of earlier releases.
+
+`run` (scenario.py) yields one round for each fault. In a round, the HTTP guide's Node clients work through a
+load balancer. Afterwards, their counters must be exact, and the copies that they keep of a table must equal
+it.
+"""
 
 from contextlib import closing
 
@@ -17,9 +22,12 @@ pytestmark = pytest.mark.release
 )
 def test_counters_are_exact_and_copies_equal_the_table(tmp_path, balancer, faults):
     require(balancer, "node")
-    rounds = list(run(tmp_path, faults, 1, balancer))
-    assert [one.problems for one in rounds] == [[]] * len(faults)
-    assert all(one.increments and one.copies for one in rounds)
+
+    rounds = list(run(tmp_path, faults, seed=1, balancer=balancer))
+
+    assert [result.problems for result in rounds] == [[]] * len(faults)
+    assert all(result.increments for result in rounds)
+    assert all(result.copies for result in rounds)
 
 
 @pytest.mark.parametrize(
@@ -31,11 +39,14 @@ def test_counters_are_exact_and_copies_equal_the_table(tmp_path, balancer, fault
     ],
 )
 def test_it_finds_the_faults_of_a_release(tmp_path, release, fault, symptoms):
+    """The fault is repeated up to 40 times, until each symptom has appeared."""
     require("nginx", "node")
+    launcher = check_out(tmp_path, release).launcher
+
     problems = ""
-    with closing(run(tmp_path, [fault] * 40, 1, "nginx", check_out(tmp_path, release).launcher)) as rounds:
-        for one in rounds:
-            problems += "\n".join(one.problems)
+    with closing(run(tmp_path, [fault] * 40, seed=1, balancer="nginx", launcher=launcher)) as rounds:
+        for result in rounds:
+            problems += "\n".join(result.problems)
             if all(symptom in problems for symptom in symptoms):
                 return
     pytest.fail(f"it found only: {problems}")

@@ -1,4 +1,4 @@
-"""Whether the memory of a cluster levels off under a steady, mixed workload with dying clients.
+"""Tests whether the memory of a cluster levels off under a steady, mixed workload with dying clients.
 
 One client uses rows, expiry, transactions, `find`, SQL, locks, queues, watches and HTTP at fixed rates, over
 a bounded set of rows. Every five seconds another client is killed while it holds a lock, a job, a pinned

@@ -1,4 +1,8 @@
-"""scripts/campaign memory --minutes 60"""
+"""`scripts/campaign memory --minutes 60`: looks for leaks in three servers and a long-lived client.
+
+It runs the steps of workload.py, kills a client every five seconds (dying.py), and samples each process's
+memory, open files and threads once a minute. None may keep growing in the second half of the run.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +24,17 @@ from tests.support.cluster import Cluster, Sections
 from tests.support.environment import isolate
 from tests.support.process import cpu_seconds
 
-_GROWTH_MAX = {"MiB": 0.1, "files": 0.5, "threads": 0.2}
-"""The growth per minute that still counts as level."""
+_GROWTH_MAX = {"MiB": 0.1, "files": 0.5, "threads": 0.2}  # the growth per minute that still counts as level
 _MINUTES_MIN = 30
 _DEATH_INTERVAL_S = 5
-_RATE_SHARE_MIN = 0.25
-"""A step that reaches less than this share of its rate was not tested."""
+_RATE_SHARE_MIN = 0.25  # A step that reaches less than this share of its rate counts as untested.
 
-Series = dict[tuple[str, str], list[float]]
-"""One sample a minute, by process and unit."""
+# The exit codes
+_LEVEL = 0
+_GROWING = 1
+_INCONCLUSIVE = 2
+
+Series = dict[tuple[str, str], list[float]]  # one sample a minute, by process and unit
 
 
 def main() -> int:
@@ -39,6 +45,7 @@ def main() -> int:
     )
     parser.add_argument("--minutes", type=int, default=60, help="the length of the run (default 60)")
     minutes = parser.parse_args().minutes
+
     with tempfile.TemporaryDirectory(prefix="neumann-memory-") as directory:
         root = Path(directory)
         with Cluster(root, sections=_settings(root), is_closed=False) as cluster:
@@ -47,7 +54,7 @@ def main() -> int:
 
 
 def _settings(root: Path) -> Sections:
-    """Small caches fill early, and short intervals repeat all background work many times."""
+    """Return small caches, which fill early, and short intervals, which repeat background work often."""
     return {
         "raft": {"heartbeat_ms": 500, "election_timeout_ms": 5000},
         "wal": {"segment_bytes_max": "4 MiB", "retain_entries": 2000},
@@ -59,6 +66,7 @@ def _settings(root: Path) -> Sections:
 
 
 async def _run(cluster: Cluster, minutes: int) -> int:
+    """Run the workload, print a sample each minute, and return the exit code."""
     series: Series = defaultdict(list)
     members = cycle(cluster.members)
 
@@ -69,35 +77,39 @@ async def _run(cluster: Cluster, minutes: int) -> int:
     async with neumann.connect(cluster.contact, timeout_s=60) as db, asyncio.TaskGroup() as group:
         workload = Workload(db, cluster)
         await workload.fill()
-        steps = {**workload.intervals_s, die: _DEATH_INTERVAL_S}
-        tasks = [group.create_task(workload.repeat(*step)) for step in steps.items()]
+        intervals_s = {**workload.intervals_s, die: _DEATH_INTERVAL_S}
+        tasks = [group.create_task(workload.repeat(step, every_s)) for step, every_s in intervals_s.items()]
+
         for minute in range(1, minutes + 1):
-            began_s, cpu_s = time.monotonic(), cpu_seconds(os.getpid())
+            began_s = time.monotonic()
+            cpu_before_s = cpu_seconds(os.getpid())
             await asyncio.sleep(60)
-            cores = (cpu_seconds(os.getpid()) - cpu_s) / (time.monotonic() - began_s)
+            cores = (cpu_seconds(os.getpid()) - cpu_before_s) / (time.monotonic() - began_s)
             done, failed = workload.done, workload.failed
             counts = f"{done.total()} steps, {done['die']} killed clients, {failed.total()} failures"
             print(f"minute {minute}: {_sample(cluster, series)}; {counts}; {cores:.2f} cores", flush=True)
+
         for task in tasks:
             task.cancel()
+
     print(f"steps: {dict(workload.done)}\nfailures: {dict(workload.failed)}")
     untested = [
         step.__name__
-        for step, interval_s in steps.items()
+        for step, interval_s in intervals_s.items()
         if workload.done[step.__name__] < _RATE_SHARE_MIN * minutes * 60 / interval_s
     ]
     return _conclude(series, minutes, untested)
 
 
 def _sample(cluster: Cluster, series: Series) -> str:
-    """Measure each server and this long-lived client, and return the figures as text."""
+    """Add a sample of each server and of this process to `series`, and return the figures as text."""
     pids = {member.id: member.process.pid for member in cluster.members if member.process}
     texts = []
     for name, pid in {**pids, "client": os.getpid()}.items():
-        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-        status = {key: rest.split() for key, _, rest in (line.partition(":") for line in lines)}
-        if "RssAnon" not in status:
+        status = _process_status(pid)
+        if "RssAnon" not in status:  # A process that has exited has no memory figures.
             raise ChildProcessError(f"{name} has ended:\n{cluster[name].log.read_text()[-4000:]}")
+
         figures = {
             "MiB": (int(status["RssAnon"][0]) + int(status["VmSwap"][0])) / 1024,
             "files": len(os.listdir(f"/proc/{pid}/fd")),
@@ -109,25 +121,36 @@ def _sample(cluster: Cluster, series: Series) -> str:
     return "; ".join(texts)
 
 
+def _process_status(pid: int) -> dict[str, list[str]]:
+    """Return the words of each field in /proc/PID/status, such as {"RssAnon": ["5120", "kB"]}."""
+    status = {}
+    for line in Path(f"/proc/{pid}/status").read_text().splitlines():
+        field, _, value = line.partition(":")
+        status[field] = value.split()
+    return status
+
+
 def _conclude(series: Series, minutes: int, untested: list[str]) -> int:
     """Print the verdict, and return the exit code."""
     if minutes < _MINUTES_MIN:
         print(f"INCONCLUSIVE: the caches need time to fill; run for at least {_MINUTES_MIN} minutes")
-        return 2
+        return _INCONCLUSIVE
+
     growing = []
     for (name, unit), samples in series.items():
         growth = late_growth(samples)
         print(f"{name}: {growth:+.3f} {unit} a minute in the second half (limit {_GROWTH_MAX[unit]})")
         if growth > _GROWTH_MAX[unit]:
             growing.append(f"{name} ({unit})")
+
     if growing:
         print(f"GROWING: {', '.join(growing)}")
-        return 1
+        return _GROWING
     if untested:
         print(f"INCONCLUSIVE: too few of these steps succeeded: {', '.join(untested)}")
-        return 2
+        return _INCONCLUSIVE
     print("LEVEL: memory, open files and threads have levelled off")
-    return 0
+    return _LEVEL
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The verdict tells a leak from a cache that fills."""
+"""`late_growth` tells a leak from a cache that fills. The samples stand for MiB, one per minute."""
 
 from __future__ import annotations
 
@@ -10,9 +10,16 @@ pytestmark = pytest.mark.integration
 
 
 def test_a_cache_that_fills_and_a_spike_are_not_growth() -> None:
-    assert late_growth([*range(50, 75), *[75] * 32, 120, 120, 75]) == 0
+    filling = list(range(50, 75))
+    level = [75] * 32
+    spike = [120, 120, 75]
+
+    assert late_growth(filling + level + spike) == 0
 
 
 def test_a_slow_leak_shows_through_noise() -> None:
-    samples = [75 + 0.2 * minute + 3 * (minute % 2) for minute in range(60)]
-    assert late_growth(samples) == pytest.approx(0.2)
+    leak_per_minute = 0.2
+    noise = 3  # in every second sample
+    samples = [75 + leak_per_minute * minute + noise * (minute % 2) for minute in range(60)]
+
+    assert late_growth(samples) == pytest.approx(leak_per_minute)

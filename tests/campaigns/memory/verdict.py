@@ -8,9 +8,10 @@ from statistics import median
 
 
 def late_growth(samples: Sequence[float]) -> float:
-    """The growth per sample in the second half of the series. The first half fills the caches.
+    """Return the growth per sample in the second half of the series. The first half fills the caches.
 
     This is the median slope of all pairs (Theil-Sen), which a spike during a backup or a merge does not move.
     """
-    late = enumerate(samples[len(samples) // 2 :])
-    return median((after - before) / (j - i) for (i, before), (j, after) in combinations(late, 2))
+    second_half = samples[len(samples) // 2 :]
+    pairs = combinations(enumerate(second_half), 2)
+    return median((after - before) / (j - i) for (i, before), (j, after) in pairs)

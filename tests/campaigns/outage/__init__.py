@@ -1,4 +1,4 @@
-"""`scripts/campaign outage`: every command, GET route and alert, beside real nodes in each incident.
+"""`scripts/campaign outage`: tests every command, GET route and alert on real nodes in each incident.
 
 site.py       the nodes and their repository
 incidents.py  the steps that lead to each state

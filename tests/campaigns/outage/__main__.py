@@ -35,22 +35,22 @@ from tests.support.environment import isolate
 from tests.support.prometheus import RULES, program
 from tests.support.releases import RELEASED, ROOT, check_out
 
-Reports = Iterator[tuple[str, list[Finding]]]
-"""The summary and the findings of each state."""
+Reports = Iterator[tuple[str, list[Finding]]]  # the summary and the findings of each state
 
 
 def check_tools(site: Site, incident: Incident) -> Reports:
+    """Run every command and GET route in each state of the incident."""
     for state in incident.states(site):
         if state.checks_tools:
-            checker, started_s = Checker(site, state), time.monotonic()
+            checker = Checker(site, state)
+            started_s = time.monotonic()
             checker.check()
-            yield (
-                f"{state.name}: {checker.calls} calls in {time.monotonic() - started_s:.0f} s",
-                checker.findings,
-            )
+            seconds = time.monotonic() - started_s
+            yield f"{state.name}: {checker.calls} calls in {seconds:.0f} s", checker.findings
 
 
 def check_alerts(rules: Path, site: Site, incident: Incident) -> Reports:
+    """Evaluate the alert rules before the incident, in each of its states, and after its remedy."""
     checker = AlertChecker(site, rules)
     for state in incident.from_start_to_end(site):
         findings = checker.check(state)
@@ -58,7 +58,7 @@ def check_alerts(rules: Path, site: Site, incident: Incident) -> Reports:
 
 
 def run_incident(root: Path, name: str, check: Callable[[Site, Incident], Reports]) -> int:
-    """Print the findings of each state, and return their number."""
+    """Run an incident on a new cluster, print the findings of each state, and return their number."""
     incident = INCIDENTS[name]
     count = 0
     with Site(root / name, incident.archiving, keeps_leader=incident.needs_one_leader) as site:
@@ -66,6 +66,7 @@ def run_incident(root: Path, name: str, check: Callable[[Site, Incident], Report
         for summary, findings in check(site, incident):
             print(f"{name}, {summary}", *findings, sep="\n  WRONG: ", flush=True)
             count += len(findings)
+
     for finding in check_nodes(site):
         print(f"  WRONG: {finding}", flush=True)
         count += 1
@@ -73,7 +74,10 @@ def run_incident(root: Path, name: str, check: Callable[[Site, Incident], Report
 
 
 def run_on_release(version: str, flags: list[str]) -> int:
-    """The commands are forks of the campaign, so the campaign itself must import that release."""
+    """Run the campaign again with an earlier release's package, and return its exit code.
+
+    The commands are forks of the campaign, so the campaign itself must import that release.
+    """
     with tempfile.TemporaryDirectory() as directory:
         release = check_out(Path(directory), version)
         command = [sys.executable, "-P", "-m", "tests.campaigns.outage", *flags]
@@ -81,14 +85,14 @@ def run_on_release(version: str, flags: list[str]) -> int:
 
 
 def released_rules(root: Path, version: str) -> Path:
+    """Write the alert rules of an earlier release to a file below `root`, and return its path."""
     commit, _ = RELEASED[version]
     path = root / RULES.name
     path.write_text(must(["git", "-C", ROOT, "show", f"{commit}:{RULES.relative_to(ROOT)}"]))
     return path
 
 
-def main() -> int:
-    """The command line."""
+def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="scripts/campaign outage", description=__doc__)
     parser.add_argument(
         "--only", nargs="+", choices=INCIDENTS, default=list(INCIDENTS), metavar="NAME", help="of %(choices)s"
@@ -104,28 +108,40 @@ def main() -> int:
         default=["tools", "alerts"],
         help="by default, both",
     )
-    given = parser.parse_args()
-    if "alerts" in given.check and not shutil.which(program("promtool")):
+    return parser
+
+
+def main() -> int:
+    parser = make_parser()
+    options = parser.parse_args()
+    if "alerts" in options.check and not shutil.which(program("promtool")):
         parser.error("promtool is missing: run scripts/deploy-check, which fetches it, or pass --check tools")
-    if given.release:
-        rules_flag = ["--rules", given.rules] if given.rules else []
-        return run_on_release(given.release, ["--only", *given.only, "--check", *given.check, *rules_flag])
+    if options.release:
+        rules_flag = ["--rules", options.rules] if options.rules else []
+        return run_on_release(
+            options.release, ["--only", *options.only, "--check", *options.check, *rules_flag]
+        )
     if missing := missing_commands():
         parser.error(f"add a line to tests/campaigns/outage/commands.py for: {', '.join(sorted(missing))}")
+
     root = Path(tempfile.mkdtemp(prefix="neumann-outage-"))
     print(f"The logs and transcripts are in {root}, which is kept if the campaign fails.", flush=True)
     preload()
-    rules = released_rules(root, given.rules) if given.rules else RULES
+    rules = released_rules(root, options.rules) if options.rules else RULES
     checks = {"tools": check_tools, "alerts": partial(check_alerts, rules)}
-    findings = {}
-    for name in given.only:
+
+    finding_counts = {}
+    for name in options.only:
         try:
-            findings[name] = sum(run_incident(root / kind, name, checks[kind]) for kind in given.check)
+            finding_counts[name] = sum(
+                run_incident(root / kind, name, checks[kind]) for kind in options.check
+            )
         except Exception:
             print(f"{name}\n  WRONG: it could not be completed: {traceback.format_exc()}", flush=True)
-            findings[name] = 1
-    print(f"{len(findings)} incidents, {sum(findings.values())} findings")
-    if failed := [name for name, count in findings.items() if count]:
+            finding_counts[name] = 1
+
+    print(f"{len(finding_counts)} incidents, {sum(finding_counts.values())} findings")
+    if failed := [name for name, count in finding_counts.items() if count]:
         print(f"To repeat only those that failed, add: --only {' '.join(failed)}")
         return 1
     shutil.rmtree(root)

@@ -1,17 +1,22 @@
-"""The command lines that run in each state. `Site.command` fills in the names in braces."""
+"""The `neumann-admin` command lines that checker.py runs in each state, grouped by what it expects of them.
+
+`Site.command` fills in the names in braces: {new} is an empty directory, {repo} the repository, and
+{first_index} a log index after the first backup. checker.py fills in {backup} and {timeline}.
+"""
 
 from __future__ import annotations
 
 from neumann.cli.commands import COMMANDS  # Earlier releases run this file too, and lack command_table.py.
 
+# These must print the newest row that the repository has.
 READ_LATEST = (
     "export t --until latest",
     "get t mark --until latest",
     "scan t --until latest",
     "query 'SELECT * FROM t' --until latest",
 )
-"""These must print the newest row that the repository has."""
 
+# These need no node, so they must succeed while the repository is intact.
 READ_REPOSITORY = (
     "backup-list",
     "verify",
@@ -29,14 +34,14 @@ READ_REPOSITORY = (
     "snapshot-list --dir {repo}/snapshots",
     "backup-pin latest --remove",
 )
-"""These need no node, so they must succeed while the repository is intact."""
 
+# So must these, but they may refuse beside a node that cannot archive, because it may have newer writes.
 READ_UP_TO_NOW = (
     "history",
     "diff --from {first_index}",
 )
-"""The same, but beside a node that cannot archive they may refuse, because it may have newer writes."""
 
+# These may fail with an error message, but must not crash, hang or report anything false.
 READ_NODE = (
     "status",
     "cluster-status",
@@ -64,8 +69,8 @@ READ_NODE = (
     "wal-receive {new} --once",
     "wal-push {segment} {repo}/wal",
 )
-"""These may fail with an error of their own."""
 
+# These use neither the node nor the repository.
 LOCAL = (
     "cert-create --dir {new} n1=127.0.0.1",
     "token-create nightly backup --tokens-file {new}/tokens",
@@ -73,8 +78,8 @@ LOCAL = (
     "key-change {new}/key --repo {new}",
     "completion bash",
 )
-"""These use neither the node nor the repository."""
 
+# Each of these leaves the incident as it is, or is refused beside a running node.
 CHANGE = (
     "put u k 1",
     "delete u k",
@@ -95,25 +100,25 @@ CHANGE = (
     "init-cluster --bootstrap --yes",
     "restore --until latest --yes",
 )
-"""Each of these leaves the incident as it is, or is refused beside a running node."""
 
+# Each of these runs on its own copy of the repository.
 DELETE = (
     "backup-delete {backup}",
     "expire --confirm --keep-min 1 --keep-days 1",
     "timeline-retire {timeline}",
 )
-"""Each of these runs on its own copy of the repository."""
 
+# These can change the incident, so they run only in a node's last state.
 DISRUPT = (
     "pause-writes --max 1s",
     "resume-writes",
     "archive-stop --reason test --yes",
     "rejoin --yes",
 )
-"""These can change the incident, so they run only in a node's last state."""
 
 
 def missing_commands() -> set[str]:
-    """The commands of `neumann-admin` that have no line here."""
+    """Return the commands of `neumann-admin` that have no line here."""
     lines = (*READ_LATEST, *READ_REPOSITORY, *READ_UP_TO_NOW, *READ_NODE, *LOCAL, *CHANGE, *DELETE, *DISRUPT)
-    return {name for group in COMMANDS.values() for name in group} - {line.split()[0] for line in lines}
+    all_commands = {name for group in COMMANDS.values() for name in group}
+    return all_commands - {line.split()[0] for line in lines}

@@ -1,6 +1,7 @@
 """Runs functions in forks of this process, which must have no threads.
 
-A state needs about 150 commands. As programs of their own, they would spend most of their time on imports.
+The outage campaign runs about 150 commands in each state of an incident. As separate programs, they would
+spend most of their time on imports.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
-HANG_S = 90
+HANG_S = 90  # A task that runs for longer counts as hung, and is killed.
 Task = Callable[[], object]
 
 
 class Result(NamedTuple):
-    """How a task ended. `code` is None if it hung."""
+    """How a task ended. Its exit `code` is None if it hung, and negative after a signal."""
 
     code: int | None
     out: str
@@ -48,6 +49,8 @@ def preload() -> None:
 
 
 class _Fork:
+    """One task in a child process, whose stdout and stderr go to files in `directory`."""
+
     def __init__(self, task: Task, directory: Path) -> None:
         self._outputs = directory / "out", directory / "err"
         self.started_s = time.monotonic()
@@ -56,7 +59,7 @@ class _Fork:
 
     def _run(self, task: Task) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        for descriptor, path in enumerate(self._outputs, 1):
+        for descriptor, path in enumerate(self._outputs, start=1):
             os.dup2(os.open(path, os.O_WRONLY | os.O_CREAT), descriptor)
         # On a busy machine, a command that lowers its priority would seem to hang.
         with patch("os.setpriority"):
@@ -67,16 +70,19 @@ class _Fork:
         self.process.join()
 
     def poll(self) -> Result | None:
-        code, seconds = self.process.exitcode, time.monotonic() - self.started_s
+        """Return the result if the task has ended or hangs, and None while it may still finish."""
+        code = self.process.exitcode
+        seconds = time.monotonic() - self.started_s
         if code is None and seconds < HANG_S:
             return None
+
         self.kill()
         out, err = (path.read_text(errors="replace") for path in self._outputs)
         return Result(code, out, err, seconds)
 
 
 def run_all(tasks: Mapping[str, Task], concurrency: int) -> dict[str, Result]:
-    """The result of each task, by its label."""
+    """Run the tasks, at most `concurrency` at a time, and return the result of each by its label."""
     waiting = list(tasks)
     running: dict[str, _Fork] = {}
     results: dict[str, Result] = {}
@@ -86,6 +92,7 @@ def run_all(tasks: Mapping[str, Task], concurrency: int) -> dict[str, Result]:
                 while waiting and len(running) < concurrency:
                     label = waiting.pop(0)
                     running[label] = _Fork(tasks[label], Path(tempfile.mkdtemp(dir=outputs)))
+
                 wait([fork.process.sentinel for fork in running.values()], timeout=1)
                 for label, fork in list(running.items()):
                     if (result := fork.poll()) is not None:

@@ -1,4 +1,12 @@
-"""The incidents of the runbook. Each begins with a healthy site, and yields the states that it reaches."""
+"""The incidents of the runbook, for the outage campaign.
+
+An incident is a generator. It gets a healthy `Site` (site.py): the voters n1 to n3, of which n1 leads, and a
+stopped node `spare`. It breaks something, and yields a `State` that says what is true now. The campaign
+checks the commands (checker.py) or the alerts (alerts.py) against that state, and then resumes the generator.
+
+`site.must(node, line)` runs `neumann-admin` on a node. `site.write_mark` writes and archives the row that
+reads of `latest` must then return.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +23,25 @@ from tests.campaigns.outage.site import STOPPED, VOTERS, Archiving, Site
 from tests.support.polling import wait_until
 from tests.support.releases import metric
 
+# Names of alerts, as in `State.alerts`
 _NO_QUORUM = "NoLeader NodeDown NotServing"
 _UNKNOWN_LAG = f"{_NO_QUORUM} ArchiveUnknown"
 
 
 @dataclass(frozen=True)
 class State:
-    """What is true while the tools run on the machine of `node_id`."""
+    """What is true while the tools run on the machine of `node_id`.
+
+    Attributes:
+        verdict: The health of that node.
+        is_rolled_back: The cluster lacks the repository's newest row, and cannot archive its own.
+        is_frozen: The node's process is suspended.
+        is_last: No later state depends on this node's data, so disruptive commands may run.
+        archived: Segments that were archived before the incident, and must stay as they are.
+        alerts: The alerts that must fire after `minutes` in this state, without the prefix Neumann.
+        possible_alerts: Alerts that are true as well, but depend on timing. No others may fire.
+        checks_tools: Whether the commands and routes are checked in this state, and not only the alerts.
+    """
 
     name: str
     node_id: str
@@ -29,30 +49,27 @@ class State:
     repository: Literal["intact", "in conflict", "unusable"] = "intact"
     has_unarchived_write: bool = False
     is_rolled_back: bool = False
-    """The cluster lacks the repository's newest row, and cannot archive its own."""
     is_frozen: bool = False
     is_last: bool = False
-    """No later state depends on this node's data."""
     archived: Mapping[Path, bytes] = field(default_factory=dict)
-    """Segments that were archived before the incident, and must stay as they are."""
     alerts: str = ""
-    """The alerts that must fire after `minutes` in this state, without the prefix Neumann."""
     possible_alerts: str = ""
-    """These are true as well, but depend on timing. No others may fire."""
     minutes: int = 17
     checks_tools: bool = True
 
 
 def lost_quorum(site: Site) -> Iterator[State]:
+    """Both followers die after a write. Then the former leader crashes and restarts too."""
     site.must("n1", "snapshot")  # After a crash, a node knows only the state of its snapshot.
     site.must("n1", "put t unarchived 1")
     site.kill("n2", "n3")
     site.wait_verdict("n1", "DOWN")
     is_behind = site.archiving == "command"
-    archive = "NoArchive" if site.archiving == "off" else "ArchiveBehind"
+    archive_alert = "NoArchive" if site.archiving == "off" else "ArchiveBehind"
     yield State(
-        "former leader", "n1", "DOWN", has_unarchived_write=is_behind, alerts=f"{_NO_QUORUM} {archive}"
+        "former leader", "n1", "DOWN", has_unarchived_write=is_behind, alerts=f"{_NO_QUORUM} {archive_alert}"
     )
+
     site.kill("n1")
     site.boot("n1")
     yield State(
@@ -62,15 +79,17 @@ def lost_quorum(site: Site) -> Iterator[State]:
         has_unarchived_write=is_behind,
         is_last=True,
         alerts=_NO_QUORUM,
-        possible_alerts=f"{archive} ArchiveUnknown",
+        possible_alerts=f"{archive_alert} ArchiveUnknown",
     )
 
 
 def lost_disks(site: Site) -> Iterator[State]:
+    """n3 loses its disk. Then the leader dies too, after a write that is not archived."""
     site.kill("n3")
     shutil.rmtree(site["n3"].data)
     site.wait_verdict("n2", "DEGRADED")
     yield State("one disk is lost", "n2", "DEGRADED", alerts="NodeDown Degraded")
+
     site.must("n1", "put t unarchived 1")
     site.must("n2", "get t unarchived")
     site.kill("n1")
@@ -86,6 +105,7 @@ def lost_disks(site: Site) -> Iterator[State]:
 
 
 def waiting_node(site: Site) -> Iterator[State]:
+    """All nodes die, and n1 starts with an empty disk."""
     site.kill(*VOTERS)
     shutil.rmtree(site["n1"].data)
     site.boot("n1")
@@ -93,10 +113,12 @@ def waiting_node(site: Site) -> Iterator[State]:
 
 
 def removed_node(site: Site) -> Iterator[State]:
+    """A learner joins, and keeps running after its removal from the cluster."""
     site.must("n1", f"member-add spare={site['spare'].address} --learner")
     site.boot("spare")
     site.must("spare", "get t mark")
     yield State("learner", "spare", "SAFE")
+
     site.must("n1", "member-remove spare")
     site.wait_verdict("spare", "DOWN")
     site.write_mark("n1", "mark-after-the-removal")
@@ -104,10 +126,12 @@ def removed_node(site: Site) -> Iterator[State]:
 
 
 def broken_node(site: Site) -> Iterator[State]:
+    """A follower is first suspended, and then restarted with corrupt manifests."""
     member = site["n3"]
     assert member.process is not None
     member.process.send(signal.SIGSTOP)
     yield State("frozen", "n3", "DOWN", is_frozen=True, alerts="NodeDown Degraded")
+
     member.kill()
     _corrupt(member.data.rglob("*manifest"))
     site.boot("n3")
@@ -116,12 +140,14 @@ def broken_node(site: Site) -> Iterator[State]:
 
 
 def full_disks(site: Site) -> Iterator[State]:
+    """The disks count as full, because the required free space exceeds their size."""
     site.reconfigure({"store": {"disk_free_bytes_min": "900000 GiB"}})
     site.wait_verdict("n1", "DEGRADED")
     yield State("writes are refused", "n1", "DEGRADED", is_last=True, alerts="DiskFull Degraded")
 
 
 def failing_archive(site: Site) -> Iterator[State]:
+    """The repository's file system is unmounted, which leaves an empty directory."""
     site.repo.rename(site.root / "unmounted")
     site.repo.mkdir(exist_ok=True)
     site.must("n1", "put t unarchived 1")
@@ -131,7 +157,7 @@ def failing_archive(site: Site) -> Iterator[State]:
         "unmounted",
         "n1",
         "DEGRADED",
-        "unusable",
+        repository="unusable",
         has_unarchived_write=True,
         is_last=True,
         alerts=_alerts_of_failed_uploads(site),
@@ -139,6 +165,7 @@ def failing_archive(site: Site) -> Iterator[State]:
 
 
 def corrupt_repository(site: Site) -> Iterator[State]:
+    """The backups and the newest archived segment are corrupt, while the cluster has no quorum."""
     site.kill("n2", "n3")  # A leader would repair it.
     site.wait_verdict("n1", "DOWN")
     _corrupt([*site.repo.glob("snapshots/*/*.table"), max(site.repo.glob("wal/*.wal"))])
@@ -146,23 +173,31 @@ def corrupt_repository(site: Site) -> Iterator[State]:
     copy = shutil.copytree(site.repo, site.new_directory() / "repo", symlinks=True)
     site.attempt(STOPPED, f"drill --repo {copy} --textfile {site.textfile}")
     yield State(
-        "corrupt backup and log", "n1", "DOWN", "unusable", is_last=True, alerts=f"{_UNKNOWN_LAG} DrillFails"
+        "corrupt backup and log",
+        "n1",
+        "DOWN",
+        repository="unusable",
+        is_last=True,
+        alerts=f"{_UNKNOWN_LAG} DrillFails",
     )
 
 
 def paused_restore(site: Site) -> Iterator[State]:
+    """The cluster is lost, and is restored on the spare node with writes paused."""
     site.kill(*VOTERS)
     _restore_on_spare(site, "--start-paused")
     yield State("writes are paused", "spare", "DEGRADED", is_last=True, alerts="WritesPaused Degraded")
 
 
 def old_node(site: Site) -> Iterator[State]:
+    """An old node returns after a restore on the spare node, whose address it does not know."""
     _replace_cluster(site)
     site.boot("n2")
     yield State("unaware of the restore", "n2", "DOWN", is_last=True, alerts="NotServing")
 
 
 def fenced_nodes(site: Site) -> Iterator[State]:
+    """Old nodes return after a restore, and have the new node as a peer: first one, then a majority."""
     _replace_cluster(site)
     for node_id in VOTERS:
         site.configure(node_id, ["spare", *VOTERS])
@@ -176,6 +211,7 @@ def fenced_nodes(site: Site) -> Iterator[State]:
         alerts="NotServing",
         possible_alerts="TimelineConflict",
     )
+
     site.kill("n3")
     site.boot("n1", "n2")
     wait_until(lambda: "has ended" in str(site["n2"].request("GET", "/health").body), "n2 is fenced")
@@ -190,18 +226,22 @@ def fenced_nodes(site: Site) -> Iterator[State]:
 
 
 def conflict(site: Site) -> Iterator[State]:
-    """A rehearsal archives into the repository of a cluster that then continues."""
+    """A rehearsed restore archives into the repository of a cluster that then continues."""
     site.kill(*VOTERS)
     _restore_on_spare(site)
     site.write_mark("spare", "mark-of-the-rehearsal")
     site.kill("spare")
+
     site.voters = VOTERS
     site.boot(*VOTERS)
     site.write_mark("n1", "mark-of-production")
-    yield State("production serves", "n1", "SAFE", "in conflict")
+    yield State("production serves", "n1", "SAFE", repository="in conflict")
+
     site.kill("n2", "n3")
     site.wait_verdict("n1", "DOWN")
-    yield State("production has no quorum", "n1", "DOWN", "in conflict", is_last=True, alerts=_UNKNOWN_LAG)
+    yield State(
+        "production has no quorum", "n1", "DOWN", repository="in conflict", is_last=True, alerts=_UNKNOWN_LAG
+    )
 
 
 def rolled_back(site: Site) -> Iterator[State]:
@@ -209,10 +249,14 @@ def rolled_back(site: Site) -> Iterator[State]:
     site.kill(*VOTERS)
     for node_id in VOTERS:
         shutil.copytree(site[node_id].data, site.root / "images" / node_id, symlinks=True)
+
+    # Archive a write that the images lack.
     site.boot(*VOTERS)
     site.write_mark("n1", "mark-after-the-image")
     site.kill(*VOTERS)
     archived = {path: path.read_bytes() for path in site.repo.glob("wal/*.wal")}
+
+    # Go back to the images, and write something else.
     for node_id in VOTERS:
         shutil.rmtree(site[node_id].data)
         (site.root / "images" / node_id).rename(site[node_id].data)
@@ -233,6 +277,8 @@ def rolled_back(site: Site) -> Iterator[State]:
         archived=archived,
         alerts=_alerts_of_failed_uploads(site),
     )
+
+    # Restore the later write from the repository.
     for node_id in VOTERS:
         site[node_id].stop()  # An orderly stop tries to archive too.
     source = "--wal-dir {repo}/wal" if site.archiving == "command" else ""
@@ -246,14 +292,17 @@ def rolled_back(site: Site) -> Iterator[State]:
 
 
 def archive_gap(site: Site) -> Iterator[State]:
+    """The archive command is removed, archiving is turned off, and it resumes without a new backup."""
     site.reconfigure({"wal": {"archive_command": ""}})
     site.must("n1", "put t unarchived 1")
     yield State(
         "the command is missing", "n1", "DEGRADED", alerts="ArchiveBehind Degraded", checks_tools=False
     )
+
     site.must("n1", "archive-stop --reason repair --yes")
     site.must("n1", "put t unarchived 2")
     yield State("archiving is off", "n1", "SAFE", alerts="NoArchive", checks_tools=False)
+
     site.reconfigure({})
     site.write_mark("n1", "mark-after-the-gap")
     yield State("no backup follows", "n1", "DEGRADED", alerts="ArchiveBroken Degraded", checks_tools=False)
@@ -263,32 +312,43 @@ def failed_backup(site: Site) -> Iterator[State]:
     """The backup after a gap gets its snapshot from the leader, but cannot store it."""
     yield from archive_gap(site)
     site.write_mark("n1", "mark-of-a-later-segment")
-    # These nodes still had their log when archiving resumed. Busier ones would have dropped it.
+
+    # These nodes still had their log when archiving resumed, and filled the gap. Busier ones would have
+    # dropped it, so delete those segments.
     for segment in site.repo.glob("wal/*.wal"):
         if b"unarchived" in segment.read_bytes():
             segment.unlink()
+
+    # A file in place of the directory makes the backup fail.
     snapshots = site.repo / "snapshots"
     moved = snapshots.rename(site.root / "snapshots")
     snapshots.touch()
-    assert site.attempt("n1", "backup").code
+    assert site.attempt("n1", "backup").code != 0
     snapshots.unlink()
     moved.rename(snapshots)
+
     assert site.attempt(STOPPED, "drill").code == ArchiveGap.exit_code
     yield _after_gap("the backup has failed")
 
 
 def _after_gap(name: str) -> State:
-    """The nodes cannot tell a good backup from a failed one, so both raise the warning."""
+    """Return the state after a backup that follows a gap.
+
+    The nodes cannot tell a good backup from a failed one, so both raise the warning.
+    """
     return State(name, "n1", "SAFE", alerts="ArchiveHadGap", minutes=35, checks_tools=False)
 
 
 def overdue_copy(site: Site) -> Iterator[State]:
+    """An off-site copy is required, but none is made. The alert must outlast a change of the leader."""
     site.must("n1", "put t uploaded 1")
     yield State("a write is uploaded, but not sealed", "n1", "SAFE", checks_tools=False)
+
     site.reconfigure({"backup": {"copy_every": "1s"}})
     site.wait_verdict("n1", "DEGRADED")
     overdue = State("no copy is made", "n1", "DEGRADED", alerts="CopyOld Degraded", checks_tools=False)
     yield overdue
+
     site.make_leader("n2")
     yield replace(overdue, name="a new leader", minutes=1)
 
@@ -298,6 +358,7 @@ def crash_loop(site: Site) -> Iterator[State]:
     _replace_cluster(site)
     healthy = State("a single node", "spare", "SAFE", checks_tools=False)
     yield healthy
+
     for crashes in range(1, 11):
         site.kill("spare")
         site.boot("spare")
@@ -308,12 +369,13 @@ def crash_loop(site: Site) -> Iterator[State]:
 
 
 def _alerts_of_failed_uploads(site: Site) -> str:
-    return "ArchiveBehind Degraded" + (
-        " ProtectionFails ArchiveBroken" if site.archiving == "protect" else ""
-    )
+    if site.archiving == "protect":
+        return "ArchiveBehind Degraded ProtectionFails ArchiveBroken"
+    return "ArchiveBehind Degraded"
 
 
 def _restore_on_spare(site: Site, flags: str = "") -> None:
+    """Restore the repository as a single-node cluster on the spare node."""
     site.voters = ["spare"]
     site.configure("spare", ["spare"])
     site.must("spare", f"restore --until latest --yes {flags}")
@@ -322,12 +384,14 @@ def _restore_on_spare(site: Site, flags: str = "") -> None:
 
 
 def _replace_cluster(site: Site) -> None:
+    """Kill all voters, and continue with a restored cluster on the spare node."""
     site.kill(*VOTERS)
     _restore_on_spare(site)
     site.write_mark("spare", "mark-after-the-restore")
 
 
 def _corrupt(paths: Iterable[Path]) -> None:
+    """Overwrite 16 bytes near the start of each file."""
     for path in paths:
         path.chmod(0o600)
         with path.open("r+b") as file:
@@ -336,6 +400,8 @@ def _corrupt(paths: Iterable[Path]) -> None:
 
 
 class Incident(NamedTuple):
+    """An incident's generator, the function of remedies.py that ends it, and how the cluster archives."""
+
     states: Callable[[Site], Iterator[State]]
     remedy: Callable[[Site], str]
     archiving: Archiving
@@ -346,30 +412,36 @@ class Incident(NamedTuple):
 
     @property
     def needs_one_leader(self) -> bool:
-        """A new leader does not know of the backup that has followed a gap, so the alert would return."""
+        """Whether elections must be avoided.
+
+        A new leader does not know of the backup that has followed a gap, so the alert would return.
+        """
         return self.has_gap
 
     def from_start_to_end(self, site: Site) -> Iterator[State]:
-        """Its states, between the healthy one before it and the one after its remedy."""
-        usual = "NoArchive" if self.archiving == "off" else ""
-        yield State("healthy", "n1", "SAFE", alerts=usual)
+        """Yield the healthy state, then the incident's states, and then the state after its remedy."""
+        usual_alerts = "NoArchive" if self.archiving == "off" else ""
+        yield State("healthy", "n1", "SAFE", alerts=usual_alerts)
         yield from self.states(site)
+
         node_id = self.remedy(site)
         site.write_mark(node_id, "mark-after-the-remedy")
         site.wait_verdict(node_id, "SAFE")
         wait_until(
             lambda: float(metric(site[node_id], "neumann_timeline_conflict (.*)")) == 0,
             "a minute without a peer of another timeline",
-            120,
+            timeout_s=120,
             every_s=1,
         )
+
         name = "after the remedy"
-        yield _after_gap(name) if self.has_gap else State(name, node_id, "SAFE", alerts=usual)
+        yield _after_gap(name) if self.has_gap else State(name, node_id, "SAFE", alerts=usual_alerts)
 
 
+# The incidents by a name such as lost-quorum-protect, whose last word says how the cluster archives its log
 INCIDENTS = {
     f"{states.__name__.replace('_', '-')}-{archiving}": Incident(states, remedy, archiving)
-    for states, remedy, kinds in (
+    for states, remedy, archiving_modes in (
         (lost_quorum, remedies.start_nodes, ("command", "protect", "off")),
         (lost_disks, remedies.start_nodes, ("command",)),
         (waiting_node, remedies.restore, ("protect",)),
@@ -388,6 +460,5 @@ INCIDENTS = {
         (overdue_copy, remedies.copy_off_site, ("protect",)),
         (crash_loop, remedies.start_nodes, ("protect",)),
     )
-    for archiving in kinds
+    for archiving in archiving_modes
 }
-"""By a name such as lost-quorum-protect, whose last word says how the cluster archives its log."""

@@ -1,4 +1,9 @@
-"""The runbook's remedy for the last state of each incident. Each returns a node that should then be SAFE."""
+"""The runbook's remedies, which end the incidents of incidents.py.
+
+Each gets the site in an incident's last state, and returns the id of a node that should then become SAFE.
+`site.must(node, line)` runs `neumann-admin` on that node's machine. On `STOPPED`, it sees only the
+repository.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +14,19 @@ from tests.campaigns.outage.site import STOPPED, VOTERS, Site
 
 
 def start_nodes(site: Site) -> str:
+    """Start the voters that are down."""
     site.boot(*(node_id for node_id in site.voters if not site[node_id].is_running()))
     return site.voters[0]
 
 
 def stop_other_nodes(site: Site) -> str:
+    """Kill the nodes that no longer belong to the cluster."""
     site.kill(*(member.id for member in site.running() if member.id not in site.voters))
     return site.voters[0]
 
 
 def restore(site: Site) -> str:
+    """Restore n1 from the repository, and let the other voters rejoin it."""
     site.stop()
     site.must("n1", "restore --until latest --yes")
     for node_id in VOTERS[1:]:
@@ -34,11 +42,13 @@ def rejoin(site: Site) -> str:
 
 
 def reset_reserve(site: Site) -> str:
+    """Return to the usual setting for the required free disk space."""
     site.reconfigure({})
     return "n1"
 
 
 def mount(site: Site) -> str:
+    """Put the repository back in place of the empty mount point."""
     shutil.rmtree(site.repo)
     (site.root / "unmounted").rename(site.repo)
     return "n1"
@@ -50,8 +60,10 @@ def resume_writes(site: Site) -> str:
 
 
 def retire_rehearsal(site: Site) -> str:
+    """Retire the newest timeline, which is that of the rehearsal, and start the voters."""
     listing = json.loads(site.attempt(STOPPED, "backup-list --format json").out)
-    site.must(STOPPED, f"timeline-retire {max(line['timeline'] for line in listing['lines'])}")
+    newest = max(line["timeline"] for line in listing["lines"])
+    site.must(STOPPED, f"timeline-retire {newest}")
     return start_nodes(site)
 
 
@@ -62,6 +74,7 @@ def take_backup(site: Site) -> str:
 
 
 def repair_repository(site: Site) -> str:
+    """Replace the corrupt files by a new backup, and repeat the drill that has failed."""
     site.attempt(STOPPED, "verify")  # It records which files the backup must replace.
     take_backup(site)
     site.must(STOPPED, f"drill --textfile {site.textfile}")
@@ -69,6 +82,7 @@ def repair_repository(site: Site) -> str:
 
 
 def copy_off_site(site: Site) -> str:
+    """Make the overdue copy, with an interval in which it stays fresh."""
     site.reconfigure({"backup": {"copy_every": "1h"}})
     site.must(STOPPED, "backup-copy {new}")
     return "n1"

@@ -1,4 +1,8 @@
-"""Three real nodes with a repository, and spare machines."""
+"""The cluster on which the outage campaign causes its incidents: three real nodes and a repository.
+
+It has two more machines, `spare` and `STOPPED`. The methods `must` and `attempt` run `neumann-admin` with a
+machine's configuration, in a fork of this process (forks.py).
+"""
 
 from __future__ import annotations
 
@@ -16,15 +20,21 @@ from tests.campaigns.outage.forks import Result, Task, run_all
 from tests.support.cluster import ONE_LEADER, Cluster, Member, Sections
 from tests.support.polling import wait_until
 
+# How the cluster archives its log: with `[backup] protect`, with an `archive_command`, or not at all
 Archiving = Literal["protect", "command", "off"]
 VOTERS = ("n1", "n2", "n3")
-STOPPED = "stopped"
-"""A machine whose node never runs, so its commands see only the repository."""
+STOPPED = "stopped"  # a machine whose node never runs, so that its commands see only the repository
 
 
 class Site(Cluster):
-    """`mark` is the value of the row t/mark that a read of `latest` must return. `voters` are the nodes that
-    should run. With `keeps_leader`, a short stall of the machine causes no election."""
+    """The machines and the repository. With `keeps_leader`, a short stall causes no election.
+
+    Attributes:
+        mark: The value of the row t/mark that a read of `latest` must return.
+        voters: The nodes that should run.
+        textfile: The file to which drills write their metrics.
+        get_routes: The paths of all GET routes, from the OpenAPI document.
+    """
 
     def __init__(self, root: Path, archiving: Archiving, *, keeps_leader: bool = False) -> None:
         super().__init__(root, (*VOTERS, "spare", STOPPED), is_closed=False)
@@ -40,13 +50,15 @@ class Site(Cluster):
             "repo": self.repo,
             "first_member": f"n1={self['n1'].address}",
         }
+
         (self.repo / "wal" if archiving == "command" else self.repo).mkdir(parents=True)
         self.scratch.mkdir()
         for member in self.members:
             self.configure(member.id)
 
     def configure(self, node_id: str, peers: Sequence[str] = VOTERS, changes: Sections | None = None) -> None:
-        archive: dict[Archiving, Sections] = {
+        """Write a node's configuration: the usual settings, with these peers and changes."""
+        archive_settings: dict[Archiving, Sections] = {
             "protect": {"backup": {"protect": str(self.repo)}},
             "command": {
                 "wal": {"archive_command": f"cp %p {self.repo}/wal/%f", "archive_timeout": 3600},
@@ -57,8 +69,9 @@ class Site(Cluster):
         sections = {
             "raft": self._raft,
             "store": {"disk_free_bytes_min": "1 MiB"},
-            **archive[self.archiving],
+            **archive_settings[self.archiving],
         }
+
         for name, keys in (changes or {}).items():
             sections[name] = {**sections.get(name, {}), **keys}
         self[node_id].write_config({peer: self[peer].address for peer in peers}, sections)
@@ -70,7 +83,7 @@ class Site(Cluster):
             self.must(node_id, "reload")
 
     def targets(self) -> list[Member]:
-        """The nodes that Prometheus scrapes."""
+        """Return the nodes that Prometheus scrapes."""
         return [member for member in self.members if member.id in self.voters or member.is_running()]
 
     def form(self) -> None:
@@ -86,6 +99,7 @@ class Site(Cluster):
         self._placeholders["first_index"] = wait_until(first.status)["commit_index"]
         self.write_mark("n1", "mark-of-the-start")
 
+        # Provide the files and routes that commands.py and checker.py need.
         rows = self.root / "rows.csv"
         rows.write_text("k,v\na,1\n")
         wal = first.data / "raft/wal" if self.archiving == "off" else self.repo / "wal"
@@ -95,6 +109,7 @@ class Site(Cluster):
         self.get_routes = [path for path, methods in paths.items() if "get" in methods]
 
     def take_first_backup(self, node_id: str) -> None:
+        """Get a verified backup. With `protect`, the leader takes and verifies it automatically."""
         if self.archiving == "command":
             self.must(node_id, "backup --init")
             self.must(node_id, "backup-verify")
@@ -102,18 +117,19 @@ class Site(Cluster):
             wait_until(
                 lambda: (self[node_id].status().get("protection") or {}).get("last_verification"),
                 "a verified backup",
-                120,
+                timeout_s=120,
                 every_s=0.2,
             )
 
     def write_mark(self, node_id: str, mark: str) -> None:
+        """Write the row t/mark, and archive it unless archiving is off."""
         self.mark = mark
         self.must(node_id, f"put t mark '\"{mark}\"'")
         if self.archiving != "off":
             self.must(node_id, "archive-flush")
 
     def boot(self, *node_ids: str) -> None:
-        """Start nodes that may never serve."""
+        """Start these nodes, and wait only until they are live, because they may never serve."""
         for node_id in node_ids:
             self[node_id].start()
         for node_id in node_ids:
@@ -124,7 +140,7 @@ class Site(Cluster):
             self[node_id].kill()
 
     def stop(self) -> None:
-        """Kill all nodes. An orderly stop would wait for the peers or the repository that are lost."""
+        """Kill all nodes. An orderly stop would wait for lost peers or a lost repository."""
         self.kill(*(member.id for member in self.running()))
 
     def make_leader(self, node_id: str) -> None:
@@ -139,7 +155,7 @@ class Site(Cluster):
         return Path(tempfile.mkdtemp(dir=self.scratch))
 
     def command(self, node_id: str, line: str) -> Task:
-        """`neumann-admin` on the machine of that node. {new} is an empty directory."""
+        """Return a task that runs `neumann-admin` on that node's machine. {new} is an empty directory."""
         config = self[node_id].config
         values = self._placeholders | {"config": config, "new": self.new_directory()}
 
@@ -160,6 +176,7 @@ class Site(Cluster):
         return results
 
     def attempt(self, node_id: str, line: str) -> Result:
+        """Run a command once, and return its result."""
         return self.run(f"on {node_id}", {line: self.command(node_id, line)})[line]
 
     def must(self, node_id: str, line: str) -> None:

@@ -1,4 +1,9 @@
-"""A slice of `scripts/campaign outage`, and checks that it finds old faults and a planted bug."""
+"""Runs parts of `scripts/campaign outage`, and checks that it finds old bugs and a planted one.
+
+The campaign brings a real cluster into an incident, such as a lost quorum (incidents.py). It then checks
+either the "tools", which are all commands and GET routes, or the Prometheus alerts. It prints each finding
+with the text of its `Fault`. The last word of an incident's name says how the cluster archives its log.
+"""
 
 import os
 import shutil
@@ -15,14 +20,19 @@ from tests.support.prometheus import program
 from tests.support.releases import ROOT
 from tests.support.tiers import in_release
 
+HAS_FINDINGS = 1  # the campaign's exit code
+
+# What the campaign must find in release 0.10.0, by incident
 FAULTS_OF_0_10 = {
     "lost-quorum-command": [Fault.CRASH, Fault.FALSE_ZERO],
     "waiting-node-protect": [Fault.CRASH],
     "old-node-protect": [Fault.CRASH, Fault.FALSE_ZERO],
 }
-GAP = "archive-gap-command"
+
+GAP_INCIDENT = "archive-gap-command"
+# What it must find in the alert rules of 0.12.0, by incident and alert
 FAULTS_OF_THE_RULES_OF_0_12 = {
-    GAP: {"ArchiveBroken": Fault.FALSE_ALERT, "NoArchive": Fault.MISSING_ALERT},
+    GAP_INCIDENT: {"ArchiveBroken": Fault.FALSE_ALERT, "NoArchive": Fault.MISSING_ALERT},
     "corrupt-repository-command": {"DrillFails": Fault.MISSING_ALERT, "NoLeader": Fault.HIDDEN_ALERT},
     "overdue-copy-protect": {"CopyOld": Fault.INTERRUPTED_ALERT, "ArchiveBehind": Fault.FALSE_ALERT},
     "paused-restore-protect": {"VotersMissing": Fault.FALSE_ALERT},
@@ -30,7 +40,10 @@ FAULTS_OF_THE_RULES_OF_0_12 = {
 
 
 def run_campaign(tmp_path, *flags, check="tools", source=ROOT):
-    """It needs a process of its own, because it forks. `source` has the package under test."""
+    """Return the campaign's exit code and output. `source` is the directory with the package under test.
+
+    The campaign needs its own process, because it forks.
+    """
     command = [sys.executable, "-P", "-m", "tests.campaigns.outage", "--check", check, *flags]
     campaign = Process("outage", command, tmp_path / "log", os.environ | {"PYTHONPATH": f"{source}:{ROOT}"})
     try:
@@ -59,7 +72,10 @@ def test_the_tools_work_and_tell_the_truth(tmp_path, incident):
 @pytest.mark.parametrize(("incident", "faults"), FAULTS_OF_0_10.items())
 def test_it_finds_the_faults_of_a_release(tmp_path, incident, faults):
     code, output = run_campaign(tmp_path, "--only", incident, "--release", "0.10.0")
-    assert code == 1 and all(fault in output for fault in faults), output
+
+    assert code == HAS_FINDINGS, output
+    for fault in faults:
+        assert fault in output, output
 
 
 @pytest.mark.release
@@ -70,15 +86,21 @@ def test_a_rolled_back_cluster_keeps_its_archive(tmp_path):
 
 @pytest.mark.release("planted")
 def test_it_finds_an_overwritten_archive(tmp_path):
+    # In a copy of the package, hide the destinations of the archive command from the node.
     source = tmp_path / "source"
-    command = shutil.copytree(ROOT / "neumann", source / "neumann") / "backup/archive/command.py"
-    command.write_text(command.read_text().replace("copy_command.destinations(settings.command)", "()"))
+    module = shutil.copytree(ROOT / "neumann", source / "neumann") / "backup/archive/command.py"
+    module.write_text(module.read_text().replace("copy_command.destinations(settings.command)", "()"))
+
     code, output = run_campaign(tmp_path, "--only", "rolled-back-command", source=source)
-    assert code == 1 and Fault.OVERWRITE in output, output
+
+    assert code == HAS_FINDINGS, output
+    assert Fault.OVERWRITE in output, output
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("incident", [GAP, *in_release("campaigns", sorted(INCIDENTS.keys() - {GAP}))])
+@pytest.mark.parametrize(
+    "incident", [GAP_INCIDENT, *in_release("campaigns", sorted(INCIDENTS.keys() - {GAP_INCIDENT}))]
+)
 def test_an_incident_raises_its_alerts_until_its_remedy(tmp_path, incident):
     code, output = check_alerts(tmp_path, incident)
     assert code == 0, output
@@ -87,13 +109,18 @@ def test_an_incident_raises_its_alerts_until_its_remedy(tmp_path, incident):
 @pytest.mark.release("upgrades")
 @pytest.mark.parametrize("incident", INCIDENTS)
 def test_an_incident_raises_an_alert_before_the_nodes_are_upgraded(tmp_path, incident):
+    """With this tree's rules and nodes of 0.12.0, other findings are allowed, but no silent incident."""
     _, output = check_alerts(tmp_path, incident, "--release", "0.12.0")
-    assert "after the remedy" in output and Fault.SILENCE not in output, output
+
+    assert "after the remedy" in output, output
+    assert Fault.SILENCE not in output, output
 
 
 @pytest.mark.release("planted")
 @pytest.mark.parametrize("incident", FAULTS_OF_THE_RULES_OF_0_12)
 def test_it_finds_the_faults_of_earlier_rules(tmp_path, incident):
     code, output = check_alerts(tmp_path, incident, "--rules", "0.12.0")
-    faults = FAULTS_OF_THE_RULES_OF_0_12[incident]
-    assert code == 1 and all(f"Neumann{alert} {fault}" in output for alert, fault in faults.items()), output
+
+    assert code == HAS_FINDINGS, output
+    for alert, fault in FAULTS_OF_THE_RULES_OF_0_12[incident].items():
+        assert f"Neumann{alert} {fault}" in output, output

@@ -1,4 +1,7 @@
-"""`scripts/campaign runbook [--seeds FROM..TO] [--short] [--release VERSION] [--keep]`"""
+"""The command line of the runbook campaign, which the package's docstring describes.
+
+scripts/campaign runbook [--seeds FROM..TO] [--short] [--release VERSION] [--keep]
+"""
 
 from __future__ import annotations
 
@@ -28,22 +31,30 @@ TOOLS = ("aws", "curl", "jq", "rsync", "scp", "ssh")
 
 
 def run(root: Path, seed: int, calendar: Calendar, release: str | None = None) -> dict[str, str]:
-    """Run one seed in an empty directory. Returns the problem of each step that failed."""
+    """Run one seed in an empty directory, and return the problem of each step that failed.
+
+    With `release`, the nodes and commands are those of that earlier release.
+    """
     machines = root / "machines"
     repository = machines / "backup/backups/neumann"
     for directory in (repository / "wal", root / "sshd", root / "bucket", root / "release"):
         directory.mkdir(parents=True)
+
     source = check_out(root / "release", release).directory if release else ROOT
     clocks = Clocks(root / "clocks", machines)
-    site = ByHand(machines, PAGE, tomllib.loads(lines.CONFIGURATION.replace("/mnt/backup", str(repository))))
+    settings = tomllib.loads(lines.CONFIGURATION.replace("/mnt/backup", str(repository)))
+    site = ByHand(machines, PAGE, settings)
+
     with contextlib.ExitStack() as stack:
         host = stack.enter_context(remotes.ssh_host(root / "sshd"))
         site.install_tools(host, stack.enter_context(programs.directory()))
         store = stack.enter_context(bucket.serving(root / "bucket"))
+        # Through PYTHONPATH, the nodes and commands get the stepped clocks and the chosen release.
         stack.enter_context(patch.dict(os.environ, store.environ, PYTHONPATH=f"{clocks.directory}:{source}"))
         stack.callback(site.close)
         stage = Stage(root / "drill", row_count=0)
         stack.callback(stage.end)
+
         scenario = Scenario(site, stage, clocks, seed)
         scenario.run(calendar)
     return scenario.problems
@@ -62,11 +73,16 @@ def main() -> int:
     )
     parser.add_argument("--keep", action="store_true", help="keep the files and logs of the machines")
     options = parser.parse_args()
+
     if missing := [tool for tool in TOOLS if not shutil.which(tool)]:
         parser.error(f"install these first: {', '.join(missing)}")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # stops the servers too
+
     print("Deviations from the runbook:", *lines.deviations(), sep="\n- ", flush=True)
-    flags = " --short" * options.short + (f" --release {options.release}" if options.release else "")
+    flags = " --short" if options.short else ""
+    if options.release:
+        flags += f" --release {options.release}"
+
     failed = 0
     for seed in options.seeds:
         root = Path(tempfile.mkdtemp(prefix="neumann-runbook-"))
@@ -77,11 +93,13 @@ def main() -> int:
                 print(f"kept: {root}")
             else:
                 shutil.rmtree(root)
+
         for step, problem in problems.items():
             print(f"WRONG: {step}: {problem}")
         outcome = f"failed; repeat it with: {parser.prog} --seeds {seed}{flags}" if problems else "passed"
         print(f"seed {seed} {outcome}", flush=True)
         failed += bool(problems)
+
     print(f"{len(options.seeds) - failed} of {len(options.seeds)} seeds passed.")
     return 1 if failed else 0
 

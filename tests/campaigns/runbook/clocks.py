@@ -13,6 +13,10 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
+_WALL, _MONOTONIC = 0, 1  # positions in the file "offset"
+
+# Python imports this module at its start. The file "offset" has two 64-bit offsets in nanoseconds: that of
+# the wall clock and the boot time, and that of the monotonic clock.
 _SITECUSTOMIZE = """\
 import mmap, os, time
 
@@ -39,10 +43,11 @@ os.stat, os.lstat = stepped(os.stat), stepped(os.lstat)
 
 
 class Clocks:
-    """The clocks of the processes that have `directory` in PYTHONPATH, and the mtimes below `machines`."""
+    """Steps the clocks of the processes with `directory` in PYTHONPATH, and the mtimes below `machines`."""
 
     def __init__(self, directory: Path, machines: Path) -> None:
-        self.directory, self._machines = directory, machines
+        self.directory = directory
+        self._machines = machines
         directory.mkdir()
         (directory / "sitecustomize.py").write_text(_SITECUSTOMIZE)
         with (directory / "offset").open("w+b") as file:
@@ -50,20 +55,29 @@ class Clocks:
             self._offset_ns = memoryview(mmap.mmap(file.fileno(), 16)).cast("q")
 
     def now(self) -> datetime:
-        return datetime.fromtimestamp(time.time() + self._offset_ns[0] / 1e9, UTC)
+        """Return the time that the nodes see."""
+        return datetime.fromtimestamp(time.time() + self._offset_ns[_WALL] / 1e9, UTC)
 
     def step(self, hours: int, *, is_suspended: bool = True) -> None:
-        """Unless the machines were suspended, the monotonic clock of the snapshot intervals advances too."""
-        step_ns, moved = hours * 3600 * 10**9, set()
-        for directory, below, files in os.walk(self._machines):
-            for name in (*below, *files):
-                with contextlib.suppress(FileNotFoundError):  # the nodes keep running
-                    stat = os.lstat(path := f"{directory}/{name}")
-                    if stat.st_ino not in moved:
-                        os.utime(
-                            path, ns=(stat.st_atime_ns, stat.st_mtime_ns - step_ns), follow_symlinks=False
-                        )
-                        moved.add(stat.st_ino)
-        self._offset_ns[0] += step_ns
+        """Advance the clocks by these hours.
+
+        The monotonic clock, which times the snapshot intervals, advances only if `is_suspended` is false.
+        """
+        step_ns = hours * 3600 * 10**9
+        self._age_files(step_ns)
+        self._offset_ns[_WALL] += step_ns
         if not is_suspended:
-            self._offset_ns[1] += step_ns
+            self._offset_ns[_MONOTONIC] += step_ns
+
+    def _age_files(self, step_ns: int) -> None:
+        """Move the mtime of each file and directory back, only once even if it has several hard links."""
+        moved_inodes = set()
+        for directory, subdirectories, files in os.walk(self._machines):
+            for name in (*subdirectories, *files):
+                path = f"{directory}/{name}"
+                with contextlib.suppress(FileNotFoundError):  # The nodes keep running.
+                    stat = os.lstat(path)
+                    if stat.st_ino not in moved_inodes:
+                        times_ns = (stat.st_atime_ns, stat.st_mtime_ns - step_ns)
+                        os.utime(path, ns=times_ns, follow_symlinks=False)
+                        moved_inodes.add(stat.st_ino)

@@ -1,4 +1,8 @@
-"""The commands of the original runbook, unchanged, and every way in which the campaign departs from them."""
+"""The commands of the original runbook, unchanged, and every way in which the campaign departs from them.
+
+The original runbook backs up and restores with standard tools, such as rsync and tar. Some of its lines
+cannot work as written, so `run` applies `CORRECTIONS` first.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +10,18 @@ from typing import NamedTuple
 
 from tests.support.site import Site, Typed
 
-TARGET_TIME, TARBALL_DATE, TODAY = "2024-01-15T10:30:00Z", "20240115", "$(date +%Y%m%d)"
+# These texts occur in the commands below. The scenario replaces them by its own times and dates.
+TARGET_TIME = "2024-01-15T10:30:00Z"
+TARBALL_DATE = "20240115"
+TODAY = "$(date +%Y%m%d)"
 
 CONFIGURATION = """\
 [wal]
 archive_command = "cp %p /mnt/backup/wal/%f"
 archive_timeout = 60 # seconds
 """
+
+# The backup jobs, and the cron jobs that clean up
 SNAPSHOT = """\
 curl -X POST http://leader:9090/admin/snapshot
 watch 'curl -s http://leader:9090/metrics | grep snapshot'
@@ -32,6 +41,8 @@ tar -tzf neumann-backup-*.tar.gz | head
 """
 DAILY_CRON = "find /var/lib/neumann/raft/snapshots -mtime +7 -delete"
 WEEKLY_CRON = 'aws s3 rm s3://backups/neumann/wal/ --recursive --exclude "*.wal" --older-than 30d'
+
+# Point-in-time recovery
 CLEAR_STATE = """\
 ansible all -m systemd -a "name=neumann state=stopped"
 ansible all -m shell -a "rm -rf /var/lib/neumann/raft/*"
@@ -42,6 +53,8 @@ START_NODES = """\
 ssh node1 systemctl start neumann
 ansible "node2,node3" -m systemd -a "name=neumann state=started"
 """
+
+# A restore from a tarball, on the same machines or at a new site
 FULL_RESTORE = """\
 tar -xzf neumann-backup-20240115.tar.gz -C /tmp/restore/
 systemctl stop neumann
@@ -56,9 +69,10 @@ tar -xzf /tmp/latest.tar.gz -C /var/lib/neumann/
 vim /etc/neumann/config.toml
 neumann-admin init-cluster --bootstrap
 """
+
+# The verification. The drill's check runs its other two lines, `verify-checksums` and `stats`.
 STATUS = "neumann-admin cluster-status"
 QUERY = 'neumann-admin query "SELECT COUNT(*) FROM ..."'
-"""The drill's check runs the other two lines of the verification: `verify-checksums` and `stats`."""
 
 
 class Correction(NamedTuple):
@@ -116,20 +130,21 @@ OTHER_DEVIATIONS = (
 
 
 def corrected(text: str) -> list[str]:
-    """The commands that run for a part of the runbook."""
+    """Return the commands that run for a part of the runbook."""
     for correction in CORRECTIONS:
         text = text.replace(correction.written, correction.instead)
     return text.splitlines()
 
 
 def run(site: Site, text: str, machines: tuple[str, ...]) -> str:
-    """Run these lines, each of which must succeed. Returns their output."""
-    return "".join(site.type(Typed(machines, f"{command}\n", "...\n"), 0) for command in corrected(text))
+    """Run these lines on each of the machines, and return their output. Each must succeed."""
+    any_output = "...\n"
+    return "".join(site.type(Typed(machines, f"{command}\n", any_output), 0) for command in corrected(text))
 
 
 def deviations() -> list[str]:
-    """Each deviation with its reason."""
+    """Return a sentence for each deviation from the runbook, with its reason."""
     changed = (
-        f"`{one.written.strip()}` runs as `{one.instead.strip()}`: {one.reason}." for one in CORRECTIONS
+        f"`{fix.written.strip()}` runs as `{fix.instead.strip()}`: {fix.reason}." for fix in CORRECTIONS
     )
     return [*OTHER_DEVIATIONS, *(text.replace("\n", "; ") for text in changed)]

@@ -1,4 +1,8 @@
-"""The short form of the campaign passes, and finds the faults of earlier releases."""
+"""The short form of `scripts/campaign runbook` passes, and finds the bugs of earlier releases.
+
+The campaign runs the original runbook's backup jobs for 40 simulated days, and then its restores. `run`
+returns the problem of each step that failed, by the step's name in scenario.py or quiet_week.py.
+"""
 
 from __future__ import annotations
 
@@ -14,16 +18,22 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 @pytest.mark.release("campaigns")
 def test_the_runbook_works_on_day_40(tmp_path):
     programs.require(*TOOLS)
-    assert run(tmp_path, 0, SHORT) == {}
+
+    problems = run(tmp_path, seed=0, calendar=SHORT)
+
+    assert problems == {}
 
 
 @pytest.mark.parametrize(
-    ("release", "steps"),
+    ("release", "failing_steps"),
     [
         ("0.8.0", {"daily cron job", "point-in-time recovery", "disaster recovery"}),
         ("0.9.0", {"snapshots after a burst", "size of the copy", "length of the replay"}),
     ],
 )
-def test_it_finds_the_faults_of_an_earlier_release(tmp_path, release, steps):
+def test_it_finds_the_faults_of_an_earlier_release(tmp_path, release, failing_steps):
     programs.require(*TOOLS)
-    assert run(tmp_path, 0, SHORT, release).keys() >= steps
+
+    problems = run(tmp_path, seed=0, calendar=SHORT, release=release)
+
+    assert problems.keys() >= failing_steps
