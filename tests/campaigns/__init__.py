@@ -1,1 +1,4 @@
-"""Searches for bugs. `scripts/campaign NAME` runs one at length; its tests run a slice, and plant bugs."""
+"""Campaigns: randomized or exhaustive searches for bugs, one to a package.
+
+`scripts/campaign NAME` runs one at length. Its tests run a small sample, and plant bugs that it must find.
+"""

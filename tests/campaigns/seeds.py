@@ -14,9 +14,10 @@ Simulation = Callable[[int], Counter[str]]
 
 
 def seed_range(text: str) -> range:
-    """FROM..TO, or one number. An empty range is refused, because its campaign would always pass."""
+    """Parse FROM..TO or one number. An empty range is refused, because its campaign would always pass."""
     first, _, last = text.partition("..")
-    if not (seeds := range(int(first), int(last or first) + 1)):
+    seeds = range(int(first), int(last or first) + 1)
+    if not seeds:
         raise argparse.ArgumentTypeError(f"the range {text} is empty; give the lower seed first")
     return seeds
 
@@ -31,6 +32,7 @@ def run_seeds(simulation: Simulation, seeds: range, jobs: int) -> int:
     """Print each failure and the totals, and return the campaign's exit code."""
     total = Counter[str]()
     failed = []
+
     with ProcessPoolExecutor(jobs) as pool:
         results = pool.map(partial(_run_seed, simulation), seeds)
         for seed, (counts, failure) in zip(seeds, results, strict=True):
@@ -38,13 +40,14 @@ def run_seeds(simulation: Simulation, seeds: range, jobs: int) -> int:
             if failure:
                 failed.append(seed)
                 print(failure, flush=True)
+
     print(f"{len(seeds) - len(failed)} seeds passed, {len(failed)} failed {failed or ''}")
     print(", ".join(f"{count:,} {kind}" for kind, count in sorted(total.items())))
     return 1 if failed else 0
 
 
 def _run_seed(simulation: Simulation, seed: int) -> tuple[Counter[str], str]:
-    """A failure is returned as text, because not every exception can be pickled."""
+    """Return the seed's counts and its traceback, or "". Text is used because not every exception pickles."""
     try:
         return simulation(seed), ""
     except Exception:

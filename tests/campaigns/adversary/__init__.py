@@ -1,1 +1,1 @@
-"""The Raft core against an adversary. moves.py has what it can do, and schedules.py plays the seeds."""
+"""Tests the Raft core against an adversary. moves.py has what it can do, and schedules.py plays the seeds."""

@@ -1,12 +1,15 @@
-"""An adversary that tries to make real Raft cores break a rule of tests/raft/checker.py.
+"""An adversary that tries to make real Raft cores break a safety rule of tests/raft/checker.py.
+
+It extends `World` (tests/raft/harness.py), a cluster of cores with in-memory disks, in which `self[name]` is
+a node's core and `self.packets` holds the messages in flight. schedules.py chooses the adversary's moves, and
+shortens a schedule that fails.
 
 Most bugs in Raft need several changes of leader, which single random steps (test_chaos.py) rarely reach. So:
 
-* A move is large, such as a whole election among some of the nodes. A short schedule crosses many terms.
-* The network forgets nothing. Any message that was ever sent may arrive, or arrive again, at any later time.
+* A move is large, such as a whole election among some of the nodes. A short schedule crosses many terms. *
+The network forgets nothing. Any message that was ever sent may arrive, or arrive again, at any later time.
 
 A partition needs no move of its own, because only the nodes that take part in a move hear each other.
-schedules.py chooses the moves, and shortens a schedule that fails.
 """
 
 from __future__ import annotations
@@ -24,9 +27,12 @@ from tests.raft.recovering import current_leaders
 CLUSTERS = (("abc", ""), ("abc", ""), ("abc", "d"), ("abcd", "e"), ("abcde", ""), ("ab", "c"), ("a", "bc"))
 """The first voters, and the nodes that may be added later. Each letter is a node."""
 EXCHANGED_MAX = 60
+"""The most messages that one exchange within a group delivers."""
 REPLAYED_MAX = 15
+"""The most old messages that one node gets in a move."""
 LONGEST_TIMEOUT_TICKS = 2 * ELECTION_TICKS * 2**DOUBLINGS_MAX
 RECOVERY_TIMEOUTS = 50
+"""The election timeouts within which the cluster must serve again after a schedule."""
 
 
 class Adversary(World):
@@ -39,6 +45,7 @@ class Adversary(World):
         """What has happened, for the reader of a failure."""
         self.damaged = ""
         """The one node whose disk may lose durable data. With more of them, no protocol would be safe."""
+
         random = Random(seed)
         voters, blank = random.choice(CLUSTERS)
         super().__init__(
@@ -52,32 +59,35 @@ class Adversary(World):
     # The moves.
 
     def hold_election(self) -> None:
-        """Some nodes give up on their leader, and one of them campaigns. The election may stop halfway."""
+        """Make some nodes abandon their leader, and one of them campaign. The election may stop halfway."""
         group = self._group_around(self._any_node())
-        name = max(group, key=self._prospects) if self._chance(0.8) else group[0]
+        name = max(group, key=self._election_rank) if self._chance(0.8) else group[0]
         for member in group:
             self.change(member, lambda core: core.step_down("asked"))
             self.change(member, Raft.leader_lost)
         self.packets.clear()
+
         self._note(f"{name} times out")
         for _ in range(LONGEST_TIMEOUT_TICKS if self._may_lead(name) else 2 * ELECTION_TICKS):
             self.tick(name)
             if self.packets or self[name].is_sole_voter:
                 break
-        last_role = self.random.choice(("candidate", "leader")) if self._chance(0.4) else None
-        self._exchange(group, until=lambda: self[name].role == last_role)
-        if last_role == "candidate":
+
+        # Sometimes the exchange ends as soon as the node has become a candidate, or the leader.
+        stop_at_role = self.random.choice(("candidate", "leader")) if self._chance(0.4) else None
+        self._exchange(group, until=lambda: self[name].role == stop_at_role)
+        if stop_at_role == "candidate":
             self._replay_to(name)  # Votes of earlier elections must not count.
 
     def send_heartbeat(self) -> None:
-        """A leader reaches some nodes, which catch up with it or depose it."""
+        """Let a leader reach some nodes, which catch up with it or depose it."""
         name = self._any_leader()
         for _ in range(HEARTBEAT_TICKS):
             self.tick(name)
         self._exchange(self._group_around(name))
 
     def write(self) -> None:
-        """A leader appends entries, which may stay in its own log."""
+        """Let a leader append entries, which may stay in its own log."""
         name = self._any_leader()
         if self[name].role != "leader" or self[name].transferring:
             return
@@ -87,7 +97,7 @@ class Adversary(World):
         self._exchange(self._group_around(name) if self._chance(0.8) else [name])
 
     def request_read(self) -> None:
-        """A leader begins a read. It gets either new replies, or old ones that must not confirm it."""
+        """Start a read on a leader. It gets either new replies, or old ones that must not confirm it."""
         name = self._any_leader()
         self._note(f"{name} is asked for a read")
         self.read(name)
@@ -97,55 +107,64 @@ class Adversary(World):
             self._replay_to(name)
 
     def replay(self) -> None:
-        """Old messages reach one node, or all."""
+        """Deliver old messages to one node, or to all."""
         for name in [self._any_node()] if self._chance(0.5) else sorted(self.nodes):
             self._replay_to(name)
 
     def wait(self) -> None:
-        """Time passes on one node only."""
-        name, ticks = self._any_node(), self.random.randint(1, 2 * ELECTION_TICKS)
+        """Let time pass on one node only."""
+        name = self._any_node()
+        ticks = self.random.randint(1, 2 * ELECTION_TICKS)
         self._note(f"{ticks} ticks pass on {name}")
         for _ in range(ticks):
             self.tick(name)
 
     def transfer(self) -> None:
-        """A leader hands over to another voter."""
-        name, target = self._any_leader(), self._any_node()
+        """Let a leader hand over to another voter."""
+        name = self._any_leader()
+        target = self._any_node()
         if target in self[name].progress and target in self[name].voters:
             self._note(f"{name} hands over to {target}")
             self.change(name, lambda core: core.transfer_to(target))
             self._exchange(sorted({target, *self._group_around(name)}))
 
     def reconfigure(self) -> None:
-        """A leader adds, promotes or removes a node. It may remove itself, even as one of two voters."""
-        name, target = self._any_leader(), self._any_node()
-        core, storage_id = self[name], self.nodes[target].disk.storage_id
+        """Let a leader add, promote or remove a node. It may remove itself, even as one of two voters."""
+        name = self._any_leader()
+        target = self._any_node()
+        core = self[name]
+        storage_id = self.nodes[target].disk.storage_id
         if core.configuration_pending or core.transferring or core.voters == (target,):
             return
+
         member = core.configuration.member(target)
         if member is None or member.storage_id != storage_id:
-            new = core.configuration.with_member(Member(target, storage_id, "host:1", LEARNER))
+            proposal = core.configuration.with_member(Member(target, storage_id, "host:1", LEARNER))
         elif member.role == LEARNER and core.progress[target].match_index:
-            new = core.configuration.with_member(member._replace(role=VOTER))
+            proposal = core.configuration.with_member(member._replace(role=VOTER))
         else:
-            new = core.configuration.without(target)
-        self._note(f"{name} proposes the voters {list(new.voters)} and the learners {list(new.learners)}")
-        self.propose_special(name, new)
+            proposal = core.configuration.without(target)
+
+        self._note(
+            f"{name} proposes the voters {list(proposal.voters)} and the learners {list(proposal.learners)}"
+        )
+        self.propose_special(name, proposal)
         self._exchange(self._group_around(name) if self._chance(0.6) else [name])
 
     def restart(self) -> None:
-        """A node crashes, loses some or all of the writes that it has not synced, and starts again."""
+        """Crash a node, which loses some or all of its unsynced writes, and start it again."""
         name = self._any_node()
         self._note(f"{name} restarts")
         self.crash(name, keep=self.random.choice((0.0, 0.7)))
         self.start(name)
 
     def compact(self) -> None:
-        """A node replaces its log by a snapshot, and the nodes that were offered one install it."""
+        """Replace a node's log by a snapshot. The nodes that were offered a snapshot install it."""
         name = self._any_leader() if self._chance(0.5) else self._any_node()
         self._note(f"{name} compacts its log")
         self.apply(name)
         self.snapshot(name)
+
         for other in sorted(self.nodes):
             if self.fetch(other):
                 self._note(f"{other} has installed a snapshot")
@@ -155,15 +174,19 @@ class Adversary(World):
                     self.start(other)
 
     def give_hints(self) -> None:
-        """Each node gets one of the optional inputs, which must be safe at any time."""
+        """Give each node one of the core's optional inputs, which must be safe at any time."""
+        hints = (Raft.leader_is_sending, Raft.send_held, Raft.skip_tick)
         for name in sorted(self.nodes):
-            hint = self.random.choices((Raft.leader_is_sending, Raft.send_held, Raft.skip_tick), (2, 1, 1))[0]
+            [hint] = self.random.choices(hints, weights=(2, 1, 1))
             self._note(f"{name} gets {hint.__name__}")
             self.change(name, hint)
 
     def damage_disk(self) -> None:
-        """A node loses its whole disk, or the end of its log."""
-        name = self.damaged = self.damaged or self._any_node()
+        """Destroy a node's whole disk, or the end of its log. A schedule always hits the same node."""
+        if not self.damaged:
+            self.damaged = self._any_node()
+        name = self.damaged
+
         if self._chance(0.5):
             self._note(f"{name} gets an empty disk")
             self.wipe(name, storage_id=self.random.randbytes(16))
@@ -177,9 +200,10 @@ class Adversary(World):
     # The end of every schedule.
 
     def demand_recovery(self) -> None:
-        """Once the faults end, the cluster must serve again. After a loss of data it may need an operator."""
+        """Require that the cluster serves once the faults end. After a data loss it may need an operator."""
         if self.damaged:
             return
+
         self.packets.clear()
         for _ in range(RECOVERY_TIMEOUTS):
             self.run(ELECTION_TICKS)
@@ -188,7 +212,7 @@ class Adversary(World):
         raise AssertionError("the leader never serves" if current_leaders(self) else "no leader is elected")
 
     def _serves(self, leader: str) -> bool:
-        """Whether all members have committed this leader's whole log, and it confirms a read."""
+        """Return whether all members have committed this leader's whole log, and it confirms a read."""
         core = self[leader]
         if any(self[member].commit_index != core.last.index for member in (leader, *core.progress)):
             return False
@@ -199,10 +223,11 @@ class Adversary(World):
     # The network.
 
     def _send(self, node: Node, messages: tuple[tuple[str, Message], ...]) -> None:
-        known = len(self.packets)
+        """Send the messages, and keep them in `history` for later replays."""
+        earlier_count = len(self.packets)
         super()._send(node, messages)
-        for packet in self.packets[known:]:
-            self.history.setdefault((packet.incarnation, packet.receiver, _text(packet.message)), packet)
+        for packet in self.packets[earlier_count:]:
+            self.history.setdefault((packet.incarnation, packet.receiver, _describe(packet.message)), packet)
 
     def _exchange(self, group: list[str], until: Callable[[], bool] = lambda: False) -> None:
         """Deliver messages within this group. Sometimes one disk is stalled, or the exchange is cut short."""
@@ -211,6 +236,7 @@ class Adversary(World):
         self._note(f"up to {limit} messages arrive among {', '.join(group)}")
         if stalled:
             self._note(f"the disk of {stalled} is stalled")
+
         for _ in range(limit):
             for name in group:
                 if name != stalled:
@@ -224,10 +250,12 @@ class Adversary(World):
         """Deliver old messages in any order. Later terms are rare, because they only depose the receiver."""
         term = self[name].term
         newest = max((packet.message.term for packet in self.history.values()), default=0)
-        terms = self.random.choice((range(term), [term], [term], range(term + 1), range(newest + 1)))
+        earlier_terms, up_to_own, all_terms = range(term), range(term + 1), range(newest + 1)
+        terms = self.random.choice((earlier_terms, [term], [term], up_to_own, all_terms))
         old = [p for p in self.history.values() if p.receiver == name and p.message.term in terms]
+
         for packet in self.random.sample(old, min(len(old), REPLAYED_MAX)):
-            self._note(f"{name} gets an old message of {packet.sender}: {_text(packet.message)}")
+            self._note(f"{name} gets an old message of {packet.sender}: {_describe(packet.message)}")
             self.packets.append(packet)
             self.deliver(-1)
 
@@ -240,21 +268,21 @@ class Adversary(World):
         return self.random.choice(sorted(self.nodes))
 
     def _any_leader(self) -> str:
-        """A deposed leader that does not know it yet is as likely as the real one. Without any, some node."""
+        """Return a node that believes it leads, even if it was deposed. If there is none, return any node."""
         return self.random.choice(current_leaders(self) or sorted(self.nodes))
 
     def _group_around(self, name: str) -> list[str]:
-        """This node and some others. Usually they are a bare majority, so that the rest falls behind."""
+        """Return this node and some others. Usually they are a bare majority, so the rest falls behind."""
         others = sorted(self.nodes.keys() - {name})
-        bare = len(self[name].voters) // 2 + (not self[name].is_voter)
-        count = self.random.choice((1, bare, bare, bare, len(others)))
+        for_majority = len(self[name].voters) // 2 + (not self[name].is_voter)
+        count = self.random.choice((1, for_majority, for_majority, for_majority, len(others)))
         return [name, *self.random.sample(others, count)]
 
     def _may_lead(self, name: str) -> bool:
         return self[name].is_voter or self[name].is_being_removed
 
-    def _prospects(self, name: str) -> tuple[int, ...]:
-        """The node with the highest value is the most likely to win an election."""
+    def _election_rank(self, name: str) -> tuple[int, ...]:
+        """Return a sort key that is highest for the node that is most likely to win an election."""
         core = self[name]
         return self._may_lead(name), core.last.term, core.last.index, core.term
 
@@ -270,8 +298,8 @@ class Adversary(World):
             self._note(f"| {core.node_id}: {core.role} in term {core.term}, {committed}")
 
 
-def _text(message: Message) -> str:
-    """The message without its frames, which its term and indexes determine."""
+def _describe(message: Message) -> str:
+    """Describe the message without its frames, which its term and indexes determine."""
     if isinstance(message, Append):
         entries = f"after={message.prev_index}, through={message.last_index}"
         return f"Append(term={message.term}, {entries}, commit={message.commit_index}, round={message.round})"

@@ -1,4 +1,8 @@
-"""Plays one schedule of the Raft adversary for each seed. The first that fails is shortened and printed."""
+"""Plays one random schedule of moves against the Raft core for each seed (`scripts/campaign raft`).
+
+A move is a method of `Adversary` (moves.py), such as an election or a replay of old messages. It raises an
+error if a core breaks a safety rule. The first schedule that fails is shortened and printed.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ RARE_MOVES = (
 
 
 class Move(NamedTuple):
-    """Each move has its own seed, so that it makes similar choices when an earlier move is left out."""
+    """One step of a schedule. It has its own seed, to make similar choices if an earlier move is left out."""
 
     act: Callable[[Adversary], None]
     seed: int
@@ -56,10 +60,11 @@ class Outcome(NamedTuple):
 
 
 def schedule_of(seed: int) -> list[Move]:
-    """Each seed has its own mix of moves and omits some kinds, because one fault can hide another."""
+    """Draw a seed's own mix of moves. It omits some kinds, because one fault can hide another."""
     random = Random(f"moves/{seed}")
     weights = [random.choice((2, 4, 8)) for _ in COMMON_MOVES]
     weights += [random.choice((0, 2, 5)) for _ in RARE_MOVES]
+
     acts = random.choices(COMMON_MOVES + RARE_MOVES, weights, k=MOVE_COUNT)
     return [Move(act, random.getrandbits(32)) for act in (Adversary.hold_election, *acts)]
 
@@ -99,6 +104,7 @@ def explore(seeds: range) -> Counter[str]:
             assert error is not None, f"seed {seed} is not deterministic"
             error.add_note("\n".join((*world.story, f"To repeat it: scripts/campaign raft --seeds {seed}")))
             raise error
+
         checker = world.checker
         totals.update(seeds=1, leaders=len(checker.leaders), commits=checker.commits, reads=checker.reads)
     return totals
@@ -108,7 +114,7 @@ def main(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="scripts/campaign raft", description=__doc__)
     add_seeds_option(parser, "0..999")
     totals = explore(parser.parse_args(arguments).seeds)
-    print("passed:", ", ".join(f"{count} {what}" for what, count in totals.items()))
+    print("passed:", ", ".join(f"{count} {label}" for label, count in totals.items()))
 
 
 if __name__ == "__main__":

@@ -1,14 +1,13 @@
-"""Follows the advice: from each dead end, somebody types what the nodes say, word for word.
+"""Tests that the recovery instructions which nodes print really work, if an operator follows them literally.
 
-    steps.py        what a person does with a line of advice
-    simulated.py    thousands of dead ends, on whole nodes in the simulation (tests/sim)
-    real.py         some on real servers and the real neumann-admin
-    stray.py        in both, a `rejoin` beside a node that has started without `peers`
-    fenced.py       in both, a restore without `rejoin` on the other nodes
+A "dead end" is a cluster that cannot serve without an operator, after lost, wiped or corrupt disks, changed
+addresses or interrupted commands. A "remedy" is the line of instructions that such a node prints. The
+remedies are run in order, all at once, or much too late. `scripts/campaign advice` runs the scenarios.
+
+    steps.py        parses a remedy into the operator's steps
+    simulated.py    random dead ends of whole nodes in the simulation (tests/sim)
+    real.py         random dead ends of real servers, with the real neumann-admin
+    stray.py        simulated and real: a `rejoin` beside a node that has started without `peers`
+    fenced.py       simulated and real: a restore without `rejoin` on the other nodes
     rules.py        what no remedy may say
-
-`scripts/campaign advice` runs them.
-
-A dead end comes from lost, wiped or corrupt disks, changed addresses and interrupted commands. The remedies
-run in order, all at once, or much too late.
 """

@@ -1,7 +1,8 @@
-"""Dead ends of real servers on loopback. Somebody types what /health says, as commands of a shell.
+"""Puts three real servers into a dead end, and plays an operator who runs the remedies from /health.
 
-It is a smaller world than simulated.py, with the same kinds of accidents. But here the real command line
-takes the words, and its locks, exit codes and files are the real ones.
+A "dead end" is a cluster that cannot serve after a disaster, and a "remedy" is the line of instructions that
+a node then prints. The disasters are like those in simulated.py. But here the real neumann-admin runs
+in a shell, with its real locks, exit codes and files. `scripts/campaign advice --real N` runs this.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import tomllib
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
+from typing import NamedTuple
 
 from tests.campaigns.advice.rules import needless_starts
 from tests.campaigns.advice.simulated import Outcome
@@ -27,25 +29,49 @@ SECTIONS = {
     "store": {"disk_free_bytes_min": "1 MiB"},
 }
 FATES = ("whole", "whole", "off", "lost", "wiped", "wiped", "without raft/", "vote", "identity", "half done")
-"""What becomes of a machine. `vote` and `identity`: that file is damaged."""
+"""What the disaster does to a machine; see simulated.py. With "vote" and "identity", that file is corrupt."""
+FATES_WITH_DATA = {"whole", "without raft/", "vote", "identity", "half done"}
+"""The fates of a machine that returns immediately, and with some of its data."""
+CORRUPT_OFFSETS = {"vote": (20, 4116), "identity": (20,)}
+"""The bytes that get a flipped bit. The vote file has two copies of its record, 4096 bytes apart."""
+
 ROUNDS_MAX = 6
-LOOK_S = 1.0
-SERVES_S = 12.0
+"""How often the operator reads a remedy before giving up."""
+POLL_INTERVAL_S = 0.25
+IDLE_PAUSE_S = 1.0
+SERVING_WAIT_S = 4.0
 LASTING_S = 20.0
-_STARTING = "it starts", ""
-_COUNTED = re.compile(r"(\d+) entr(?:y|ies) after index (\d+)")
+
+_ANNOUNCED_LOSS = re.compile(r"(\d+) entr(?:y|ies) after index (\d+)")
 
 
-def lasting(find_faults: Callable[[], list[str]]) -> list[str]:
-    """The faults that outlast many probes. A node may not have probed a peer that has just started."""
+class _Complaint(NamedTuple):
+    """Why a node does not serve, and what it advises. Both are empty if it has no complaint."""
+
+    reason: str = ""
+    remedy: str = ""
+
+
+_STARTING = _Complaint("it starts")
+
+
+def lasting_faults(find_faults: Callable[[], list[str]]) -> list[str]:
+    """Return the faults that persist for `LASTING_S`. A node may not have probed a new peer yet."""
     deadline = time.monotonic() + LASTING_S
     while (faults := find_faults()) and time.monotonic() < deadline:
-        time.sleep(LOOK_S / 4)
+        time.sleep(POLL_INTERVAL_S)
     return faults
 
 
 class RealDeadEnd:
-    """One cluster, its disaster, and the person who follows the advice."""
+    """One cluster, its random disaster, and the operator who follows the remedies.
+
+    Attributes:
+        fates: What the disaster did to each node; one of `FATES`.
+        written: The log index of each acknowledged key.
+        announced_losses: The indexes that a remedy said it would discard.
+        story: All that happened, for the reader of a failure.
+    """
 
     def __init__(self, seed: int, root: Path) -> None:
         self.random = Random(f"real/{seed}")
@@ -59,84 +85,108 @@ class RealDeadEnd:
             }
         self.sections = sections
         self.cluster = Cluster(root, sections=sections)
+
         self.fates: dict[str, str] = {}
         self.written: dict[str, int] = {}
         self.refused: list[str] = []
         self.misleading: list[str] = []
-        self.counted: list[range] = []
+        self.announced_losses: list[range] = []
         self.story: list[str] = []
 
     def run(self) -> Outcome:
-        """From the first start to the end."""
+        """Write rows, cause the disaster, follow the remedies, and report the result."""
         with self.cluster:
             self.cluster.start("--bootstrap")
             self.cluster.wait_voters(3)
-            has = self._write()
+            last_indexes = self._write_and_draw_fates()
             self._strike()
-            kept = max(has[name] for name, fate in self.fates.items() if fate not in ("lost", "wiped"))
+            surviving_index = max(
+                last_indexes[name] for name, fate in self.fates.items() if fate not in ("lost", "wiped")
+            )
+
+            # Recover with the machines that return immediately.
             for member in self.random.sample(self.cluster.members, 3):
                 if self.fates[member.id] not in ("off", "lost"):
                     member.start("--bootstrap")
-            self._follow()
+            self._follow_remedies()
+
+            # Then the other machines return too.
             for member in self.cluster.members:
                 self.fates[member.id] = "whole"
                 if not member.is_running():
                     self.story.append(f"{member.id} starts")
                     member.start("--bootstrap")
-            serves = self._follow()
-            there = self._rows() if serves else set(self.written)
-            missing = [
-                key
-                for key, index in self.written.items()
-                if key not in there and index <= kept and not any(index in some for some in self.counted)
-            ]
-            return self._outcome(serves, len(missing), given_up=len(self.written.keys() - there))
+            serves = self._follow_remedies()
+
+            keys = self._read_keys() if serves else set(self.written)
+            lost_indexes = [index for key, index in self.written.items() if key not in keys]
+            missing = sum(
+                index <= surviving_index and not self._is_announced(index) for index in lost_indexes
+            )
+            return self._outcome(serves, missing, given_up=len(lost_indexes))
+
+    def _is_announced(self, index: int) -> bool:
+        return any(index in indexes for indexes in self.announced_losses)
 
     def _outcome(self, serves: bool, missing: int, given_up: int, *, lost_quorum: bool = False) -> Outcome:
-        refused, misleading = tuple(dict.fromkeys(self.refused)), tuple(dict.fromkeys(self.misleading))
-        why, story = "" if serves else self._why(), "\n".join(self.story)
-        return Outcome(serves, refused, missing, given_up, why, story, lost_quorum, misleading)
+        return Outcome(
+            serves=serves,
+            refused=tuple(dict.fromkeys(self.refused)),
+            missing=missing,
+            given_up=given_up,
+            why="" if serves else self._why_not_serving(),
+            story="\n".join(self.story),
+            lost_quorum=lost_quorum,
+            misleading=tuple(dict.fromkeys(self.misleading)),
+        )
 
-    def _why(self) -> str:
-        return "; ".join(" ".join(self._said(one)) for one in self.cluster.members)
+    def _why_not_serving(self) -> str:
+        return "; ".join(" ".join(self._complaint_of(member)) for member in self.cluster.members)
 
-    # --- before ----------------------------------------------------------------------------------
+    # The disaster.
 
-    def _write(self) -> dict[str, int]:
-        """Write rows. Returns up to which index each node has them."""
-        self._put(self.random.randrange(5, 30))
+    def _write_and_draw_fates(self) -> dict[str, int]:
+        """Write rows, and choose `fates`. Returns the last index that each disk keeps, unless it is wiped."""
+        self._write_rows(self.random.randrange(5, 30))
         snapshot = self.cluster.leader().must_request("POST", "/admin/snapshot")["index"]
         self.cluster.wait_for(
             lambda status: all(not m.get("lag_entries") for m in status["members"]), "all have everything"
         )
-        self.cluster.wait_for(  # the answer came when a majority had it
+        self.cluster.wait_for(  # The response came as soon as a majority had it.
             lambda _: all(any(m.data.glob(f"store/{snapshot}-*.manifest")) for m in self.cluster.members),
             "all have the snapshot",
         )
-        has = dict.fromkeys(("n1", "n2", "n3"), max(self.written.values()))
-        if self.random.random() < 0.5:
-            early = self.random.choice([m for m in self.cluster.members if m is not self.cluster.leader()])
-            early.kill()
-            self._put(self.random.randrange(1, 20))
-            self.cluster.wait_for(lambda status: status["verdict"] != "DOWN", "two go on")
-            time.sleep(0.5)  # the last row has reached both
-            has = {name: has[name] if name == early.id else max(self.written.values()) for name in has}
-        while not {"whole", "without raft/", "vote", "identity", "half done"}.intersection(
-            self.fates.values()
-        ):
-            self.fates = {name: self.random.choice(FATES) for name in has}
-        return {name: snapshot if self.fates[name] == "without raft/" else has[name] for name in has}
+        last_indexes = dict.fromkeys(("n1", "n2", "n3"), max(self.written.values()))
 
-    def _put(self, count: int) -> None:
+        # In half of the runs, one follower misses the last rows.
+        if self.random.random() < 0.5:
+            follower = self.random.choice([m for m in self.cluster.members if m is not self.cluster.leader()])
+            follower.kill()
+            self._write_rows(self.random.randrange(1, 20))
+            self.cluster.wait_for(lambda status: status["verdict"] != "DOWN", "two go on")
+            time.sleep(0.5)  # Let the last row reach both.
+            last_index = max(self.written.values())
+            last_indexes.update({name: last_index for name in last_indexes if name != follower.id})
+
+        while not FATES_WITH_DATA.intersection(self.fates.values()):
+            self.fates = {name: self.random.choice(FATES) for name in last_indexes}
+        for name, fate in self.fates.items():
+            if fate == "without raft/":  # Without its log, the node keeps only the snapshot.
+                last_indexes[name] = snapshot
+        return last_indexes
+
+    def _write_rows(self, count: int) -> None:
         for _ in range(count):
             key = f"k{len(self.written)}"
             self.written[key] = self.cluster.leader().must_request("PUT", f"/kv/t/{key}", 1)["revision"]
 
     def _strike(self) -> None:
+        """Kill all servers, apply each one's fate to its files, and sometimes change addresses."""
         for member in self.cluster.members:
             if member.process is not None:
                 member.kill()
         self.story.append(f"{self.fates}")
+
         for member in self.cluster.members:
             fate = self.fates[member.id]
             if fate in ("lost", "wiped"):
@@ -144,23 +194,25 @@ class RealDeadEnd:
                 member.data.mkdir()
             elif fate == "without raft/":
                 shutil.rmtree(member.data / "raft")
-            elif fate in ("vote", "identity"):
-                for offset in (20, 4116)[: 2 if fate == "vote" else 1]:
+            elif fate in CORRUPT_OFFSETS:
+                for offset in CORRUPT_OFFSETS[fate]:
                     flip(member.data / "raft" / fate, offset)
             elif fate == "half done":
-                self._half(member)
-        if self.random.random() < 0.3:
-            self._move(self.random.choice([self.cluster.members, [self.random.choice(self.cluster.members)]]))
+                self._interrupt_command(member)
 
-    def _half(self, member: Member) -> None:
-        """Begin a procedure, and kill it."""
+        if self.random.random() < 0.3:
+            one_member = [self.random.choice(self.cluster.members)]
+            self._change_addresses(self.random.choice([self.cluster.members, one_member]))
+
+    def _interrupt_command(self, member: Member) -> None:
+        """Start a recovery command, and kill it at a random time."""
         words = self.random.choice(["rejoin", "init-cluster --bootstrap --new-timeline"])
         after_s = self.random.uniform(0.3, 1.5)
-        done = self._shell(f"timeout -s KILL {after_s:.2f} neumann-admin {words} --yes", member)
-        self.story.append(f"$ {words}   (on {member.id}, killed after {after_s:.2f} s: {done.code})")
+        ended = self._shell(f"timeout -s KILL {after_s:.2f} neumann-admin {words} --yes", member)
+        self.story.append(f"$ {words}   (on {member.id}, killed after {after_s:.2f} s: {ended.code})")
 
-    def _move(self, moved: list[Member]) -> None:
-        """Give these another address. If not all move, only their own configuration has it."""
+    def _change_addresses(self, moved: list[Member]) -> None:
+        """Give these members new addresses, which only their own configurations learn."""
         for member, port in zip(moved, free_ports(len(moved)), strict=True):
             member.address = f"127.0.0.1:{port}"
         for member in moved:
@@ -168,23 +220,30 @@ class RealDeadEnd:
         self.story.append(f"moved: {', '.join(member.id for member in moved)}")
 
     def _configure(self, member: Member) -> None:
-        member.write_config({one.id: one.address for one in self.cluster.members}, self.sections)
+        member.write_config({node.id: node.address for node in self.cluster.members}, self.sections)
 
-    # --- the person ------------------------------------------------------------------------------
+    # The operator.
 
-    def _said(self, member: Member) -> tuple[str, str]:
-        """(reason, remedy) of a node that does not serve, else empty texts. Of one that has ended, its last
-        line."""
+    def _complaint_of(self, member: Member) -> _Complaint:
+        """Return what /health reports. For a server that has exited, the reason is its last log line."""
+        if member.process is None:
+            return _Complaint()
         if not member.is_running():
-            return (member.log.read_text().splitlines()[-1], "") if member.process is not None else ("", "")
+            return _Complaint(reason=member.log.read_text().splitlines()[-1])
+
         try:
             response = member.request("GET", "/health", timeout_s=5)
         except OSError:
             return _STARTING
-        return ("", "") if response.status == 200 else (response.body["error"], response.body["remedy"])
+        if response.status == 200:
+            return _Complaint()
+        return _Complaint(response.body["error"], response.body["remedy"])
+
+    def _has_complaint(self, member: Member) -> bool:
+        return self._complaint_of(member) != _Complaint()
 
     def _remedies(self, member: Member) -> list[str]:
-        """The remedies in the health, the readiness and the status of a node, if it responds."""
+        """Return the remedies in the health, the readiness and the status of a node, if it responds."""
         try:
             bodies = [member.request("GET", path).body for path in ("/health", "/health/ready")]
         except OSError:
@@ -193,82 +252,93 @@ class RealDeadEnd:
         return [body.get("remedy", "") for body in (*bodies, status, *status.get("problems", ()))]
 
     def _needless_starts(self) -> list[str]:
-        up, faults = self.cluster.running(), []
-        peers = {one.id: tomllib.loads(one.config.read_text())["node"]["peers"] for one in up}
+        """Describe each current remedy that says to start a node which is already running."""
+        up = self.cluster.running()
+        peers = {node.id: tomllib.loads(node.config.read_text())["node"]["peers"] for node in up}
+        faults = []
         for member in up:
             status = member.status()
             # A follower passes on the status of its leader, which may have other addresses in `peers`.
-            dialled = set(peers[member.id]) & set(peers.get(status.get("leader", ""), peers[member.id]))
-            running = [one.id for one in up if f"{one.id}={one.address}" in dialled]
-            voters = [one["node_id"] for one in status.get("members", ()) if one["role"] != "learner"]
+            own_peers = peers[member.id]
+            leader_peers = peers.get(status.get("leader", ""), own_peers)
+            dialled = set(own_peers) & set(leader_peers)
+            running = [node.id for node in up if f"{node.id}={node.address}" in dialled]
+            voters = [node["node_id"] for node in status.get("members", ()) if node["role"] != "learner"]
             faults += needless_starts(self._remedies(member), running, self.fates.keys() - voters)
         return faults
 
-    def _follow(self) -> bool:
-        """Type what is said until all that runs serves one timeline."""
+    def _follow_remedies(self) -> bool:
+        """Run one remedy in each round. Returns whether all running nodes end up serving one timeline."""
         for _ in range(ROUNDS_MAX):
-            wait_until(self._all_have_started, "every server responds or has ended", 120, every_s=LOOK_S / 4)
-            deadline = time.monotonic() + SERVES_S / 3
-            while not self._is_one() and time.monotonic() < deadline:
-                time.sleep(LOOK_S / 4)
-            self.misleading += lasting(self._needless_starts)
-            if self._is_one():
+            wait_until(
+                self._all_have_started, "every server responds or has ended", 120, every_s=POLL_INTERVAL_S
+            )
+            deadline = time.monotonic() + SERVING_WAIT_S
+            while not self._all_serve_one_timeline() and time.monotonic() < deadline:
+                time.sleep(POLL_INTERVAL_S)
+            self.misleading += lasting_faults(self._needless_starts)
+            if self._all_serve_one_timeline():
                 return True
-            waiting = [one for one in self.cluster.members if any(self._said(one))]
+
+            waiting = [node for node in self.cluster.members if self._has_complaint(node)]
             if not waiting:
                 continue
             member = self.random.choice(waiting)
-            reason, remedy = self._said(member)
+            reason, remedy = self._complaint_of(member)
             if not remedy and not member.is_running():
-                remedy = reason.partition("; ")[2]
+                _, _, remedy = reason.partition("; ")  # Its last log line ends with the remedy.
             self.story.append(f"{member.id}: {reason}; {remedy}")
-            if not self._type(remedy, member) and all(self.fates[n] != "off" for n in self.fates):
-                time.sleep(LOOK_S)
+            has_acted = self._run_remedy(remedy, member)
+            if not has_acted and "off" not in self.fates.values():
+                time.sleep(IDLE_PAUSE_S)
         return False
 
     def _all_have_started(self) -> bool:
-        return _STARTING not in map(self._said, self.cluster.members)
+        return _STARTING not in map(self._complaint_of, self.cluster.members)
 
-    def _is_one(self) -> bool:
+    def _all_serve_one_timeline(self) -> bool:
         up = self.cluster.running()
-        if not up or any(any(self._said(one)) for one in self.cluster.members):
+        if not up or any(self._has_complaint(member) for member in self.cluster.members):
             return False
-        return len({one.status().get("timeline", one.id) for one in up}) == 1
+        return len({node.status().get("timeline", node.id) for node in up}) == 1
 
-    def _holds(self, condition: str) -> bool:
+    def _condition_holds(self, condition: str) -> bool:
+        """Evaluate a condition in a remedy. The operator knows which nodes are lost, and accepts any loss."""
         if (lost := re.fullmatch(r"if (.*) (?:is|are) permanently lost", condition)) is not None:
             return all(self.fates[name] == "lost" for name in lost[1].split(", "))
         return condition == "to accept it"
 
-    def _type(self, line: str, here: Member) -> bool:
-        """Type a line. Returns whether there was something to do."""
-        for match in _COUNTED.finditer(line):
-            self.counted.append(range(int(match[2]) + 1, int(match[2]) + int(match[1]) + 1))
-        done = False
-        for step in steps(line, here.id, self._holds):
+    def _run_remedy(self, line: str, here: Member) -> bool:
+        """Run the remedy that the node `here` has printed. Returns whether there was something to do."""
+        for match in _ANNOUNCED_LOSS.finditer(line):
+            count, after = int(match[1]), int(match[2])
+            self.announced_losses.append(range(after + 1, after + count + 1))
+
+        has_acted = False
+        for step in steps(line, here.id, self._condition_holds):
             for name in step.nodes:
                 if self.fates[name] != "lost":
-                    done = True
-                    self._do(step, self.cluster[name])
+                    has_acted = True
+                    self._do_step(step, self.cluster[name])
             if step.action == "start" and step.words:
-                self._correct(here, dict(zip(step.nodes, step.words.split(), strict=True)))
-        return done
+                self._correct_peers(here, dict(zip(step.nodes, step.words.split(), strict=True)))
+        return has_acted
 
-    def _do(self, step: Step, member: Member) -> None:
+    def _do_step(self, step: Step, member: Member) -> None:
         if step.action == "start" and not member.is_running():
             member.start("--bootstrap")
         elif step.action == "stop" and member.process is not None:
             member.stop()
         elif step.action == "type":
-            yes = "" if step.words.startswith("member-") else " --yes"  # as who is asked answers
+            yes = "" if step.words.startswith("member-") else " --yes"  # The operator confirms any prompt.
             ended = self._shell(f"neumann-admin {step.words}{yes}", member)
             output = (ended.out + ended.err).strip().replace("\n", " | ")
             self.story.append(f"$ neumann-admin {step.words}   (on {member.id}) -> {ended.code}: {output}")
             if ended.code:
                 self.refused.append(f"{step.words}: {output}")
 
-    def _correct(self, here: Member, dialled: dict[str, str]) -> None:
-        """Put the right addresses into `peers` there."""
+    def _correct_peers(self, here: Member, dialled: dict[str, str]) -> None:
+        """Restart `here` with correct `peers`, if its remedy shows that it `dialled` an outdated address."""
         if any(self.cluster[name].address != address for name, address in dialled.items()):
             self.story.append(f"{here.id}: `peers` corrected")
             self._configure(here)
@@ -279,5 +349,5 @@ class RealDeadEnd:
     def _shell(self, line: str, member: Member) -> Ended:
         return run(["bash", "-c", line], {**member.environ, "PATH": f"{BIN}:/usr/bin:/bin"})
 
-    def _rows(self) -> set[str]:
+    def _read_keys(self) -> set[str]:
         return {row["key"] for row in self.cluster.leader().must_request("GET", "/kv/t?limit=1000")["rows"]}

@@ -1,4 +1,7 @@
-"""What no remedy may say, whether or not the operator follows it."""
+"""Rules that every remedy (a node's line of recovery instructions) must obey, even if nobody follows it.
+
+The scenarios of this package call them. Each function returns a description of each violation.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +9,18 @@ import re
 from collections.abc import Collection, Iterable
 
 _NODE = r"n[0-9](?: at [^ ,;]+)?"
+# Matches "stop n1, n2", "start n2 at n2:7878 and n3", and "start the missing nodes".
 _START_OR_STOP = re.compile(rf"\b(start|stop) ({_NODE}(?:(?:,| and) {_NODE})*|the missing nodes)")
+# A node's name, unless it is the host of an address.
 _NAME = re.compile(r"(?<!at )\bn[0-9]\b")
 
 
 def needless_starts(remedies: Iterable[str], running: Collection[str], missing: Collection[str]) -> list[str]:
-    """The remedies that say to start a running node, although no earlier step stops it.
+    """Describe the remedies that say to start a running node, although no earlier step stops it.
 
-    `running` are the nodes that answer at the addresses that the advising node has for them. `missing` are
-    those without a vote, which a remedy may mean without naming them."""
+    `running` are the nodes that respond at the addresses that the advising node has for them. `missing` are
+    those without a vote, which a remedy may call "the missing nodes" without naming them.
+    """
     faults = []
     for remedy in remedies:
         still_running = set(running)
@@ -28,8 +34,13 @@ def needless_starts(remedies: Iterable[str], running: Collection[str], missing: 
 
 
 def faults_beside_fenced(remedies: Collection[str], fenced: Collection[str]) -> list[str]:
-    """The serving side must lead to /health of the fenced nodes. Only they know what `rejoin` would cost."""
+    """Check the remedies of a serving node whose `fenced` peers are still on the timeline before a restore.
+
+    It must refer the operator to their /health instead of advising `rejoin`, because only they know what
+    `rejoin` would discard.
+    """
     faults = [f"advises rejoin from the serving side: {remedy}" for remedy in remedies if "rejoin" in remedy]
+
     if not any("/health" in remedy and set(fenced) <= set(_NAME.findall(remedy)) for remedy in remedies):
         faults.append(f"does not lead to /health of {', '.join(fenced)}: {remedies}")
     return faults

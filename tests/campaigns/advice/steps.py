@@ -1,6 +1,10 @@
-"""What a person does with a line of advice. neumann/node/discovery/quorum_loss.py has the grammar.
+"""Parses a remedy, the line of recovery instructions that a node prints, into the steps of an operator.
 
-The person knows no more than the line says, and whether its conditions are true.
+neumann/node/discovery/quorum_loss.py has the grammar. An example:
+
+    start n2 at n2:7878; if n2 is permanently lost: stop n1; neumann-admin rejoin on n1
+
+The operator knows only what the line says, and whether its conditions are true.
 """
 
 from __future__ import annotations
@@ -17,8 +21,13 @@ _REMARK = re.compile(r", which .*")
 
 
 class Step(NamedTuple):
-    """`action` is "type" and `words` are the command, or it is "start" or "stop" for servers, and `words` are
-    the addresses at which the others dial them, if the line says so."""
+    """One thing that the operator does on some nodes.
+
+    Attributes:
+        action: "type" runs neumann-admin. "start" and "stop" apply to servers.
+        words: For "type", the command's arguments. For "start", the addresses at which the other nodes
+            connect to these servers, if the line has them.
+    """
 
     action: str
     nodes: tuple[str, ...]
@@ -26,28 +35,36 @@ class Step(NamedTuple):
 
 
 def steps(line: str, here: str, holds: Callable[[str], bool]) -> Iterator[Step]:
-    """The steps of a line that the node `here` has said. `holds` decides a condition when it is reached. If
-    it does not hold, the person goes on behind the next condition."""
+    """Yield the steps of a line that the node `here` has printed.
+
+    `holds` evaluates a condition when it is reached. If it is false, all steps up to the next condition are
+    skipped.
+    """
     is_wanted = True
     for piece in filter(None, line.split("; ")):
         part = piece
         while (condition := _CONDITION.match(part)) is not None:
             is_wanted = holds(condition[1])
             part = part[condition.end() :]
-        if is_wanted and (step := _step(_REMARK.sub("", part), here)) is not None:
+
+        if is_wanted and (step := _parse_step(_REMARK.sub("", part), here)) is not None:
             yield step
 
 
-def _step(part: str, here: str) -> Step | None:
-    on_nodes = _ON_NODES.fullmatch(part)
-    words, nodes = (on_nodes[1], tuple(on_nodes[2].split(", "))) if on_nodes else (part, (here,))
+def _parse_step(part: str, here: str) -> Step | None:
+    """Parse one step, which applies to the node `here` unless it names others. Returns None for prose."""
+    words = part
+    nodes = (here,)
+    if on_nodes := _ON_NODES.fullmatch(part):
+        words = on_nodes[1]
+        nodes = tuple(on_nodes[2].split(", "))
     action, _, rest = words.partition(" ")
+
     if action == "neumann-admin":
         return Step("type", nodes, rest)
-    if action == "start" and (addresses := _ADDRESSES.findall(part)):
-        return Step(
-            action, tuple(name for name, _ in addresses), " ".join(address for _, address in addresses)
-        )
+    if action == "start" and (names_and_addresses := _ADDRESSES.findall(part)):
+        names, addresses = zip(*names_and_addresses, strict=True)
+        return Step(action, names, " ".join(addresses))
     if action in ("start", "stop") and _NAMES.fullmatch(rest):
         return Step(action, tuple(rest.split(", ")))
     return None

@@ -1,4 +1,10 @@
-"""A slice of `scripts/campaign advice`: what the nodes say, typed word for word, leads out of a dead end."""
+"""A sample of `scripts/campaign advice`: following the nodes' remedies literally repairs a cluster.
+
+`DeadEnd` (simulated.py) strikes three simulated nodes with the disaster of a seed, and then plays an operator
+who runs the instructions that they print. `Stray` and `Fenced` are special disasters. An outcome `is_good` if
+the cluster serves again, no remedy was refused or misleading, and neither rows nor the quorum were lost
+unannounced. Its `story` lists all that happened. Seeds from `in_release` run only before a release.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +20,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize("seed", [*range(5, 8), *in_release("campaigns", range(8, 13)), 20374, 30305, 70484])
-def test_what_the_nodes_say_leads_out(seed: int) -> None:
+def test_following_the_remedies_repairs_the_cluster(seed: int) -> None:
     outcome = DeadEnd(seed).run()
     assert outcome.is_good, outcome.story
 
@@ -42,14 +48,16 @@ def test_after_a_restore_without_rejoin_the_advice_leads_to_the_old_nodes(seed: 
 @pytest.mark.parametrize(
     ("remedy", "is_fault"),
     [
-        ("start n2, or correct peers", True),
-        ("start n1 at n1:1, n2 at n2:1; wait", True),
-        ("start the missing nodes or promote a learner", True),
-        ("start n2; stop n2", True),
-        ("stop n1, n2; neumann-admin restore on n1; start n1, n2", False),
-        ("start n3 at n2:1", False),
-        ("restart n2", False),
+        pytest.param("start n2, or correct peers", True, id="by name"),
+        pytest.param("start n1 at n1:1, n2 at n2:1; wait", True, id="in a list with addresses"),
+        pytest.param("start the missing nodes or promote a learner", True, id="as a missing node"),
+        pytest.param("start n2; stop n2", True, id="stopped too late"),
+        pytest.param("stop n1, n2; neumann-admin restore on n1; start n1, n2", False, id="stopped first"),
+        pytest.param("start n3 at n2:1", False, id="only its host is named"),
+        pytest.param("restart n2", False, id="a restart"),
     ],
 )
 def test_the_checker_finds_the_start_of_a_running_node(remedy: str, is_fault: bool) -> None:
-    assert bool(needless_starts([remedy], running=["n2"], missing=["n2", "n3"])) == is_fault
+    faults = needless_starts([remedy], running=["n2"], missing=["n2", "n3"])
+
+    assert bool(faults) == is_fault
