@@ -1,7 +1,8 @@
-"""A stopped node's data directory and its archive, made by a real node; and copies of both in memory.
+"""Creates the files that the corruption tests work on: a stopped node's data directory and its WAL archive.
 
-It has a file of each kind: sealed segments, an open one with entries above the newest manifest, two manifests
-with their tables, published snapshots, both two-slot files, an identity, and what a restore leaves. The
+`make` lets a real node write them, and `load` copies them to a simulated disk. The directory has a file of
+each kind: sealed segments, an open one with entries after the newest manifest, two manifests with their table
+files, published snapshots, the vote, the sync mark, an identity, and the record that a restore leaves. The
 archive has segments and a timeline's history.
 """
 
@@ -23,7 +24,7 @@ from tests.support.nodes import config_of, one_node, put
 
 ROOT, ARCHIVE = "/data", "/archive"
 SEGMENT_BYTES = 4096
-_NOT_OURS = (names.LOCK, "asked")
+_NOT_VERIFIED = (names.LOCK, "asked", names.LATEST)
 
 
 async def make(root: Path) -> Config:
@@ -32,46 +33,54 @@ async def make(root: Path) -> Config:
     archive.mkdir(parents=True)
     command = f"cp %p {archive}/%f"
     config = config_of(root, segment_bytes_max=SEGMENT_BYTES, archive_command=command, archive_timeout=0.0)
+
     async with one_node(config) as node:
         for number in range(4):
             await node.write(put(f"{number}", {"number": number, "text": "ü" * number}))
         await node.snapshot()
+
         await node.write(encode_delete("t", "1"))
         await node.write(encode_batch([(1, "u", "x", None, pack_value(None)), (1, "u", "y", None, b"\x07")]))
         await node.restore_point("here")
         await node.snapshot()
+
         await node.write(put("2", "newer than every manifest"))
         await node.archive_flush()
         await node.write(put("3", "not archived"))
+
+    # No restore has happened, so write its record by hand.
     (root / "n1" / "raft" / names.RESTORED).write_bytes(restored_format.encode(RESTORED))
     return config
 
 
 def load(root: Path, *, keep_links: bool = True) -> SimDisk:
-    """The result of `make` in memory, in ROOT and ARCHIVE. Without links, it is like a copy by `cp -r`."""
+    """Copy the result of `make` to ROOT and ARCHIVE on a simulated disk.
+
+    Without `keep_links`, each hard link becomes a file of its own, as with `cp -r`.
+    """
     disk = SimDisk()
     for source, target in ((root / "n1", ROOT), (root / "archive", ARCHIVE)):
-        known: dict[int, str] = {}
+        path_by_inode: dict[int, str] = {}
         for path in sorted(source.rglob("*")):
-            place = f"{target}/{path.relative_to(source)}"
-            disk.make_dirs(os.path.dirname(place))
+            destination = f"{target}/{path.relative_to(source)}"
+            disk.make_dirs(os.path.dirname(destination))
             if path.is_symlink():
-                disk.symlink(os.readlink(path), place)
+                disk.symlink(os.readlink(path), destination)
             elif path.is_dir():
-                disk.make_dirs(place)
-            elif keep_links and path.stat().st_ino in known:
-                disk.link(known[path.stat().st_ino], place)
+                disk.make_dirs(destination)
+            elif keep_links and path.stat().st_ino in path_by_inode:
+                disk.link(path_by_inode[path.stat().st_ino], destination)
             else:
-                known[path.stat().st_ino] = place
-                write_new(disk, place, path.read_bytes())
+                path_by_inode[path.stat().st_ino] = destination
+                write_new(disk, destination, path.read_bytes())
     return disk
 
 
 def files(disk: SimDisk, directory: str) -> Iterator[str]:
-    """Every file of ours below a directory, except those whose bytes mean nothing."""
+    """Yield the path of each file below a directory, except those whose bytes mean nothing."""
     for name in disk.list(directory):
         path = f"{directory}/{name}"
-        if name in (*_NOT_OURS, names.LATEST):
+        if name in _NOT_VERIFIED:
             continue
         if disk.stat(path).is_directory:
             yield from files(disk, path)
@@ -80,7 +89,7 @@ def files(disk: SimDisk, directory: str) -> Iterator[str]:
 
 
 def kinds(disk: SimDisk) -> dict[str, str]:
-    """Kind of file -> the path of one such file."""
+    """Map each kind of file to the path of one such file."""
     paths = Paths(ROOT)
     segments = [f"{paths.wal}/{name}" for name in disk.list(paths.wal)]
     manifests = sorted(filter(names.parse_manifest, disk.list(paths.store)), key=_index)
@@ -88,6 +97,7 @@ def kinds(disk: SimDisk) -> dict[str, str]:
     published = sorted(filter(names.parse_snapshot, disk.list(paths.snapshots)), key=_index)
     snapshot = f"{paths.snapshots}/{published[-1]}"
     archived = disk.list(ARCHIVE)
+
     return {
         "sealed segment": segments[0],
         "sealed segment above the manifest": segments[-2],
@@ -108,5 +118,5 @@ def kinds(disk: SimDisk) -> dict[str, str]:
 
 
 def _index(name: str) -> int:
-    """The index of a manifest or a published snapshot."""
+    """Return the log index at the start of the name of a manifest or a published snapshot."""
     return int(name.partition("-")[0])

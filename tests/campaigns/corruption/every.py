@@ -1,4 +1,9 @@
-"""Damages one file at every place, or at a sample of them, and counts the outcomes."""
+"""Corrupts one file of a stopped node at every offset, or at a sample, and counts the outcomes.
+
+Each corruption gets two checks from judge.py: `is_reported` requires that verification names the file, and
+`serve` that a node which opens the directory serves nothing wrong. test_every_byte.py and
+`scripts/campaign corruption --every` call this.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +33,22 @@ KINDS = (
     "history",
     "own history",
 )
+"""The keys of `directory.kinds`."""
 OPENS_MAX = 500
-"""How many damaged versions of a file are also opened; all are verified. Two-slot files are mostly zeros."""
+"""How many corrupt versions of a file are also opened; all are verified.
+
+The vote and the sync mark are mostly zeros.
+"""
 
 
 class Case(NamedTuple):
-    """A directory with hard links, the same without, and what a node serves from it."""
+    """The intact files to corrupt.
+
+    Attributes:
+        disk: The data directory and the archive, with their hard links.
+        unlinked: The same files, each with its own inode.
+        truth: What a node serves from them.
+    """
 
     disk: SimDisk
     unlinked: SimDisk
@@ -42,66 +57,82 @@ class Case(NamedTuple):
 
     @classmethod
     def of(cls, disk: SimDisk, unlinked: SimDisk, config: Config) -> Case:
-        """Read what the undamaged directory holds."""
+        """Build a case, by reading what the intact directory holds."""
         return cls(disk, unlinked, config, judge.read_truth(disk, config))
 
     def disk_of(self, kind: str) -> SimDisk:
-        """The disk for that kind. Only without links, a published table is a file of its own."""
+        """Return the disk for that kind. A published table file is separate only without hard links."""
         return self.unlinked if kind == "published table" else self.disk
 
     def path_of(self, kind: str) -> str:
-        """The path of the file of that kind."""
         return kinds(self.disk)[kind]
 
 
-def places(size: int, places_max: int | None) -> list[int]:
-    """Offsets below `size`: all, or a sample that includes both ends."""
+def sample_offsets(size: int, places_max: int | None) -> list[int]:
+    """Return all offsets below `size`, or an even sample of `places_max` that includes both ends."""
     if places_max is None or size <= places_max:
         return list(range(size))
-    ends = min(8, places_max // 4)
-    middle = places_max - 2 * ends
-    step = (size - 2 * ends) / middle
-    return sorted({*range(ends), *range(size - ends, size), *(ends + int(step * n) for n in range(middle))})
+
+    per_end = min(8, places_max // 4)
+    middle_count = places_max - 2 * per_end
+    step = (size - 2 * per_end) / middle_count
+    middle = [per_end + int(step * n) for n in range(middle_count)]
+    return sorted({*range(per_end), *middle, *range(size - per_end, size)})
 
 
 def every_flip(
     case: Case, kind: str, tally: Tally, places_max: int | None = None, opens_max: int | None = None
 ) -> None:
-    """Flip one bit in each byte. AssertionError if a flip is not named, or if a wrong byte is served."""
-    disk, path = case.disk_of(kind).fork(), case.path_of(kind)
-    offsets = places(len(read_file(disk, path)), places_max)
-    opened = set(places(len(offsets), opens_max))
+    """Flip one bit in each byte in turn. Raises AssertionError if it is missed, or wrong data is served.
+
+    At most `places_max` offsets are tried, and at most `opens_max` of them are also opened as by a node.
+    """
+    disk = case.disk_of(kind).fork()
+    path = case.path_of(kind)
+    offsets = sample_offsets(len(read_file(disk, path)), places_max)
+    numbers_to_open = set(sample_offsets(len(offsets), opens_max))
+
     for number, offset in enumerate(offsets):
         disk.flip(path, offset, offset % 8)
         tally.add(kind, "flipped")
-        assert judge.named(disk, path), f"{path}: a flip at {offset} is not named"
+        assert judge.is_reported(disk, path), f"{path}: a flip at {offset} is not named"
         tally.add(kind, "named")
-        if number in opened and not path.startswith(ARCHIVE):
+
+        if number in numbers_to_open and not path.startswith(ARCHIVE):
             tally.add(kind, judge.serve(disk, case.config, case.truth).value)
-        disk.flip(path, offset, offset % 8)
+        disk.flip(path, offset, offset % 8)  # This restores the bit.
 
 
 def every_length(
     case: Case, kind: str, tally: Tally, places_max: int | None = None, opens_max: int | None = None
 ) -> None:
-    """Cut the file to each length. Cutting an open segment's unused room need not be named."""
-    disk, path = case.disk_of(kind).fork(), case.path_of(kind)
-    room, data = judge.room_behind_the_mark(disk, path), read_file(disk, path)
-    sizes = places(len(data), places_max)
-    opened = set(places(len(sizes), opens_max))
+    """Truncate the file to each length in turn, with the checks and limits of `every_flip`.
+
+    Cutting off the unused space of the open segment is harmless, and is counted as "room".
+    """
+    disk = case.disk_of(kind).fork()
+    path = case.path_of(kind)
+    log_end = judge.end_of_open_segment(disk, path)
+    data = read_file(disk, path)
+    sizes = sample_offsets(len(data), places_max)
+    numbers_to_open = set(sample_offsets(len(sizes), opens_max))
+
     for number, size in enumerate(sizes):
         _overwrite(disk, path, data[:size])
         tally.add(kind, "cut")
-        if room is not None and size >= room:
+        is_harmless = log_end is not None and size >= log_end
+        if is_harmless:
             tally.add(kind, "room")
-            assert not judge.named(disk, path)
+            assert not judge.is_reported(disk, path)
         else:
-            assert judge.named(disk, path), f"{path}: cut to {size} bytes, and not named"
+            assert judge.is_reported(disk, path), f"{path}: cut to {size} bytes, and not named"
             tally.add(kind, "named")
-        if number in opened and not path.startswith(ARCHIVE):
+
+        if number in numbers_to_open and not path.startswith(ARCHIVE):
             served = judge.serve(disk, case.config, case.truth)
             tally.add(kind, served.value)
-            assert room is None or size < room or served is judge.Served.REPAIRED
+            if is_harmless:
+                assert served is judge.Served.REPAIRED
         _overwrite(disk, path, data)
 
 

@@ -1,7 +1,7 @@
-"""Judges one damage: which tool names it, and what a node would serve from the damaged directory.
+"""Checks one corruption of a stopped node's files: is it reported, and what would a node serve from them?
 
-A damage is handled well if verify-checksums names the file, and if opening the directory either fails with
-one of our errors or serves exactly what was written. Anything else is the bug that this package looks for.
+A corruption is handled well if verify-checksums names the file, and if opening the directory either fails
+with a NeumannError or serves exactly what was written. every.py calls these checks on a simulated disk.
 """
 
 from __future__ import annotations
@@ -27,12 +27,13 @@ Rows = list[tuple[str, bytes | None, int, int]]
 
 
 class Served(Enum):
-    """The result of opening the directory.
+    """The result of opening the directory and reading everything.
 
-    REFUSED      it does not open
-    UNREADABLE   some reads fail, or the log before some entry is missing
-    REPAIRED     everything is served, and the damaged file is whole again
-    UNUSED       everything is served, because the damaged part is not needed
+    Attributes:
+        REFUSED: It does not open.
+        UNREADABLE: Some reads fail, or the start of the log is missing.
+        REPAIRED: Everything is served, and all files are intact afterwards.
+        UNUSED: Everything is served, because the corrupt part is not needed.
     """
 
     REFUSED = "refused"
@@ -50,52 +51,59 @@ class Truth(NamedTuple):
 
 
 class Wrong(AssertionError):
-    """The node served something else than what was written."""
+    """The node served something other than what was written."""
 
 
-def named(disk: SimDisk, path: str) -> bool:
-    """Whether the tools that read everything name this file, or another name of it."""
+def is_reported(disk: SimDisk, path: str) -> bool:
+    """Return whether a full verification names this file, or a hard link to it, as corrupt."""
     if path.startswith(ARCHIVE):
-        return path in _archive_damage(disk)
+        return path in _corrupt_archive_files(disk)
+
     inode = disk.stat(path).inode
-    corrupt = [one for one in verify_directory(disk, ROOT).corruption if disk.exists(one.path)]
-    assert all(one.remedy and one.path in one.message for one in corrupt)
-    return any(disk.stat(one.path).inode == inode for one in corrupt)
+    problems = [problem for problem in verify_directory(disk, ROOT).corruption if disk.exists(problem.path)]
+    for problem in problems:
+        assert problem.remedy
+        assert problem.path in problem.message
+    return any(disk.stat(problem.path).inode == inode for problem in problems)
 
 
-def anything_named(disk: SimDisk) -> bool:
-    """Whether verify-checksums finds any damage."""
+def is_anything_reported(disk: SimDisk) -> bool:
+    """Return whether verify-checksums finds any corruption in the data directory."""
     return bool(verify_directory(disk, ROOT).corruption)
 
 
-def _archive_damage(disk: SimDisk) -> set[str]:
+def _corrupt_archive_files(disk: SimDisk) -> set[str]:
     catalog = Catalog(disk, ARCHIVE)
-    bad = {h.path for h in catalog.files if catalog.scan(h, bodies=True).end is not End.SEALED}
-    return bad | {problem.path for problem in catalog.problems}  # complete once all files are loaded
+    unsealed = {file.path for file in catalog.files if catalog.scan(file, bodies=True).end is not End.SEALED}
+    # `catalog.problems` is complete only after all files have been loaded.
+    return unsealed | {problem.path for problem in catalog.problems}
 
 
 def read_truth(disk: SimDisk, config: Config) -> Truth:
-    """Everything that a node serves from this directory."""
+    """Return everything that a node serves from this directory."""
     opened = _open(disk.fork(), config)
     return Truth(_rows(opened.store.view()), _frames(opened), opened.vote)
 
 
 def serve(disk: SimDisk, config: Config, truth: Truth) -> Served:
-    """Open a copy of the directory as a start does, and read everything. Wrong if anything differs."""
+    """Open a copy of the directory as a starting node does, and read it all. Raises Wrong for wrong data."""
     copy = disk.fork()
     try:
         opened = _open(copy, config)
     except NeumannError as error:
         assert error.message
         return Served.REFUSED
+
     if opened.vote != truth.vote:
         raise Wrong(f"the vote {truth.vote} became {opened.vote}")
+
     unreadable = 0
     try:
         if _rows(opened.store.view()) != truth.rows:
             raise Wrong("other rows are served")
     except NeumannError:
         unreadable += 1
+
     try:
         frames = _frames(opened)
         if not truth.frames.endswith(frames):
@@ -103,6 +111,7 @@ def serve(disk: SimDisk, config: Config, truth: Truth) -> Served:
         unreadable += len(frames) < len(truth.frames)
     except NeumannError:
         unreadable += 1
+
     if unreadable:
         return Served.UNREADABLE
     return Served.UNUSED if verify_directory(copy, ROOT).corruption else Served.REPAIRED
@@ -122,31 +131,28 @@ def _frames(opened: DurableState) -> bytes:
 
 
 class Tally:
-    """Damages, by kind of file and by result."""
+    """Counts corruptions by kind of file and by result."""
 
     def __init__(self) -> None:
         self.counts: Counter[tuple[str, str]] = Counter()
 
-    def add(self, kind: str, what: str) -> None:
-        """Add one result."""
-        self.counts[kind, what] += 1
+    def add(self, kind: str, result: str) -> None:
+        self.counts[kind, result] += 1
 
-    def total(self, what: str) -> int:
-        """The totals over all kinds."""
-        return sum(count for (_, one), count in self.counts.items() if one == what)
+    def total(self, result: str) -> int:
+        """Return the count of this result over all kinds of file."""
+        return sum(count for (_, counted), count in self.counts.items() if counted == result)
 
     def lines(self) -> list[str]:
-        """A line for each kind."""
-        kinds = dict.fromkeys(kind for kind, _ in self.counts)
-        return [
-            f"{kind:36} "
-            + "  ".join(f"{what} {count}" for (one, what), count in self.counts.items() if one == kind)
-            for kind in kinds
-        ]
+        """Return a line of counts for each kind of file."""
+        columns_by_kind: dict[str, list[str]] = {}
+        for (kind, result), count in self.counts.items():
+            columns_by_kind.setdefault(kind, []).append(f"{result} {count}")
+        return [f"{kind:36} {'  '.join(columns)}" for kind, columns in columns_by_kind.items()]
 
 
-def room_behind_the_mark(disk: SimDisk, path: str) -> int | None:
-    """For the open segment: the offset where the log ends and unused room begins. None for another file."""
-    mark = node_files.decode_mark(read_file(disk, Paths(ROOT).sync_mark), "")[1]
+def end_of_open_segment(disk: SimDisk, path: str) -> int | None:
+    """Return the offset in the open segment at which its unused space begins, or None for another file."""
+    _, mark = node_files.decode_mark(read_file(disk, Paths(ROOT).sync_mark), "")
     is_open = path.endswith(f"-{mark.segment_first:020d}.wal") and path.startswith(ROOT)
     return mark.offset if is_open else None

@@ -1,8 +1,12 @@
-"""Files of a real stopped node, each byte flipped, cut to each length: every damage is named, and none is
-served.
+"""Any flipped bit or truncation in a stopped node's files is reported, and no wrong data is served.
 
-The fast tests take a sample of places, the slow ones all. `scripts/campaign corruption --every` prints the
-same as a table.
+`every_flip` and `every_length` (every.py) corrupt the file of one kind at one offset after the other. They
+assert that verification names the file, and that a node which opens the directory serves nothing wrong. A
+`Tally` counts the corruptions ("flipped", "cut"), the reports ("named"), and the harmless cuts of unused
+space ("room").
+
+The fast tests take a sample of the offsets, and the release tier all. `scripts/campaign corruption --every`
+prints the same as a table.
 """
 
 from __future__ import annotations
@@ -26,38 +30,42 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(scope="module")
 def case(tmp_path_factory: pytest.TempPathFactory) -> Case:
-    """One directory for all tests of this file. No test changes it."""
+    """A real node's intact directory and archive, in memory, and what it serves. No test changes them."""
     root = tmp_path_factory.mktemp("stopped")
     config: Config = asyncio.run(make(root))
     return Case.of(load(root), load(root, keep_links=False), config)
 
 
 def test_the_directory_has_a_file_of_each_kind(case: Case) -> None:
-    assert list(kinds(case.disk)) == list(KINDS)
-    assert not any(judge.named(case.disk, path) for path in kinds(case.disk).values())
-    unlisted = {*files(case.disk, ROOT)} - {*kinds(case.disk).values()}
-    assert {posixpath.basename(path).partition(".")[2] for path in unlisted} <= {
-        "wal",
-        "table",
-        "history",
-        "",
-    }
+    path_by_kind = kinds(case.disk)
+    assert list(path_by_kind) == list(KINDS)
+    assert not any(judge.is_reported(case.disk, path) for path in path_by_kind.values())
+
+    # All other files are further ones of these kinds.
+    other_files = {*files(case.disk, ROOT)} - {*path_by_kind.values()}
+    extensions = {posixpath.basename(path).partition(".")[2] for path in other_files}
+    assert extensions <= {"wal", "table", "history", ""}
+
     assert len(case.truth.rows) >= 5
     assert case.truth.frames
-    assert judge.serve(case.disk, case.config, case.truth) is Served.REPAIRED
+    assert judge.serve(case.disk, case.config, case.truth) is Served.REPAIRED  # All is intact.
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_sample_of_flips(case: Case, kind: str) -> None:
     tally = Tally()
+
     every_flip(case, kind, tally, places_max=40, opens_max=8)
+
     assert tally.total("named") == tally.total("flipped") >= 40
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_sample_of_lengths(case: Case, kind: str) -> None:
     tally = Tally()
+
     every_length(case, kind, tally, places_max=20, opens_max=6)
+
     assert tally.total("named") + tally.total("room") == tally.total("cut") >= 20
 
 
@@ -66,7 +74,9 @@ def test_a_sample_of_lengths(case: Case, kind: str) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_flip(case: Case, kind: str) -> None:
     tally = Tally()
+
     every_flip(case, kind, tally, opens_max=OPENS_MAX)
+
     size = len(read_file(case.disk_of(kind), case.path_of(kind)))
     assert tally.total("named") == tally.total("flipped") == size
 
@@ -76,17 +86,19 @@ def test_every_flip(case: Case, kind: str) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_length(case: Case, kind: str) -> None:
     tally = Tally()
+
     every_length(case, kind, tally, opens_max=OPENS_MAX)
+
     size = len(read_file(case.disk_of(kind), case.path_of(kind)))
     assert tally.total("named") + tally.total("room") == tally.total("cut") == size
     assert bool(tally.total("room")) == (kind == "open segment")
 
 
-# --- what each kind of damage comes to ----------------------------------------------------------------
+# What a node makes of each kind of corrupt file.
 
 
-def outcomes(case: Case, kind: str) -> set[Served]:
-    """The results for a sample of flips."""
+def outcomes_of_flips(case: Case, kind: str) -> set[Served]:
+    """Return the results of opening the directory after each of 12 flips. `Served` explains them."""
     tally = Tally()
     every_flip(case, kind, tally, places_max=12, opens_max=12)
     return {served for served in Served if tally.total(served.value)}
@@ -107,52 +119,61 @@ def outcomes(case: Case, kind: str) -> set[Served]:
         ("own history", {Served.UNUSED}),
     ],
 )
-def test_what_a_start_makes_of_it(case: Case, kind: str, expected: set[Served]) -> None:
-    assert outcomes(case, kind) == expected
+def test_a_start_refuses_repairs_or_ignores_a_corrupt_file(
+    case: Case, kind: str, expected: set[Served]
+) -> None:
+    assert outcomes_of_flips(case, kind) == expected
 
 
 @pytest.mark.parametrize("kind", ["sealed segment", "table"])
-def test_below_the_manifest_a_start_may_not_notice_and_a_read_does(case: Case, kind: str) -> None:
-    assert outcomes(case, kind) <= {Served.REFUSED, Served.UNREADABLE, Served.UNUSED}
-    assert Served.UNREADABLE in outcomes(case, kind)
+def test_corruption_of_older_data_that_a_start_misses_fails_the_read(case: Case, kind: str) -> None:
+    results = outcomes_of_flips(case, kind)
 
-
-MAY_BE_MISSING = {
-    "sealed segment": "the oldest: retention drops it",
-    "older manifest": "the next snapshot drops it",
-    "restored": "only a restore leaves one",
-    "archived segment": "the next one says that it is missing: tests/backup/restore",
-    "history": "manifests hold it as well",
-    "own history": "the same",
-}
-
-
-# --- the judge can tell -------------------------------------------------------------------------------
+    assert results <= {Served.REFUSED, Served.UNREADABLE, Served.UNUSED}
+    assert Served.UNREADABLE in results
 
 
 def test_a_wrong_byte_that_is_served_is_found(case: Case) -> None:
-    """Otherwise a judge that sees nothing would pass everything."""
+    """Otherwise a check that sees nothing would pass all the tests above."""
     truth = case.truth
-    other = truth._replace(rows=truth.rows[1:])
-    with pytest.raises(judge.Wrong):
-        judge.serve(case.disk, case.config, other)
-    with pytest.raises(judge.Wrong):
-        judge.serve(case.disk, case.config, truth._replace(frames=truth.frames[:-1]))
-    with pytest.raises(judge.Wrong):
-        judge.serve(case.disk, case.config, truth._replace(vote=truth.vote._replace(term=99)))
+    false_expectations = [
+        truth._replace(rows=truth.rows[1:]),
+        truth._replace(frames=truth.frames[:-1]),
+        truth._replace(vote=truth.vote._replace(term=99)),
+    ]
+
+    for expectation in false_expectations:
+        with pytest.raises(judge.Wrong):
+            judge.serve(case.disk, case.config, expectation)
+
+
+MAY_BE_MISSING = {
+    "sealed segment": "it is the oldest, which retention drops",
+    "older manifest": "the next snapshot drops it",
+    "restored": "only a restore leaves one",
+    "archived segment": "the next segment reveals the gap; see tests/backup/restore",
+    "history": "the manifests contain it too",
+    "own history": "the manifests contain it too",
+}
+"""The kinds of file whose absence need not be noticed here, with the reason."""
 
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in MAY_BE_MISSING])
 def test_a_missing_file_is_named_or_refused(case: Case, kind: str) -> None:
     disk = case.disk.fork()
     disk.unlink(case.path_of(kind))
-    assert judge.anything_named(disk) or judge.serve(disk, case.config, case.truth) is Served.REFUSED
+
+    assert judge.is_anything_reported(disk) or judge.serve(disk, case.config, case.truth) is Served.REFUSED
 
 
-def test_the_manifest_before_a_damaged_one_is_no_store_that_somebody_put_there(case: Case) -> None:
-    disk, path = case.disk.fork(), case.path_of("manifest")
-    disk.remove_tree(f"{ROOT}/raft/snapshots")
-    disk.flip(path, 40, 0)
+def test_a_start_falls_back_to_the_older_manifest_if_the_newest_is_corrupt(case: Case) -> None:
+    """The older manifest must not be mistaken for a store that an operator has put there."""
+    disk = case.disk.fork()
+    disk.remove_tree(f"{ROOT}/raft/snapshots")  # Otherwise the published copy would repair the manifest.
+    disk.flip(case.path_of("manifest"), 40, 0)
+
     opened = open_replica(disk, Paths(ROOT), case.config, 0)
+
+    # The sync mark still names the newest manifest.
     assert opened.manifest.point.index < opened.mark.manifest_index
     opened.wal.close()

@@ -1,8 +1,9 @@
-"""Restarts a node after each change of its disk, in every run.  scripts/campaign crashes
+"""Cuts the power after each disk change of a simulated node, restarts it, and checks that nothing is lost.
 
-`--every N` tries only each N-th change; `--seed` chooses other samples and other runs. `--full` does
-something else: the disk is full at each point that needs room, once and for a while. Prints the counts. Exits
-with 1, and names the place, if something was missing or a node did not continue by itself.
+This is `scripts/campaign crashes`. A "run" is a recorded scenario (runs.py), and a "beginning" is a prefix of
+its disk changes. With `--full`, the disk is instead full at each change that needs space, once and for a
+while. Prints the counts. Exits with 1, and names the change, if something was lost or a node did not recover
+automatically.
 """
 
 from __future__ import annotations
@@ -12,17 +13,17 @@ import sys
 import time
 from collections import Counter
 
-from tests.campaigns.crash.enumerate import Bounds, Tally, go_through
+from tests.campaigns.crash.enumerate import Bounds, Tally, check_crashes
 from tests.campaigns.crash.full import is_in_place, points, run_into
 from tests.campaigns.crash.runs import ALL_RUNS, RUNS, witness
 from tests.support.environment import isolate
 
-OF_STARTS = {"subsets": 16, "torn": 2, "again": 20}
-"""The options of the restarts, with their defaults."""
+RESTART_DEFAULTS = {"subsets": 16, "torn": 2, "again": 20}
+"""The options that apply only to restarts, with their defaults."""
 
 
 def main() -> int:
-    """The command line."""
+    """Parse the options, try each selected run, and return the exit code."""
     parser = argparse.ArgumentParser(prog="scripts/campaign crashes", description=__doc__)
     parser.add_argument("--run", choices=[*ALL_RUNS], action="append", help="only this one (all)")
     parser.add_argument("--every", type=int, default=1, metavar="N", help="each N-th beginning (1)")
@@ -31,33 +32,47 @@ def main() -> int:
     parser.add_argument("--again", type=int, metavar="N", help="each N-th start is crashed too (20)")
     parser.add_argument("--seed", type=int, default=1, metavar="S", help="which run, which samples (1)")
     parser.add_argument("--full", action="store_true", help="a full disk at each point instead")
-    given = parser.parse_args()
-    asked = {name: value for name in OF_STARTS if (value := getattr(given, name)) is not None}
-    if given.full and asked:
-        parser.error(f"--full restarts nothing: --{' and --'.join(asked)} say nothing there")
-    if given.full and set(given.run or ()) - RUNS.keys():
+    arguments = parser.parse_args()
+
+    options = {
+        name: getattr(arguments, name) for name in RESTART_DEFAULTS if getattr(arguments, name) is not None
+    }
+    if arguments.full and options:
+        parser.error(f"--full restarts nothing: --{' and --'.join(options)} say nothing there")
+    if arguments.full and set(arguments.run or ()) - RUNS.keys():
         parser.error(f"--full has only the runs {' and '.join(RUNS)}")
-    bounds = Bounds(**OF_STARTS | asked, every=given.every)
-    for name in given.run or (RUNS if given.full else ALL_RUNS):
-        if given.full:
-            if not full(name, given.every, given.seed):
-                return 1
-            continue
-        seen, tally, began_s = witness(name, given.seed), Tally(), time.process_time()
-        try:
-            go_through(seen, bounds, tally, given.seed)
-        except Exception as error:
-            print(f"{name}: FAILED {'; '.join(error.__notes__)}: {error!r}")
-            return 1
-        kinds = ", ".join(f"{count} {what}" for what, count in seen.kinds().items())
-        print(f"{name}: {len(seen.changes)} changes of the disk ({kinds})")
-        print(f"{name}: {tally}: nothing missing; {time.process_time() - began_s:.0f} s of CPU")
-    return 0
+
+    if arguments.full:
+        has_passed = all(
+            try_full_disks(name, arguments.every, arguments.seed) for name in arguments.run or RUNS
+        )
+    else:
+        bounds = Bounds(**(RESTART_DEFAULTS | options), every=arguments.every)
+        has_passed = all(try_crashes(name, bounds, arguments.seed) for name in arguments.run or ALL_RUNS)
+    return 0 if has_passed else 1
 
 
-def full(name: str, every: int, seed: int) -> bool:
+def try_crashes(name: str, bounds: Bounds, seed: int) -> bool:
+    """Record the run `name`, and restart the node after its changes. Returns whether all went well."""
+    recording = witness(name, seed)
+    tally = Tally()
+    began_s = time.process_time()
+    try:
+        check_crashes(recording, bounds, tally, seed)
+    except Exception as error:
+        print(f"{name}: FAILED {'; '.join(error.__notes__)}: {error!r}")
+        return False
+
+    kinds = ", ".join(f"{count} {kind}" for kind, count in recording.kinds().items())
+    print(f"{name}: {len(recording.changes)} changes of the disk ({kinds})")
+    print(f"{name}: {tally}: nothing missing; {time.process_time() - began_s:.0f} s of CPU")
+    return True
+
+
+def try_full_disks(name: str, every: int, seed: int) -> bool:
     """Try a full disk at each point of that run; returns whether all went well."""
-    began_s, outcomes = time.process_time(), Counter[str]()
+    began_s = time.process_time()
+    outcomes = Counter[str]()
     chosen = [*points(name, seed), *points(name, seed, in_place=True)][::every]
     for point in chosen:
         try:
@@ -65,7 +80,8 @@ def full(name: str, every: int, seed: int) -> bool:
         except Exception as error:
             print(f"{name}: FAILED {'; '.join(error.__notes__)}: {error!r}")
             return False
-    counts = ", ".join(f"{count} {what}" for what, count in sorted(outcomes.items()))
+
+    counts = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
     in_place = sum(is_in_place(point.change) for point in chosen)
     seconds = time.process_time() - began_s
     print(f"{name}: {len(chosen)} runs into a full disk, {in_place} in place: nothing lost, all went on")

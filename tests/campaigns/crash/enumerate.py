@@ -1,8 +1,12 @@
-"""Restarts from all beginnings of a run, and from subsets of what was not synced at that moment.
+"""Restarts a node from each disk that a power failure could have left during a recorded run.
 
-A disk that was judged before with the same promise is not judged again. An added change may be lost, so most
-disks appear after several changes. In a sample of the restarts, the start itself is cut off at each change
-that it makes, and the node is started once more.
+A `Witness` (witness.py) has recorded the node's disk changes and promises. A "beginning" is a prefix of those
+changes. For each, `Replay` builds disk images that keep different subsets of the unsynced changes, and
+`Restart` checks that the node keeps its promise on them.
+
+Most images recur after several changes, because the added change may be lost. An image is checked only once
+for each promise. In a sample of the restarts, the start itself is interrupted at each change that it makes,
+and the node is started once more.
 """
 
 from __future__ import annotations
@@ -22,13 +26,14 @@ from tests.sim.replay import Replay, digest_of
 
 
 class Bounds(NamedTuple):
-    """How much to try.
+    """How many of the possible crashes to try.
 
-    every     only each so-many-th beginning
-    path      only beginnings that end with a change of a path with this text
-    subsets   how many subsets of unsynced changes; all, if there are no more
-    torn      how many more with torn writes
-    again     each so-many-th restart is cut off at every change that it makes; 0 for none
+    Attributes:
+        every: Try only every N-th beginning.
+        path: Try only beginnings whose last change has this text in its path.
+        subsets: The most subsets of unsynced changes to try for a beginning.
+        torn: The number of further images with torn writes.
+        again: Interrupt every N-th restart at each change that it makes; 0 for none.
     """
 
     every: int = 1
@@ -39,82 +44,89 @@ class Bounds(NamedTuple):
 
 
 class Tally:
-    """What was tried."""
+    """Counts the beginnings, subsets and restarts that were tried."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
 
     def __str__(self) -> str:
-        return ", ".join(f"{count:,} {what}" for what, count in self.counts.items())
+        return ", ".join(f"{count:,} {label}" for label, count in self.counts.items())
 
 
-def go_through(seen: Witness, bounds: Bounds, tally: Tally, seed: int = 0) -> None:
-    """Try the beginnings. The first failure is raised, with its place as a note."""
+def check_crashes(recording: Witness, bounds: Bounds, tally: Tally, seed: int = 0) -> None:
+    """Try the crashes within `bounds`. Raises the first failure, with a note that says where it happened."""
     logger = logging.getLogger("neumann")
     level = logger.level
-    logger.setLevel(logging.CRITICAL)  # each start logs what it cut, finished or undid
+    logger.setLevel(logging.CRITICAL)  # Each start would log its recovery.
     try:
-        _go_through(seen, bounds, tally, seed)
+        _check_beginnings(recording, bounds, tally, seed)
     finally:
         logger.setLevel(level)
 
 
-def _go_through(seen: Witness, bounds: Bounds, tally: Tally, seed: int) -> None:
-    replay, judged = Replay(seen.begin), set[tuple[bytes, Promise]]()
-    promises = _promises(seen)
-    for number, change in enumerate([None, *seen.changes]):
+def _check_beginnings(recording: Witness, bounds: Bounds, tally: Tally, seed: int) -> None:
+    replay = Replay(recording.begin)
+    promises = _promises(recording)
+    checked: set[tuple[bytes, Promise]] = set()
+
+    for number, change in enumerate([None, *recording.changes]):  # None stands for the empty beginning.
         if change is not None:
             replay.repeat(change)
         promise = next(promises)
-        if number < seen.first_crash:
+
+        changed_path = change.path if change is not None else ""
+        is_selected = number % bounds.every == 0 and bounds.path in changed_path
+        if number < recording.first_crash or not is_selected:
             continue
-        if number % bounds.every or bounds.path not in (change.path if change is not None else ""):
-            continue
+
         tally.counts["beginnings"] += 1
         where = f"behind change {number}" + (f", {change.what} {change.path}" if change else "")
         rng = Random(f"{seed}/{number}")
         for image in replay.images(rng, bounds.subsets, bounds.torn):
             tally.counts["subsets"] += 1
             key = digest_of(image), promise._replace(changes=0)
-            if key not in judged:
-                judged.add(key)
-                _restart(seen, promise, image, f"{seed}/{number}", where, bounds, tally)
+            if key not in checked:
+                checked.add(key)
+                _check_restart(recording, promise, image, f"{seed}/{number}", where, bounds, tally)
 
 
-def _promises(seen: Witness) -> Iterator[Promise]:
-    """What is promised after 0, 1, 2... changes. A crash may come right after a promise."""
-    made = [*seen.promises_made, None]
-    for promise, following in pairwise(made):
+def _promises(recording: Witness) -> Iterator[Promise]:
+    """Yield what is promised after 0, 1, 2... changes. A crash may come right after a promise."""
+    for promise, following in pairwise([*recording.promises_made, None]):
         assert promise is not None
-        end = following.changes if following is not None else len(seen.changes) + 1
+        end = following.changes if following is not None else len(recording.changes) + 1
         for _ in range(promise.changes, end):
             yield promise
 
 
-def _restart(
-    seen: Witness, promise: Promise, image: SimDisk, seed: str, where: str, bounds: Bounds, tally: Tally
+def _check_restart(
+    recording: Witness, promise: Promise, image: SimDisk, seed: str, where: str, bounds: Bounds, tally: Tally
 ) -> None:
+    """Check a restart from `image`. If it is this one's turn, also cut the power during the start."""
     tally.counts["restarts"] += 1
-    again = bounds.again and tally.counts["restarts"] % bounds.again == 0
-    begin = image.fork() if again else None
-    _judge(Restart(seen, promise, image, seed), where)
-    if begin is None:
+    is_interrupted = bounds.again and tally.counts["restarts"] % bounds.again == 0
+    untouched_image = image.fork() if is_interrupted else None
+    _run_with_note(Restart(recording, promise, image, seed), where)
+    if untouched_image is None:
         return
-    record: list[Change] = []
-    first = Replay(begin)
-    if not Restart(seen, promise, begin, seed).started(record):
+
+    # Repeat the start to record its changes.
+    start_changes: list[Change] = []
+    replay = Replay(untouched_image)
+    if not Restart(recording, promise, untouched_image, seed).started(start_changes):
         raise AssertionError("it started a moment ago")
+
+    # Crash after each of them, with up to two subsets and one torn write.
     rng = Random(seed)
-    for number, change in enumerate(record):
-        first.repeat(change)
-        for twice in first.images(rng, 2, 1):
+    for number, change in enumerate(start_changes, start=1):
+        replay.repeat(change)
+        for second_image in replay.images(rng, 2, 1):
             tally.counts["restarts of starts"] += 1
-            _judge(
-                Restart(seen, promise, twice, seed), f"{where}; then behind change {number + 1} of the start"
-            )
+            restart = Restart(recording, promise, second_image, seed)
+            _run_with_note(restart, f"{where}; then behind change {number} of the start")
 
 
-def _judge(restart: Restart, where: str) -> None:
+def _run_with_note(restart: Restart, where: str) -> None:
     try:
         restart.run()
     except BaseException as error:

@@ -1,9 +1,11 @@
-"""A full disk at every point where a node needs room: each point once; then there is room again.
+"""Repeats a simulated run (runs.py) with a full disk at each change for which the node needs disk space.
 
-The run first happens without trouble, to find the points. Then it happens again for each of them, with ENOSPC
-at that point: for this one change, or for all that need room for a while. Nothing that was acknowledged may
-be lost; clients get only our own errors; the node stays up, and continues by itself when there is room again.
-A write in place needs no room on most file systems. If it fails all the same, the node may stop (R9).
+The run first happens without faults, so that `points` can list these changes. `run_into` then repeats it with
+ENOSPC at one point: for that change only, or for a while for all changes that need space.
+
+No acknowledged write may be lost, and clients may get only neumann's own errors. The node must stay up, and
+resume automatically when there is space again. A write in place needs no space on most file systems. If it
+fails all the same, the node may stop (R9 in docs/internals/architecture.md).
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from neumann.errors import DiskFull, NeumannError, OutcomeUnknown, StorageFailed, Unavailable
-from tests.campaigns.crash.runs import live, make, witness
+from tests.campaigns.crash.runs import make, play_run, witness
 from tests.campaigns.crash.witness import LIMIT_S, Witness
 from tests.sim.checkers.violation import Violation, require
 from tests.sim.inode import Write
@@ -25,12 +27,13 @@ from tests.sim.machine import Machine
 from tests.sim.record import Change, ContentChange
 
 LASTS_S = 1.5
-_AGAIN_S = 0.1
-_TAKES_NAMES = ("create", "mkdir", "rename", "link", "symlink")
+"""How long a lasting fault keeps the disk full, in virtual time."""
+_RETRY_INTERVAL_S = 0.1
+_ADDS_DIRECTORY_ENTRY = ("create", "mkdir", "rename", "link", "symlink")
 
 
 class Point(NamedTuple):
-    """The disk's change number `number` finds no room; with `lasts`, all others for a while after it too."""
+    """The change at position `number` of a run finds the disk full. If it `lasts`, so do later ones."""
 
     number: int
     change: Change
@@ -38,25 +41,27 @@ class Point(NamedTuple):
 
 
 def needs_space(change: Change) -> bool:
-    """Whether a file system may need a new block for this change."""
-    if change.what in (*_TAKES_NAMES, "allocate"):
+    """Return whether a file system may need a new block for this change."""
+    if change.what in (*_ADDS_DIRECTORY_ENTRY, "allocate"):
         return True
     return change.what == "write" and not is_in_place(change)
 
 
 def is_in_place(change: Change) -> bool:
-    """Whether this writes into room that the file already has: in the log, or in a two-slot file."""
-    does = change.does
-    if not (isinstance(does, ContentChange) and isinstance(does.change, Write)):
+    """Return whether this overwrites a file's existing space: in the log, the vote or the sync mark."""
+    effect = change.does
+    if not (isinstance(effect, ContentChange) and isinstance(effect.change, Write)):
         return False
-    is_slot = change.path.endswith(("/raft/vote", "/raft/sync-mark"))
-    return is_slot or ("/raft/wal/" in change.path and does.change.offset > 0)
+    is_slot_file = change.path.endswith(("/raft/vote", "/raft/sync-mark"))
+    return is_slot_file or ("/raft/wal/" in change.path and effect.change.offset > 0)
 
 
 class FullDisk(Witness):
-    """A world whose watched machine finds no room at one point. Clients and service managers try again.
+    """A simulated cluster whose watched node finds its disk full at `point`. Its callers retry after errors.
 
-    `found_none`: the first change that found no room.
+    Attributes:
+        outcomes: Counts what clients and the service manager saw, such as "refused to start".
+        failed_change: The first change that found the disk full.
     """
 
     must_lead = False
@@ -65,48 +70,53 @@ class FullDisk(Witness):
         super().__init__(seed, node_count, watched)
         self.outcomes: Counter[str] = Counter()
         self.point: Point | None = None
-        self.found_none: Change | None = None
-        self._since_s = 0.0
+        self.failed_change: Change | None = None
+        self._full_since_s = 0.0
         self.watched.disk.has_no_room = self._is_full
 
     def _is_full(self, change: Change) -> bool:
+        """Return whether this change fails. The simulated disk calls this before the change."""
         point = self.point
         if point is None or len(self.changes) < point.number:
             return False
-        if self.found_none is None:
-            self.found_none, self._since_s = change, self.loop.time()
+        if self.failed_change is None:
+            self.failed_change = change
+            self._full_since_s = self.loop.time()
             return True
-        return point.lasts and self.loop.time() < self._since_s + LASTS_S and needs_space(change)
+        return point.lasts and self.loop.time() < self._full_since_s + LASTS_S and needs_space(change)
 
     async def start(self, machine: Machine, crash_at: int | None = None) -> bool:
         """Start again and again, as a service manager does, as long as the node reports a full disk."""
         assert crash_at is None
         deadline_s = self.loop.time() + LIMIT_S
         while True:
-            machine.is_full = True  # it may refuse to start
+            machine.is_full = True  # This tells the simulator that a refusal to start is expected.
             started = await super().start(machine)
             machine.is_full = self._may_stop(machine)
             if started:
                 return True
+
             self.outcomes["refused to start"] += 1
             if self.loop.time() > deadline_s:
                 raise Violation("it does not start")
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_INTERVAL_S)
 
     def _may_stop(self, machine: Machine) -> bool:
         return machine is self.watched and self.point is not None and is_in_place(self.point.change)
 
     def _stopped_by_itself(self, machine: Machine, error: BaseException) -> None:
+        """Restart a node that has stopped, as a service manager does."""
         if not isinstance(error, NeumannError):
             raise Violation(f"it stops without an error of ours: {error!r}") from error
         if self._may_stop(machine) and machine.node is not None and machine.node.host.is_stopped:
             return  # The last seal of a shutdown has failed. That shutdown must still run to its end.
+
         super()._stopped_by_itself(machine, error)
         self.outcomes["stopped"] += 1
         self.loop.create_task(self.start(machine))
 
     async def once(self, machine: Machine, call: Any) -> Any:
-        """Call the node once. One that stops or is starting again does not answer."""
+        """Call the node once. Raises a client's error if it is down, or goes down meanwhile."""
         if machine.node is None:
             raise Unavailable(f"{machine.name} is down")
         try:
@@ -126,7 +136,7 @@ class FullDisk(Witness):
             machine.exit()
 
     async def on(self, machine: Machine, call: Any) -> Any:
-        """Repeat the call as long as there is no room or no leader."""
+        """Repeat the call as long as the disk is full or there is no leader."""
         deadline_s = self.loop.time() + LIMIT_S
         while True:
             try:
@@ -135,12 +145,13 @@ class FullDisk(Witness):
                 if self.loop.time() > deadline_s:
                     raise
                 self._count_error(machine, error)
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_INTERVAL_S)
 
     async def write(self, machine: Machine, count: int, value_bytes: int = 20) -> None:
-        """Write rows until they are acknowledged. The errors that clients get are kept."""
-        done, deadline_s = 0, self.loop.time() + LIMIT_S
-        while done < count:
+        """Write until `count` rows are acknowledged, and record the errors that clients get."""
+        acknowledged = 0
+        deadline_s = self.loop.time() + LIMIT_S
+        while acknowledged < count:
             operation, command = self._begin_write(value_bytes)
             try:
                 index, outcome = await self.once(machine, lambda node, c=command: node.write(c))
@@ -152,14 +163,15 @@ class FullDisk(Witness):
                 self._count_error(machine, error)
             else:
                 self.clients.end_write(operation, index, outcome)
-                done += 1
+                acknowledged += 1
                 continue
+
             if self.loop.time() > deadline_s:
                 raise Violation(f"writes do not go on: {self.describe()}")
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_INTERVAL_S)
 
     def _count_error(self, machine: Machine, error: BaseException) -> None:
-        """A client that hears of a full disk must find it in the metrics too."""
+        """Count a client's error, and whether the node's metrics show a full disk that it reports."""
         self.outcomes[f"told {type(error).__name__}"] += 1
         node = machine.node
         if isinstance(error, DiskFull) and node is not None and node.gauges()["disk_full"]:
@@ -172,21 +184,28 @@ def _changes(name: str, seed: int) -> tuple[Change, ...]:
 
 
 def points(name: str, seed: int = 1, *, in_place: bool = False) -> Iterator[Point]:
-    """All points of a run that need room or, with `in_place`, that write into existing room."""
+    """Yield the points of a run that need space or, with `in_place`, that overwrite existing space."""
     for number, change in enumerate(_changes(name, seed)):
-        if is_in_place(change) if in_place else needs_space(change):
-            yield Point(number, change, False)
-            yield Point(number, change, True)
+        is_selected = is_in_place(change) if in_place else needs_space(change)
+        if is_selected:
+            yield Point(number, change, lasts=False)
+            yield Point(number, change, lasts=True)
 
 
 def run_into(name: str, point: Point, seed: int = 1, *, no_space_errno: int = errno.ENOSPC) -> FullDisk:
-    """Repeat the run to which `point` belongs, with no room there. Violation, with the point as a note."""
+    """Repeat the run with a full disk at `point`. Raises Violation, with the point as a note."""
     world = make(FullDisk, name, seed)
-    world.point, world.watched.disk.no_space_errno = point, no_space_errno
+    world.point = point
+    world.watched.disk.no_space_errno = no_space_errno
+
     try:
-        live(name, world)
-        found = world.found_none
-        require(found is not None and found[:2] == point.change[:2], f"no room for {found}, not there")
+        play_run(name, world)
+        failed = world.failed_change
+        is_at_point = failed is not None and (failed.what, failed.path) == (
+            point.change.what,
+            point.change.path,
+        )
+        require(is_at_point, f"no room for {failed}, not there")
     except BaseException as error:
         lasts = "for a while" if point.lasts else "once"
         error.add_note(f"no room, {lasts}, at change {point.number}: {point.change.what} {point.change.path}")

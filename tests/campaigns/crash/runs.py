@@ -1,11 +1,15 @@
-"""The runs: short, but with everything that a node does to its disk."""
+"""The scenarios ("runs") of the crash campaign. They are short, but have every kind of disk change.
+
+Each drives a `Witness` (witness.py), a simulated cluster that records the disk of its `watched` node.
+enumerate.py then crashes that node after each recorded change, and full.py fills its disk at each.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import closing
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from neumann.backup.data_directory.adopt import Fork, SoleVoter, adopt
 from neumann.env.files import read_file
@@ -13,17 +17,22 @@ from neumann.format import names
 from tests.campaigns.crash.witness import LIMIT_S, Witness
 from tests.sim.disk import SimDisk
 
+RUN_LIMIT_S = 300.0  # virtual time
+
 
 async def alone(world: Witness) -> None:
-    """A sole voter: a new cluster, writes, seals, snapshots, a compaction, an archive, a dropped log, pruned
-    snapshots, a restart after a killed process, and an orderly one."""
+    """Run a sole voter through seals, snapshots, a compaction, archiving, pruning and two restarts."""
     (machine,) = world.machines
     await world.formed()
+
+    # Fill segments and take snapshots, automatic and requested.
     for _ in range(4):
         await world.write(machine, 7)
     await world.on(machine, lambda node: node.snapshot())
     await world.write(machine, 3, value_bytes=900)
     await world.on(machine, lambda node: node.archive_flush())
+
+    # The process is killed, and continues.
     world.crash(machine, loses_power=False)
     await world.start(machine)
     await world.until(world.is_formed, LIMIT_S, "it leads again")
@@ -34,6 +43,8 @@ async def alone(world: Witness) -> None:
     await world.settled()
     await world.write(machine, 7)
     await world.settled()
+
+    # It stops cleanly, and continues.
     await world.stop(machine)
     await world.start(machine)
     await world.until(world.is_formed, LIMIT_S, "it leads again")
@@ -42,27 +53,36 @@ async def alone(world: Witness) -> None:
 
 
 async def member(world: Witness) -> None:
-    """One of three nodes. It joins, follows and leads. It is cut off with a tail that nobody else has, and
-    that tail is cut. It falls behind the log, installs a snapshot, and is stopped and started."""
-    first, watched = world.node("n1"), world.watched
+    """Run one of three nodes, which joins, follows, leads, loses its log's tail and installs a snapshot."""
+    first = world.node("n1")
+    watched = world.watched
     await world.formed()
     await world.write(first, 9)
+
+    # The watched node takes over as the leader.
     await world.on(first, lambda node: node.leader_transfer(watched.name))
     if world.must_lead:
         await world.until(lambda: _leads(world, watched.name), LIMIT_S, "it leads")
     await world.write(watched, 9, value_bytes=200)
     await world.settled()
+
+    # It is cut off, and appends entries that must be truncated when it returns.
     world.isolate(watched.name, cut=True)
-    lost = [asyncio.create_task(world.write_in_vain(watched)) for _ in range(6)]
-    others_lead = lambda: not _leads(world, watched.name) and world.leader() is not None  # noqa: E731
-    await world.until(others_lead, LIMIT_S, "another leads")
+    doomed_writes = [asyncio.create_task(world.write_in_vain(watched)) for _ in range(6)]
+
+    def another_leads() -> bool:
+        return not _leads(world, watched.name) and world.leader() is not None
+
+    await world.until(another_leads, LIMIT_S, "another leads")
     leader = world.leading()
     await world.write(leader, 3)
     world.isolate(watched.name, cut=False)
     await world.write(leader, 2)
     await world.settled()
-    for task in lost:
+    for task in doomed_writes:
         await task
+
+    # It is cut off again, until it is so far behind that it needs a snapshot.
     world.isolate(watched.name, cut=True)
     await world.write(leader, 30)
     await world.on(leader, lambda node: node.snapshot())
@@ -71,8 +91,10 @@ async def member(world: Witness) -> None:
     await world.settled()
     await world.write(leader, 9)
     await world.settled()
-    await world.on(leader, lambda node: node.snapshot())  # seals a segment, whatever the timing was
+    await world.on(leader, lambda node: node.snapshot())  # This seals a segment, whatever the timing.
     await world.settled()
+
+    # It stops cleanly, and continues.
     await world.stop(watched)
     await world.start(watched)
     await world.write(leader, 3)
@@ -80,35 +102,40 @@ async def member(world: Witness) -> None:
 
 
 async def moved(world: Witness) -> None:
-    """The directory of a stopped sole voter is copied to another disk, where the node continues."""
+    """Copy the directory of a stopped sole voter to another disk, where the node continues."""
     machine = world.watched
-    old = await _filled_disk(world)
-    machine.disk = SimDisk(clock_ns=old.clock_ns)
+    old_disk = await _filled_disk(world)
+
+    machine.disk = SimDisk(clock_ns=old_disk.clock_ns)
     world.record_disk()
-    _copy_unsynced(old, machine.disk, machine.paths.root)
+    _copy_unsynced(old_disk, machine.disk, machine.paths.root)
     await _continue_on_copy(world)
 
 
 async def restored(world: Witness) -> None:
-    """A full backup is unpacked on a new disk, and adopted as a new timeline, as `init-cluster` does."""
-    machine, paths = world.watched, world.watched.paths
-    old = await _filled_disk(world)
+    """Unpack a full backup on a new disk, and adopt it as a new timeline, as `init-cluster` does."""
+    machine = world.watched
+    paths = machine.paths
+    old_disk = await _filled_disk(world)
+
     machine.replace_disk()
     world.record_disk()
     machine.disk.make_dir(paths.raft)
     for directory in (paths.snapshots, paths.store):
-        _copy_unsynced(old, machine.disk, directory)
+        _copy_unsynced(old_disk, machine.disk, directory)
+
     process = machine.power_on()
     voter = SoleVoter(machine.name, machine.address, machine.config.wal.segment_bytes_max)
     adopted = process.run(adopt, machine.env(process), paths, voter, Fork("restore"))
     machine.exit()
     world.restored(adopted.manifest.point.index, adopted.base.point)
     world.promise_state(adopted.base.point)
+
     await _continue_on_copy(world)
 
 
 async def _filled_disk(world: Witness) -> SimDisk:
-    """The disk of a stopped sole voter with table files, published snapshots, and log after them."""
+    """Return the disk of a stopped sole voter with table files, published snapshots, and log after them."""
     machine = world.watched
     await world.formed()
     await world.write(machine, 15)
@@ -135,21 +162,28 @@ def _copy_unsynced(source: SimDisk, target: SimDisk, path: str) -> None:
 
 async def _continue_on_copy(world: Witness) -> None:
     await world.formed()
+    # A crash may destroy the unsynced copy until the node has first promised to be a member.
     world.first_crash = next(promise.changes for promise in world.promises_made if promise.is_member)
     await world.write(world.watched, 7)
     await world.on(world.watched, lambda node: node.archive_flush())
     await world.settled()
 
 
-Run = tuple[Callable[[Witness], Coroutine[Any, Any, None]], int, str]
-"""(the run, the number of nodes, the watched node)."""
+class Run(NamedTuple):
+    scenario: Callable[[Witness], Coroutine[Any, Any, None]]
+    node_count: int
+    watched: str
 
-RUNS: dict[str, Run] = {
-    "alone": (alone, 1, "n1"),
-    "member": (member, 3, "n3"),
+
+RUNS = {
+    "alone": Run(alone, node_count=1, watched="n1"),
+    "member": Run(member, node_count=3, watched="n3"),
 }
 """The runs that begin with an empty disk."""
-RUNS_ON_COPIES: dict[str, Run] = {"moved": (moved, 1, "n1"), "restored": (restored, 1, "n1")}
+RUNS_ON_COPIES = {
+    "moved": Run(moved, node_count=1, watched="n1"),
+    "restored": Run(restored, node_count=1, watched="n1"),
+}
 """The runs that begin with files which another program has written, and has not synced."""
 ALL_RUNS = RUNS | RUNS_ON_COPIES
 
@@ -158,25 +192,25 @@ W = TypeVar("W", bound=Witness)
 
 
 def witness(name: str, seed: int = 1) -> Witness:
-    """Do the run, and return what was seen."""
-    return live(name, make(Witness, name, seed))
+    """Play the run `name` without further faults, and return its recording."""
+    return play_run(name, make(Witness, name, seed))
 
 
 def make(kind: type[W], name: str, seed: int) -> W:
-    """A world of that class for this run."""
-    _, node_count, watched = ALL_RUNS[name]
-    return kind(f"crash/{name}/{seed}", node_count, watched)
+    """Return a cluster of the class `kind` for the run `name`, not yet started."""
+    run = ALL_RUNS[name]
+    return kind(f"crash/{name}/{seed}", run.node_count, run.watched)
 
 
-def live(name: str, world: W) -> W:
-    """Do a run in that world, and check that nothing was lost."""
-    run, _, _ = ALL_RUNS[name]
+def play_run(name: str, world: W) -> W:
+    """Play the run `name` on this cluster, and check that nothing was lost."""
+    scenario = ALL_RUNS[name].scenario
     with world:
-        world.loop.run(run(world), 300.0)
+        world.loop.run(scenario(world), RUN_LIMIT_S)
         world.finish_checks()
     return world
 
 
 def _leads(world: Witness, name: str) -> bool:
-    member = world.replica(world.node(name))
-    return member is not None and member.leads
+    replica = world.replica(world.node(name))
+    return replica is not None and replica.leads

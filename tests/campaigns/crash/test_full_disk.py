@@ -1,6 +1,8 @@
-"""No room at one point after the other: nothing is lost, the node stays up, and continues by itself.
+"""Wherever its disk fills up, a simulated node loses nothing, stays up, and resumes automatically.
 
-The integration tier tries a slice. The release tier and `scripts/campaign crashes --full` try all points.
+A "point" is one disk change of a scenario in `RUNS`. `run_into` (full.py) repeats the scenario with ENOSPC at
+that point, and raises Violation if the node misbehaves. The integration tier tries a sample; the release tier
+and `scripts/campaign crashes --full` try all points.
 """
 
 from __future__ import annotations
@@ -13,37 +15,42 @@ from tests.sim.checkers.violation import Violation
 
 pytestmark = pytest.mark.integration
 
-EVERY = {"alone": 83, "member": 61}
+SAMPLE_STEP = {"alone": 83, "member": 61}
+"""Points come in pairs, a brief fault and a lasting one, so an odd step samples both."""
 
 
-@pytest.mark.parametrize("name", RUNS)
-def test_a_slice_of_the_points(name: str) -> None:
-    chosen = list(points(name))[7 :: EVERY[name]]
-    assert len(chosen) >= 5
+@pytest.mark.parametrize("run_name", RUNS)
+def test_a_slice_of_the_points(run_name: str) -> None:
+    chosen = list(points(run_name))[7 :: SAMPLE_STEP[run_name]]
+    assert len(chosen) >= 5, "the sample has become too small"
+
     for point in chosen:
-        run_into(name, point)
+        run_into(run_name, point)
 
 
 @pytest.mark.release
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("name", RUNS)
-def test_every_point(name: str) -> None:
-    for point in points(name):
-        run_into(name, point)
+@pytest.mark.parametrize("run_name", RUNS)
+def test_every_point(run_name: str) -> None:
+    for point in points(run_name):
+        run_into(run_name, point)
 
 
 @pytest.mark.release
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("name", RUNS)
-def test_every_write_in_place(name: str) -> None:
-    """Only file systems that copy on write need room for it. The node may stop, with an error of ours."""
-    for point in points(name, in_place=True):
-        run_into(name, point)
+@pytest.mark.parametrize("run_name", RUNS)
+def test_every_write_in_place(run_name: str) -> None:
+    """Only copy-on-write file systems need space to overwrite. The node may stop, with a NeumannError."""
+    for point in points(run_name, in_place=True):
+        run_into(run_name, point)
 
 
-def test_a_run_that_does_not_come_to_its_point_is_no_proof() -> None:
+def test_a_run_that_misses_its_point_fails() -> None:
     """Otherwise a run in which nothing went wrong would count as one that survived it."""
     first = next(points("alone"))
-    for missed in (first._replace(number=10**6), first._replace(change=first.change._replace(path="/x"))):
+    never_reached = first._replace(number=10**6)
+    on_another_path = first._replace(change=first.change._replace(path="/x"))
+
+    for missed in (never_reached, on_another_path):
         with pytest.raises(Violation, match="not there"):
             run_into("alone", missed)

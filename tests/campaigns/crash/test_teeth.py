@@ -1,6 +1,8 @@
-"""The crash tests find planted bugs: a missing sync, a wrong order, an early answer.
+"""The crash tests find planted bugs: a missing sync, a wrong order, or an early acknowledgement.
 
-Each bug is planted in the product. Then a run is recorded, and a bounded part of its beginnings is tried.
+`planted` patches a `Mutation` into the product: in one function, the source text `old` becomes `new`. Then
+`witness` records a scenario (a "run" of runs.py), and `check_crashes` cuts the power after its disk changes.
+One of the restarts must fail.
 """
 
 from __future__ import annotations
@@ -9,18 +11,18 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.campaigns.crash.enumerate import Bounds, Tally, go_through
+from tests.campaigns.crash.enumerate import Bounds, Tally, check_crashes
 from tests.campaigns.crash.runs import witness
 from tests.campaigns.mutations.plant import Mutation, applies, planted
 
 pytestmark = pytest.mark.integration
 
-RUNS_TRIED = 4
-"""More seeds: whether a bug shows at all may depend on what coincided in a run."""
+SEEDS_TRIED = 4
+"""Whether a bug shows at all may depend on the timing of a run, so several seeds are tried."""
 
 
 class Planted(NamedTuple):
-    """A bug, the run in which it is found, and the paths whose changes are tried."""
+    """A bug, and the run that finds it. Crashes are tried only after changes whose path contains `path`."""
 
     bug: Mutation
     run: str
@@ -31,131 +33,131 @@ BUGS = (
     Planted(
         Mutation(
             "frames are acknowledged before they are synced",
-            "neumann.storage.wal.writer",
-            "Writer._drain",
-            "            self._file.sync()\n",
-            "",
+            module="neumann.storage.wal.writer",
+            function="Writer._drain",
+            old="            self._file.sync()\n",
+            new="",
         ),
-        "alone",
+        run="alone",
     ),
     Planted(
         Mutation(
             "answers go out before the disk has what they promise",
-            "neumann.node.replica.durability",
-            "Durability._write_batch",
-            "        floor = self._context",
-            "        self._send_replies(replies)\n        replies = []\n        floor = self._context",
+            module="neumann.node.replica.durability",
+            function="Durability._write_batch",
+            old="        floor = self._context",
+            new="        self._send_replies(replies)\n        replies = []\n        floor = self._context",
         ),
-        "member",
+        run="member",
     ),
     Planted(
         Mutation(
             "a file is renamed before its bytes are synced",
-            "neumann.env.files",
-            "write_new",
-            "        file.sync()\n",
-            "",
+            module="neumann.env.files",
+            function="write_new",
+            old="        file.sync()\n",
+            new="",
         ),
-        "alone",
+        run="alone",
     ),
     Planted(
         Mutation(
             "a rename is taken for durable",
-            "neumann.env.files",
-            "write_durable",
-            "    disk.sync_dir(posixpath.dirname(path))\n",
-            "",
+            module="neumann.env.files",
+            function="write_durable",
+            old="    disk.sync_dir(posixpath.dirname(path))\n",
+            new="",
         ),
-        "alone",
+        run="alone",
     ),
     Planted(
         Mutation(
             "a new segment's name is taken for durable",
-            "neumann.storage.wal.writer",
-            "Writer._create",
-            "        self._disk.sync_dir(self._directory)\n",
-            "",
+            module="neumann.storage.wal.writer",
+            function="Writer._create",
+            old="        self._disk.sync_dir(self._directory)\n",
+            new="",
         ),
-        "alone",
+        run="alone",
     ),
     Planted(
         Mutation(
             "a table is named by a manifest before it is synced",
-            "neumann.storage.store.table_writer",
-            "TableWriter.finish",
-            "        self._file.sync()\n",
-            "",
+            module="neumann.storage.store.table_writer",
+            function="TableWriter.finish",
+            old="        self._file.sync()\n",
+            new="",
         ),
-        "alone",
-        "/store/",
+        run="alone",
+        path="/store/",
     ),
     Planted(
         Mutation(
             "the mark stays above what a truncation cuts",
-            "neumann.node.replica.sync_mark",
-            "SyncMarkWriter.lower",
-            "        if highest.index <= mark.index:\n",
-            "        if True:\n",
+            module="neumann.node.replica.sync_mark",
+            function="SyncMarkWriter.lower",
+            old="        if highest.index <= mark.index:\n",
+            new="        if True:\n",
         ),
-        "member",
-        "/raft/wal",
+        run="member",
+        path="/raft/wal",
     ),
     Planted(
         Mutation(
             "an install's journal goes before what it moved is durable",
-            "neumann.storage.snapshot.renames",
-            "_move_new_state",
-            "    _sync_parents(disk, paths, journal.place)\n",
-            "",
+            module="neumann.storage.snapshot.renames",
+            function="_move_new_state",
+            old="    _sync_parents(disk, paths, journal.place)\n",
+            new="",
         ),
-        "member",
-        "/scratch/old",
+        run="member",
+        path="/scratch/old",
     ),
     Planted(
         Mutation(
             "an install moves files before its journal is durable",
-            "neumann.storage.snapshot.renames",
-            "run",
-            "    write_durable(disk, paths.journal, journal_format.encode(journal))\n"
+            module="neumann.storage.snapshot.renames",
+            function="run",
+            old="    write_durable(disk, paths.journal, journal_format.encode(journal))\n"
             "    _swap(disk, paths, journal)\n",
-            "    for source, target in (*journal.aside, *journal.place):\n"
+            new="    for source, target in (*journal.aside, *journal.place):\n"
             "        _move(disk, paths, source, target)\n"
             "    write_durable(disk, paths.journal, journal_format.encode(journal))\n"
             "    _swap(disk, paths, journal)\n",
         ),
-        "member",
-        "/scratch/old",
+        run="member",
+        path="/scratch/old",
     ),
     Planted(
         Mutation(
             "a vote is written and not synced",
-            "neumann.storage.wal.slots",
-            "TwoSlotFile.write",
-            "                self._file.sync()\n",
-            "",
+            module="neumann.storage.wal.slots",
+            function="TwoSlotFile.write",
+            old="                self._file.sync()\n",
+            new="",
         ),
-        "member",
-        "/raft/wal/",
+        run="member",
+        path="/raft/wal/",
     ),
     Planted(
         Mutation(
             "a restore links a file that nobody has synced",
-            "neumann.env.files",
-            "sync_and_link",
-            "    sync_file(disk, source)\n",
-            "",
+            module="neumann.env.files",
+            function="sync_and_link",
+            old="    sync_file(disk, source)\n",
+            new="",
         ),
-        "restored",
+        run="restored",
     ),
     Planted(
         Mutation(
             "a start takes a copied directory for durable",
-            "neumann.node.replica.opening",
-            "_open_replica",
-            "    file_system.sync_state(disk, paths, manifest, wal, published)\n",
-            "",
+            module="neumann.node.replica.opening",
+            function="_open_replica",
+            old="    file_system.sync_state(disk, paths, manifest, wal, published)\n",
+            new="",
         ),
-        "moved",
+        run="moved",
     ),
 )
 
@@ -163,10 +165,14 @@ BUGS = (
 @pytest.mark.release("planted")
 @pytest.mark.parametrize("case", BUGS, ids=lambda case: case.bug.name)
 def test_a_planted_bug_is_found(case: Planted) -> None:
-    with planted(case.bug), pytest.raises((Exception, pytest.fail.Exception)) as found:
-        for seed in range(1, RUNS_TRIED + 1):
-            go_through(witness(case.run, seed), Bounds(path=case.path, subsets=24, torn=2), Tally())
-    assert found.value.__notes__
+    bounds = Bounds(path=case.path, subsets=24, torn=2)
+
+    with planted(case.bug), pytest.raises((Exception, pytest.fail.Exception)) as failure:
+        for seed in range(1, SEEDS_TRIED + 1):
+            check_crashes(witness(case.run, seed), bounds, Tally())
+
+    # Only a failed restart gets a note, which says where the power was cut.
+    assert failure.value.__notes__
 
 
 def test_each_patch_still_applies():

@@ -1,10 +1,11 @@
-"""A simulated cluster with one node under observation: what its disk did, and what the node had promised by
-then.
+"""A simulated cluster that records one node's disk changes, and what the node had promised after each.
 
-Others rely on promises: the terms, votes and acknowledged frames in the node's answers, what its own core
-counts as durable, the snapshots that it reports as made and as published, and the writes that clients were
-told are done. Each promise is noted with the number of disk changes done at that moment. A crash after that
-change must keep it (R1, R16).
+A "promise" is anything that others rely on: the terms, votes and acknowledged frames in the node's replies,
+what its Raft core counts as durable, the snapshots that it reports as taken and as published, and the writes
+that were acknowledged to clients. Each promise is recorded with the number of disk changes so far. A crash
+after that change must keep it (R1 and R16 in docs/internals/architecture.md).
+
+runs.py drives a `Witness`, and enumerate.py replays its recording.
 """
 
 from __future__ import annotations
@@ -38,21 +39,26 @@ from tests.sim.settings import ARCHIVE
 from tests.sim.world import World
 
 LIMIT_S = 20.0
+"""How long a run waits for any one condition, in virtual time."""
+NO_VOTE = ("", b"")
 
 
 class Promise(NamedTuple):
-    """What must be there after `changes` changes of the disk, and later.
+    """What the node must recover from a crash after `changes` disk changes, or later.
 
-    `vote`: (node id, storage id) in `term`, or ("", b""). `durable`: the log has that frame end, or a
-    snapshot with a later index or term. `snapshot`, `published`: the newest index of each. `acknowledged`:
-    the highest index of a write that a client was told is done. `committed`: how much of the log is
-    committed, as far as peers could tell.
+    Attributes:
+        vote: The node id and storage id of the candidate that it has voted for in `term`, or `NO_VOTE`.
+        durable: The log has a frame that ends there, or a snapshot with a later index or term.
+        snapshot: The index of its newest snapshot.
+        published: The index of its newest published snapshot.
+        acknowledged: The highest index of a write that was acknowledged to a client.
+        committed: How much of the log is committed, as far as peers could tell.
     """
 
     changes: int = 0
     is_member: bool = False
     term: int = 0
-    vote: tuple[str, bytes] = ("", b"")
+    vote: tuple[str, bytes] = NO_VOTE
     durable: LogPoint = BEGINNING
     snapshot: int = 0
     published: int = 0
@@ -61,10 +67,17 @@ class Promise(NamedTuple):
 
 
 class Witness(World):
-    """A world that records the disk of the machine `watched` from its first change."""
+    """A simulated cluster that records the disk of the machine `watched` from its first change.
+
+    Attributes:
+        begin: The watched disk before the first recorded change.
+        changes: Its changes since then.
+        promises_made: The promises in order, at most one for each number of changes.
+        ends: Every point at which a frame of the watched node's log has ever ended.
+    """
 
     must_lead = True
-    """Whether the node that was asked to lead does lead: only the run itself causes trouble here."""
+    """Whether a leader transfer must succeed. It must here, where only the run itself causes faults."""
 
     def __init__(self, seed: str, node_count: int, watched: str) -> None:
         super().__init__(seed, node_count, configure=_configure)
@@ -76,7 +89,7 @@ class Witness(World):
         self.network.sniffers.append(self._hear_promise)
 
     def record_disk(self) -> None:
-        """Begin the record, with the disk that the watched machine has now."""
+        """Start the recording, with the disk that the watched machine has now."""
         self.begin = self.watched.disk.fork()
         self.changes: list[Change] = []
         self.watched.disk.record = self.changes
@@ -85,11 +98,11 @@ class Witness(World):
         """The number of changes before the first crash. Until then, another program's copy may be lost."""
 
     def promise_state(self, point: LogPoint) -> None:
-        """A command has reported that the directory holds a member whose state ends at `point`."""
+        """Record a command's promise that the directory holds a member whose state ends at `point`."""
         self.ends.add(point)
         self._promise(is_member=True, durable=point, snapshot=point.index)
 
-    # --- what is noted ---------------------------------------------------------------------------
+    # Recording the promises.
 
     def _observe(self, machine: Machine) -> None:
         super()._observe(machine)
@@ -97,33 +110,38 @@ class Witness(World):
             self._note_claims(machine.node.replica)
 
     def _note_claims(self, replica: Replica) -> None:
+        """Record the new frame ends in the replica's log, and what it considers durable."""
         raft = replica.raft
         term, candidate = raft._state.durable_vote
         if raft.last != self._last:
-            begin = min(raft.last.index, self._last.index, raft.log.base.index)
-            ends = map(raft.log.end_at, range(max(begin, raft.log.base.index), raft.last.index + 1))
-            self.ends.update(end for end in ends if end is not None)
+            first = min(raft.last.index, self._last.index, raft.log.base.index)
+            indexes = range(max(first, raft.log.base.index), raft.last.index + 1)
+            self.ends.update(end for end in map(raft.log.end_at, indexes) if end is not None)
             self._last = raft.last
+
+        # An earlier promise of more than the core claims now still holds, if that frame is still in the log.
         claimed = raft.log.end_at(raft.durable_index)
         assert claimed is not None
-        known = self.promises_made[-1].durable
-        is_still_there = known.index > claimed.index and raft.log.end_at(known.index) == known
+        promised = self.promises_made[-1].durable
+        is_still_there = promised.index > claimed.index and raft.log.end_at(promised.index) == promised
         self._promise(
             is_member=True,
             term=term,
             vote=(candidate.node_id, candidate.storage_id),
-            durable=known if is_still_there else claimed,
+            durable=promised if is_still_there else claimed,
             snapshot=replica.snapshots.newest[0],
             published=replica.snapshots.published_index,
         )
 
-    def _hear_promise(self, source: str, target: str, answer: bytes) -> None:
+    def _hear_promise(self, source: str, target: str, payload: bytes) -> None:
+        """Record what the watched node promises in a message. The network calls this for each message."""
         replica = self.replica(self.watched)
         if source != self.watched.name or replica is None:
             return
-        decoded = message.decode(answer).message
+
+        decoded = message.decode(payload).message
         if isinstance(decoded, VoteReply) and not decoded.pre:
-            vote = (target, decoded.candidate) if decoded.granted else ("", b"")
+            vote = (target, decoded.candidate) if decoded.granted else NO_VOTE
             self._promise(term=decoded.term, vote=vote)
         elif isinstance(decoded, AppendReply):
             end = replica.raft.log.end_at(decoded.match_index) if decoded.ok else None
@@ -132,23 +150,25 @@ class Witness(World):
             else:
                 self._promise(term=decoded.term)
 
-    def _promise(self, term: int = 0, vote: tuple[str, bytes] = ("", b""), **fields: Any) -> None:
-        """A term, and a vote in it, are never taken back. For the rest, the newest statement counts."""
-        known = self.promises_made[-1]
-        if term < known.term or (term == known.term and known.vote[0]):
-            term, vote = known.term, known.vote
+    def _promise(self, term: int = 0, vote: tuple[str, bytes] = NO_VOTE, **fields: Any) -> None:
+        """Update the newest promise. A term and its vote are never taken back; `fields` are replaced."""
+        previous = self.promises_made[-1]
+        voted_for, _ = previous.vote
+        if term < previous.term or (term == previous.term and voted_for):
+            term, vote = previous.term, previous.vote
+
         fields |= {"acknowledged": self.acknowledged, "committed": self.committed.last.index}
-        promise = known._replace(changes=len(self.changes), term=term, vote=vote, **fields)
-        if promise != known:
-            if promise.changes == known.changes:
+        promise = previous._replace(changes=len(self.changes), term=term, vote=vote, **fields)
+        if promise != previous:
+            if promise.changes == previous.changes:
                 self.promises_made.pop()
             self.promises_made.append(promise)
 
     def kinds(self) -> dict[str, int]:
-        """The number of changes of each kind."""
+        """Return the number of recorded changes of each kind, such as "rename"."""
         return dict(Counter(change.what for change in self.changes))
 
-    # --- what the runs do ------------------------------------------------------------------------
+    # Steps for the runs.
 
     async def formed(self) -> None:
         """Start all nodes, and wait until all vote."""
@@ -165,7 +185,7 @@ class Witness(World):
             self.acknowledged = max(self.acknowledged, index)
 
     async def write_in_vain(self, machine: Machine, value_bytes: int = 400) -> None:
-        """Begin a write that nobody may acknowledge, if this machine leads."""
+        """Try a write that must not be acknowledged if this machine is a leader that was cut off."""
         operation, command = self._begin_write(value_bytes)
         try:
             index, outcome = await self.once(machine, lambda node: node.write(command))
@@ -178,15 +198,16 @@ class Witness(World):
     def _begin_write(self, value_bytes: int) -> tuple[Operation, bytes]:
         self.counts["written"] += 1
         number = self.counts["written"]
-        command = encode_put("rows", f"{number * 7 % 23:03d}", pack_value([number, "x" * value_bytes]))
+        key = f"{number * 7 % 23:03d}"  # The writes cycle through 23 keys, out of order.
+        command = encode_put("rows", key, pack_value([number, "x" * value_bytes]))
         return self.clients.begin_write(f"write {number}", command), command
 
     async def on(self, machine: Machine, call: Any) -> Any:
-        """Call that machine's node, for an operator."""
+        """Await `call(node)` on that machine, as an operator does. `FullDisk` overrides this to retry."""
         return await self.once(machine, call)
 
     async def once(self, machine: Machine, call: Any) -> Any:
-        """Call that machine's node, in its process."""
+        """Await `call(node)` in that machine's process, without retrying."""
         assert machine.process is not None
         assert machine.node is not None
         coroutine: Coroutine[Any, Any, Any] = machine.process.run(call, machine.node)
@@ -197,27 +218,26 @@ class Witness(World):
         await self.until(self.is_converged, LIMIT_S, "all replicas equal")
 
         def is_idle() -> bool:
-            members = [self.replica(machine) for machine in self.machines]
-            return all(m and not (m.snapshots.is_busy) for m in members)
+            replicas = [self.replica(machine) for machine in self.machines]
+            return all(replica and not replica.snapshots.is_busy for replica in replicas)
 
         await self.until(is_idle, LIMIT_S, "snapshots made")
 
     def node(self, name: str) -> Machine:
-        """The machine with that name."""
+        """Return the machine with that name."""
         return next(machine for machine in self.machines if machine.name == name)
 
     def isolate(self, name: str, *, cut: bool) -> None:
         """Cut one machine off from the others, or connect it again."""
-        change = self.network.cut if cut else self.network.mend
+        set_link = self.network.cut if cut else self.network.mend
         for other in self.machines:
             if other.name != name:
-                change(name, other.name)
-                change(other.name, name)
+                set_link(name, other.name)
+                set_link(other.name, name)
 
 
 def _configure(node_id: str, peers: dict[str, str], random: Random, is_archived: bool) -> Config:
-    """Few entries make a segment and a snapshot, so that a short run has everything. A node that is alone has
-    an archive."""
+    """Return tiny limits for segments and snapshots, so that a short run has many. A sole voter archives."""
     alone = len(peers) == 1
     return Config(
         node=NodeConfig(

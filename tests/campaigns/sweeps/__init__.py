@@ -1,1 +1,1 @@
-"""Exhaustive sweeps: each file at rest is corrupted, and each call to a disk or backend fails."""
+"""Exhaustive sweeps: each file of a stopped node breaks in turn, and so does each disk or bucket call."""
