@@ -1,6 +1,8 @@
-"""Bugs of other implementations, planted in ours. They prove that the tests against these bugs work.
+"""Mutation tests: bugs are planted in the product, to show that the tests against them can fail.
 
-`table.py` has the patches, and `plant.py` applies one. `test_mutations.py` does so, and runs the tests that
-must then fail. A patch replaces a piece of one function's source. If that piece has changed, the patch fails
-with an error.
+table.py has bugs of the Raft core and the client, most of them known from other implementations. plant.py
+applies one to the running process, and test_mutations.py runs the tests that must then fail. backup_table.py
+and test_backup_bugs.py do the same for backups, in a copy of the source.
+
+A patch replaces a piece of source text. If that piece has changed, the patch fails with an error.
 """

@@ -1,4 +1,4 @@
-"""Plants one bug in the running product, and removes it again."""
+"""Plants one bug in the running product and removes it again, to test that other tests find it."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ from typing import Any, NamedTuple
 
 
 class Mutation(NamedTuple):
-    """In `function` (a dotted name) of `module`, `old` becomes `new`.
+    """A bug as a patch: in `function` of `module`, the source text `old` becomes `new`.
 
-    `bugs` are rows of the table of known bugs (tests/known_bugs.py). `tests` are node ids; each of these
-    tests must fail while the bug is planted.
+    Attributes:
+        function: A qualified name, such as "Raft.tick".
+        bugs: The numbers of the matching rows in tests/known_bugs.py.
+        tests: Node ids below tests/. Each of these tests must fail while the bug is planted.
     """
 
     name: str
@@ -29,42 +31,51 @@ class Mutation(NamedTuple):
 
 @contextmanager
 def planted(mutation: Mutation) -> Iterator[None]:
-    """Inside this context, the function runs the patched source."""
+    """Make the function run the patched source within this context.
+
+    Only its code object is replaced, so existing references to the function get the bug too.
+    """
     module = importlib.import_module(mutation.module)
     assert module.__file__ is not None
-    source = Path(module.__file__).read_text()
-    function = _function(module, mutation.function)
-    text = inspect.getsource(function)
+    module_source = Path(module.__file__).read_text()
+    function = _find_function(module, mutation.function)
+    function_source = inspect.getsource(function)
     assert applies(mutation), f"{mutation.name}: {mutation.function} has changed, so must the patch"
-    assert source.count(text) == 1
-    patched = source.replace(text, text.replace(mutation.old, mutation.new))
-    sound = function.__code__
-    function.__code__ = _code(compile(patched, module.__file__, "exec"), mutation.function)
+    assert module_source.count(function_source) == 1
+
+    patched_function = function_source.replace(mutation.old, mutation.new)
+    patched_module = compile(
+        module_source.replace(function_source, patched_function), module.__file__, "exec"
+    )
+    original_code = function.__code__
+    function.__code__ = _find_code(patched_module, mutation.function)
     try:
         yield
     finally:
-        function.__code__ = sound
+        function.__code__ = original_code
 
 
 def applies(mutation: Mutation) -> bool:
-    """Whether its function still has the piece that it replaces, exactly once."""
-    function = _function(importlib.import_module(mutation.module), mutation.function)
+    """Return whether the function still has the text that the mutation replaces, exactly once."""
+    function = _find_function(importlib.import_module(mutation.module), mutation.function)
     return inspect.getsource(function).count(mutation.old) == 1
 
 
-def _function(module: Any, path: str) -> FunctionType:
-    found = module
-    for name in path.split("."):
-        found = inspect.getattr_static(found, name)
-    if isinstance(found, property):
-        found = found.fget
-    found = getattr(found, "__func__", found)  # of a static or a class method
-    assert isinstance(found, FunctionType)
-    return found
+def _find_function(module: Any, qualname: str) -> FunctionType:
+    """Return the plain function behind a qualified name, even for a property or a static or class method."""
+    target = module
+    for name in qualname.split("."):
+        target = inspect.getattr_static(target, name)
+    if isinstance(target, property):
+        target = target.fget
+    target = getattr(target, "__func__", target)
+    assert isinstance(target, FunctionType)
+    return target
 
 
-def _code(of: CodeType, qualname: str) -> CodeType:
-    waiting = [of]
+def _find_code(module_code: CodeType, qualname: str) -> CodeType:
+    """Search the code objects nested in a compiled module for that of the function `qualname`."""
+    waiting = [module_code]
     while waiting:
         code = waiting.pop()
         if code.co_qualname == qualname:

@@ -1,4 +1,8 @@
-"""Plants each bug of backup_table.py in a copy of the source, so that child processes have it too."""
+"""Each bug of backup_table.py makes the test that it names fail.
+
+A bug replaces the text `old` by `new` in one file. It is planted in a copy of the source, so that child
+processes have it too.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +19,17 @@ from tests.campaigns.mutations.backup_table import BUGS
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[3]
-TESTS_FAILED = 1
+TESTS_FAILED = 1  # pytest's exit code
 
 
 def test_each_patch_still_applies_and_names_a_test():
     for bug in BUGS:
-        file, _, name = bug.test.partition("::")
-        assert f"def {name.partition('[')[0]}(" in (ROOT / "tests" / file).read_text(), bug.name
-    assert [bug.name for bug in BUGS if (ROOT / "neumann" / bug.file).read_text().count(bug.old) != 1] == []
+        test_file, _, test_id = bug.test.partition("::")
+        test_name, _, _parameters = test_id.partition("[")
+        assert f"def {test_name}(" in (ROOT / "tests" / test_file).read_text(), bug.name
+
+    outdated = [bug.name for bug in BUGS if (ROOT / "neumann" / bug.file).read_text().count(bug.old) != 1]
+    assert outdated == []
 
 
 @pytest.mark.release("planted")
@@ -33,8 +40,11 @@ def test_a_planted_bug_is_found(bug, tmp_path):
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     path = tmp_path / "neumann" / bug.file
     path.write_text(path.read_text().replace(bug.old, bug.new))
+
     command = [sys.executable, "-m", "pytest", "-q", "-x", "--all", f"tests/{bug.test}"]
     command.append(f"--basetemp={tmp_path}/temp")  # A failed test keeps its files.
     environ = {**os.environ, "PYTHONPATH": str(tmp_path)}
     ended = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
-    assert ended.returncode == TESTS_FAILED and f"FAILED tests/{bug.test}" in ended.stdout, ended.stdout
+
+    assert ended.returncode == TESTS_FAILED, ended.stdout
+    assert f"FAILED tests/{bug.test}" in ended.stdout, ended.stdout

@@ -1,11 +1,14 @@
-"""What our core and etcd's raft must agree on after one input, and the table of allowed differences.
+"""Compares neumann's Raft core ("ours") with etcd's after one input, and lists the allowed differences.
 
-After every input, these are compared on the node that took it: role, term, vote, known leader, commit index,
-the log's last index and term, and a sum over all its entries; each vote that is asked for, given or refused;
-each answer to an Append; and that no read is confirmed here that etcd would not have confirmed.
+recorder.py records each input as a `Step`, and etcd.py returns etcd's result as a dict. For the node that
+took the input, `Judge` compares:
 
-Not compared is what etcd chooses freely, because it is no rule of Raft: when a leader sends what to whom
-(probes, batches, flow control, heartbeats, news of the commit index). tests/raft/checker.py checks that part.
+* role, term, vote, known leader, commit index, the log's last index and term, and a checksum of its entries;
+* each vote that is requested, granted or refused, and each reply to an Append; * that our core confirms no
+read that etcd would not have confirmed.
+
+When a leader sends what to whom (probes, batches, flow control, heartbeats, news of the commit index) is not
+compared, because Raft leaves that open. tests/raft/checker.py checks that part.
 """
 
 from __future__ import annotations
@@ -18,41 +21,75 @@ from neumann.format.message import Append, AppendReply, Message, VoteReply, Vote
 from tests.campaigns.oracle.words import Operation, number
 
 ALLOWED = {
-    "silent to an old candidate": "A request for a real vote in an earlier term: etcd says nothing, we "
-    "refuse and name our term, so that the candidate comes along at once.",
-    "late pre-vote": "A pre-vote that was granted for another term than the one asked for now: etcd counts "
-    "it in the election that is on, we don't (known bug 39, though a pre-vote alone elects nobody).",
-    "append from before the commit index": "etcd answers with its commit index and takes nothing of it; we "
-    "take what is behind the commit index, and answer for all of it. The rest is then given to etcd alone.",
-    "own check of the quorum": "etcd counts any answer of a window as contact, we count answers to rounds "
-    "that began in the window; so we may step down where etcd doesn't, never the other way round.",
-    "leaves when asked": "step_down (a stalled disk, an embedder's wish) and a leader's own removal once it "
-    "is committed end leadership here; etcd has neither.",
-    "no patience of a non-voter": "Who may not campaign forgets a leader that it doesn't hear for an "
-    "election timeout; etcd's learner keeps it.",
-    "stranger's answer": "An answer of a node that the configuration doesn't name is stepped by neither: in "
-    "our contract the embedder drops it, etcd's RawNode does.",
-    "timeout-now of the leader only": "TimeoutNow is believed from the leader of the current term; etcd "
-    "believes it from anybody, and in any later term.",
-    "membership from the append": "A configuration is in force here from its append (thesis 4.1), in etcd "
-    "from its apply; etcd is told when.",
-    "snapshot by hand": "We are offered a snapshot and install it later; etcd gets it in one message then.",
-    "reads counted anew": "A read that waits while the members change is counted by the voters in force from "
-    "then on; etcd looks at it again only when its own heartbeat is next answered. A majority of the new "
-    "voters meets each of the old ones, so nobody else can have led.",
-    "reads later": "Reads of one moment share a round here, so etcd may confirm one earlier, and at a lower "
-    "index; never later.",
+    "silent to an old candidate": (
+        "etcd ignores a request for a real vote in an earlier term. We refuse it and name our term, so that "
+        "the candidate catches up immediately."
+    ),
+    "late pre-vote": (
+        "etcd counts a pre-vote that was granted for another term than that of the current election. We do "
+        "not (known bug 39, although a pre-vote alone elects nobody)."
+    ),
+    "append from before the commit index": (
+        "etcd replies with its commit index and takes nothing. We take the entries after the commit index, "
+        "and acknowledge all. Those entries are then given to etcd separately."
+    ),
+    "own check of the quorum": (
+        "etcd counts any reply within a window as contact, and we only replies to rounds that began in the "
+        "window. So we may step down where etcd does not, but never the reverse."
+    ),
+    "leaves when asked": (
+        "Our leader steps down on `step_down` (a stalled disk, or an embedder's request), and once its own "
+        "removal is committed. etcd does neither."
+    ),
+    "no patience of a non-voter": (
+        "A node that may not campaign forgets a leader that is silent for an election timeout. etcd's "
+        "learner keeps it."
+    ),
+    "stranger's answer": (
+        "Neither core sees a reply from a node outside the configuration. In our contract the embedder drops "
+        "it, and in etcd RawNode does."
+    ),
+    "timeout-now of the leader only": (
+        "We accept TimeoutNow only from the leader of the current term. etcd accepts it from any node, and "
+        "in any later term."
+    ),
+    "membership from the append": (
+        "For us a configuration takes effect when it is appended (Raft thesis, 4.1), and for etcd when it is "
+        "applied. The recorder tells etcd when to switch."
+    ),
+    "snapshot by hand": "We are offered a snapshot and install it later. etcd then gets it in one message.",
+    "reads counted anew": (
+        "If the members change while a read waits, we count it by the new voters from then on. etcd checks "
+        "it again only at the next reply to its own heartbeat. A majority of the new voters overlaps each "
+        "majority of the old ones, so no other node can have led."
+    ),
+    "reads later": (
+        "Our concurrent reads share a round, so etcd may confirm one earlier and at a lower index, but never "
+        "later."
+    ),
 }
-"""name -> reason. The default slice of schedules meets each of them (test_oracle.py)."""
+"""The reason for each allowed difference, by name. test_oracle.py requires that each of them occurs."""
 
 STATE = ("role", "term", "vote", "leader", "commit", "last", "last_term", "sum")
-LEFT = {"own check of the quorum", "leaves when asked"}
+LEADER_MAY_DIFFER = {"own check of the quorum", "leaves when asked", "no patience of a non-voter"}
+"""The allowed differences that exempt the role and the known leader from the comparison."""
 VOTES = ("MsgVote", "MsgPreVote", "MsgVoteResp", "MsgPreVoteResp")
 
 
 @dataclass
 class Step:
-    """One input of one node, on both sides. `sent`: what our core sent because of it."""
+    """One input of one node, and what our core made of it.
+
+    Attributes:
+        what: Describes the input, for the reader of a failure.
+        do: The operations that give etcd's node the same input.
+        sum_after: The checksum of the log covers the entries after this index.
+        state: Our core's values of `STATE` afterwards.
+        sent: The messages that our core sent because of it, each with its receiver.
+        reads: The token and index of each read that our core confirmed.
+        message: The sender and the message, if the input is one.
+        allowed: The keys of `ALLOWED` that apply to this step.
+    """
 
     node: str
     what: str
@@ -66,7 +103,7 @@ class Step:
 
 
 def our_votes(step: Step) -> list[tuple[Any, ...]]:
-    """Vote requests and replies, as etcd would write them."""
+    """Return the vote requests and replies that our core sent, in the form of `their_votes`."""
     votes: list[tuple[Any, ...]] = []
     for receiver, message in step.sent:
         if isinstance(message, VoteRequest):
@@ -78,68 +115,78 @@ def our_votes(step: Step) -> list[tuple[Any, ...]]:
     return sorted(votes)
 
 
-def their_votes(answer: dict[str, Any]) -> list[tuple[Any, ...]]:
+def their_votes(etcd_result: dict[str, Any]) -> list[tuple[Any, ...]]:
+    """Return (type, receiver, term, last index, last term, is refused) of each vote message of etcd."""
     fields = ("type", "to", "term", "index", "log_term", "reject")
-    return sorted(tuple(m[f] for f in fields) for m in answer["sent"] or () if m["type"] in VOTES)
+    votes = [message for message in etcd_result["sent"] or () if message["type"] in VOTES]
+    return sorted(tuple(vote[name] for name in fields) for vote in votes)
 
 
-def _answer_differs(step: Step, answer: dict[str, Any]) -> str:
-    """How the answers to an Append differ, or "" if they agree."""
+def _append_reply_difference(step: Step, etcd_result: dict[str, Any]) -> str:
+    """Describe how the two replies to an Append differ, or return "" if they agree."""
     assert step.message is not None
     sender, message = step.message
     ours = [m for r, m in step.sent if r == sender and isinstance(m, AppendReply)]
-    theirs = [m for m in answer["sent"] or () if m["type"] == "MsgAppResp" and m["to"] == number(sender)]
+    theirs = [m for m in etcd_result["sent"] or () if m["type"] == "MsgAppResp" and m["to"] == number(sender)]
     if not (ours and theirs):
         return f"answers {ours} and {theirs}" if bool(ours) != bool(theirs) else ""
+
     reply, response = ours[-1], theirs[-1]
     if reply.term != response["term"]:
         return f"answers {reply} and {response}"
+
     appends = sum(operation["do"] == "MsgApp" for operation in step.do)
     takes_nothing = "append from before the commit index" in step.allowed and appends == 1
     if reply.term > message.term or takes_nothing:
-        return ""  # such an answer says no more than that
-    same = reply.ok != response["reject"] and (not reply.ok or reply.match_index == response["index"])
-    return "" if same else f"answers {reply} and {response}"
+        return ""  # Only the term of such a reply is comparable.
+
+    is_same_verdict = reply.ok != response["reject"]
+    is_same_index = not reply.ok or reply.match_index == response["index"]
+    return "" if is_same_verdict and is_same_index else f"answers {reply} and {response}"
 
 
 class Judge:
-    """Compares one schedule, step by step. `met` counts the allowed differences."""
+    """Compares one schedule, step by step. `met` counts the allowed differences that have occurred."""
 
     def __init__(self) -> None:
         self.met: Counter[str] = Counter()
         self.compared = 0
         self._confirmed: dict[str, dict[str, int]] = {}
 
-    def difference(self, step: Step, answer: dict[str, Any]) -> str:
-        """A difference that is not allowed, or ""."""
-        if answer["error"]:
-            return f"etcd fails: {answer['error']}"
+    def difference(self, step: Step, etcd_result: dict[str, Any]) -> str:
+        """Describe a difference from etcd's result that is not allowed, or return ""."""
+        if etcd_result["error"]:
+            return f"etcd fails: {etcd_result['error']}"
         self.compared += 1
         self.met.update(step.allowed)
-        left = bool(step.allowed & LEFT) or "no patience of a non-voter" in step.allowed
+
+        leader_may_differ = bool(step.allowed & LEADER_MAY_DIFFER)
         for name in STATE:
-            if left and name in ("role", "leader"):
+            if leader_may_differ and name in ("role", "leader"):
                 continue
-            if step.state[name] != answer[name]:
-                return f"{name}: here {step.state[name]}, etcd {answer[name]}"
+            if step.state[name] != etcd_result[name]:
+                return f"{name}: here {step.state[name]}, etcd {etcd_result[name]}"
+
         ours = our_votes(step)
         if "silent to an old candidate" in step.allowed:
             ours = [vote for vote in ours if vote[0] != "MsgVoteResp"]
-        if ours != their_votes(answer):
-            return f"votes: here {ours}, etcd {their_votes(answer)}"
+        if ours != their_votes(etcd_result):
+            return f"votes: here {ours}, etcd {their_votes(etcd_result)}"
+
         if step.message is not None and isinstance(step.message[1], Append):
-            differs = _answer_differs(step, answer)
+            differs = _append_reply_difference(step, etcd_result)
             if differs:
                 return differs
-        return self._reads_differ(step, answer)
+        return self._read_difference(step, etcd_result)
 
-    def _reads_differ(self, step: Step, answer: dict[str, Any]) -> str:
+    def _read_difference(self, step: Step, etcd_result: dict[str, Any]) -> str:
+        """Describe a read that our core has confirmed, and etcd has not or only at a later index; else ""."""
         confirmed = self._confirmed.setdefault(step.node, {})
-        confirmed.update((found["token"], found["index"]) for found in answer["reads"] or ())
+        confirmed.update((read["token"], read["index"]) for read in etcd_result["reads"] or ())
         for token, index in step.reads:
-            there = confirmed.get(str(token))
-            if there is None or there > index:
-                return f"read {token} is confirmed at {index} here; etcd: {there}"
-            if there < index:
+            etcd_index = confirmed.get(str(token))
+            if etcd_index is None or etcd_index > index:
+                return f"read {token} is confirmed at {index} here; etcd: {etcd_index}"
+            if etcd_index < index:
                 self.met["reads later"] += 1
         return ""

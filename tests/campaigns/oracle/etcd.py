@@ -1,4 +1,8 @@
-"""Builds the etcd side (etcd/main.go) and talks to it. Needs Debian's Go and golang-etcd-server-dev."""
+"""Builds and runs etcd/main.go, the program that feeds recorded inputs to etcd's Raft for comparison.
+
+It reads one JSON line for each input, and prints one with the node's state afterwards. The build needs
+Debian's Go and golang-etcd-server-dev.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,14 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-HERE = Path(__file__).parent / "etcd"
+SOURCE_DIRECTORY = Path(__file__).parent / "etcd"
 CACHE = Path(__file__).parents[3] / ".cache" / "oracle"
 GOPATH = Path("/usr/share/gocode")
 BUILD_LIMIT_S = 240
 
 
 def missing() -> str:
-    """The reason why the oracle can't be built here, or ""."""
+    """Return the reason why the program cannot be built on this machine, or ""."""
     if shutil.which("go") is None:
         return "Go is not installed (Debian: golang-go)"
     if not (GOPATH / "src/go.etcd.io/etcd/raft").is_dir():
@@ -26,21 +30,21 @@ def missing() -> str:
 
 
 def build() -> Path:
-    """The oracle's program; it is built again only when its source has changed."""
-    source = (HERE / "main.go").read_bytes()
+    """Return the path of the program, which is rebuilt only if its source has changed."""
+    source = (SOURCE_DIRECTORY / "main.go").read_bytes()
     program = CACHE / f"etcd-{hashlib.sha256(source).hexdigest()[:16]}"
     if not program.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
-        fresh = program.with_suffix(f".{os.getpid()}")
+        temporary = program.with_suffix(f".{os.getpid()}")
         settings = {"GO111MODULE": "off", "GOPATH": str(GOPATH), "GOCACHE": str(CACHE / "go")}
         subprocess.run(
-            ["go", "build", "-o", fresh, "."],
-            cwd=HERE,
+            ["go", "build", "-o", temporary, "."],
+            cwd=SOURCE_DIRECTORY,
             env=os.environ | settings,
             check=True,
             timeout=BUILD_LIMIT_S,
         )
-        fresh.replace(program)
+        temporary.replace(program)
     return program
 
 
@@ -51,12 +55,14 @@ class Etcd:
         self._process = subprocess.Popen([build()], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
     def run(self, lines: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """The state of etcd's nodes after each line."""
+        """Play the inputs of one schedule, and return the affected node's state after each."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
+
         text = "\n".join([json.dumps(line) for line in lines] + ['{"reset": true}\n'])
         self._process.stdin.write(text.encode())
         self._process.stdin.flush()
+
         answers = []
         for _ in lines:
             answer = self._process.stdout.readline()

@@ -1,4 +1,8 @@
-"""Random schedules of the oracle, and its command line: scripts/campaign oracle --schedules N --seed S."""
+"""Plays random schedules of inputs on neumann's Raft core and on etcd's (the "oracle"), and compares them.
+
+`play` drives a `Recorder` (recorder.py), a cluster of neumann's cores that records each input. `compare`
+feeds that recording to etcd. test_oracle.py and `scripts/campaign oracle --schedules N --seed S` call it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,8 @@ from tests.support.environment import isolate
 
 STEPS = 300
 SHAPES = (("abc", ""), ("abcde", ""), ("abc", "de"), ("ab", "c"), ("a", "bc"), ("abcd", ""))
-CONTEXT = 12
+"""The first voters, and the nodes that may be added later. Each letter is a node."""
+CONTEXT_STEPS = 12
 """How many earlier steps of a node are shown when one differs."""
 
 
@@ -31,7 +36,7 @@ class Different(AssertionError):
 
 @dataclass
 class Report:
-    """The results of a run of schedules."""
+    """The totals of the compared schedules. `met` counts the allowed differences that have occurred."""
 
     schedules: int = 0
     steps: int = 0
@@ -52,140 +57,155 @@ def _leaders(world: Recorder) -> list[str]:
 
 
 def _reconfigure(world: Recorder, name: str) -> None:
+    """Let the leader `name` add a random node as a learner, promote it, or remove it."""
     core = world[name]
-    now = core.configuration
+    current = core.configuration
     target = world.random.choice(sorted(world.nodes))
-    member = now.member(target)
+    member = current.member(target)
+
     if member is None:
-        new = now.with_member(members("", target).members[0])
+        proposal = current.with_member(members("", target).members[0])
     elif member.role == LEARNER:
-        behind = core.progress[target].match_index < core.commit_index - 10
-        if behind and world.random.random() < 0.7:
+        is_far_behind = core.progress[target].match_index < core.commit_index - 10
+        if is_far_behind and world.random.random() < 0.7:
             return
-        new = now.with_member(member._replace(role=VOTER))
-    elif len(now.voters) > 1 and (target != name or len(now.voters) > 2):
-        new = Configuration(now.without(target).members)
+        proposal = current.with_member(member._replace(role=VOTER))
+    elif len(current.voters) > 1 and (target != name or len(current.voters) > 2):
+        proposal = Configuration(current.without(target).members)
     else:
         return
-    world.propose_special(name, new)
+    world.propose_special(name, proposal)
 
 
-def _lead(world: Recorder, name: str) -> None:
-    """Do something that only a leader does. A leader that has removed itself proposes nothing more."""
-    core, chance = world[name], world.random
-    choice = chance.random()
-    free = core.is_voter and not core.transferring
-    if choice < 0.6 and free:
-        world.propose(name, chance.randint(1, 3))
+def _act_as_leader(world: Recorder, name: str) -> None:
+    """Let the leader write, read, reconfigure, hand over or step down, or report a peer as unreachable."""
+    core = world[name]
+    random = world.random
+    choice = random.random()
+    may_propose = (
+        core.is_voter and not core.transferring
+    )  # A leader that has removed itself proposes nothing more.
+
+    if choice < 0.6 and may_propose:
+        world.propose(name, random.randint(1, 3))
     elif choice < 0.8:
         world.read(name)
-    elif choice < 0.88 and free and not core.configuration_pending:
+    elif choice < 0.88 and may_propose and not core.configuration_pending:
         _reconfigure(world, name)
     elif choice < 0.93:
         others = [voter for voter in core.configuration.voters if voter != name]
         if others:
-            world.change(name, lambda core: core.transfer_to(chance.choice(others)))
+            world.change(name, lambda core: core.transfer_to(random.choice(others)))
     elif choice < 0.95:
         world.change(name, lambda core: core.step_down("asked"))
     elif core.progress:
-        world.change(name, lambda core: report_unreachable(core, chance.choice(sorted(core.progress))))
+        world.change(name, lambda core: report_unreachable(core, random.choice(sorted(core.progress))))
 
 
 def _disturb(world: Recorder) -> None:
-    chance = world.random
-    name = chance.choice(sorted(world.nodes))
-    choice = chance.random()
+    """Start a random node if it is down. Otherwise crash it, isolate it, cut a link, or heal the network."""
+    random = world.random
+    name = random.choice(sorted(world.nodes))
+    choice = random.random()
+
     if world.nodes[name].core is None:
         world.start(name)
     elif choice < 0.35:
-        world.crash(name, keep=chance.choice((0.0, 0.7)))
+        world.crash(name, keep=random.choice((0.0, 0.7)))
     elif choice < 0.55:
         world.isolate(name)
     elif choice < 0.75:
-        world.cut.add((name, chance.choice(sorted(world.nodes))))
+        world.cut.add((name, random.choice(sorted(world.nodes))))
     else:
         world.heal()
 
 
-def _house_keeping(world: Recorder) -> None:
+def _apply_and_snapshot(world: Recorder) -> None:
+    """Let a node apply its log and perhaps take a snapshot. Others may install one that they were offered."""
     node = world.random.choice(world.running)
     world.apply(node.name)
     if world.random.random() < 0.4:
         world.snapshot(node.name, compact=world.random.random() < 0.8)
-    for wanting in world.running:
-        if wanting.wanted is not None and world.random.random() < 0.5:
-            world.fetch(wanting.name)
+    for follower in world.running:
+        if follower.wanted is not None and world.random.random() < 0.5:
+            world.fetch(follower.name)
 
 
-def _lose_patience(world: Recorder) -> None:
-    """Let a node hear nothing for a while."""
+def _tick_one_node(world: Recorder) -> None:
+    """Let time pass on one node only, so that its election timeout may expire."""
     name = world.random.choice(world.running).name
     for _ in range(world.random.randint(ELECTION_TICKS // 2, 2 * ELECTION_TICKS)):
         world.tick(name)
 
 
-def _deliver_some(world: Recorder, loss: float, in_order: bool) -> None:
-    chance = world.random
-    for _ in range(min(len(world.packets), chance.randint(1, 8))):
-        position = 0 if in_order else chance.randrange(min(len(world.packets), 30))
-        if chance.random() < loss:
+def _deliver_some(world: Recorder, loss_rate: float, in_order: bool) -> None:
+    """Deliver a few packets. Each may be lost or duplicated, and a vote request may recur much later."""
+    random = world.random
+    for _ in range(min(len(world.packets), random.randint(1, 8))):
+        position = 0 if in_order else random.randrange(min(len(world.packets), 30))
+        if random.random() < loss_rate:
             del world.packets[position]
         else:
             packet = world.packets[position]
-            world.deliver(position, keep=chance.random() < loss / 2)
+            world.deliver(position, keep=random.random() < loss_rate / 2)
             if isinstance(packet.message, VoteRequest) and not in_order:
                 world.late.append(packet)
-    if world.late and chance.random() < 0.1:
-        world.packets.append(chance.choice(world.late))
+    if world.late and random.random() < 0.1:
+        world.packets.append(random.choice(world.late))
 
 
 def play(seed: int, lenient: bool = False) -> Recorder:
-    """Play one schedule on our side. Everything follows from the seed."""
+    """Play the schedule of this seed on neumann's cores. `lenient` turns their own safety checker off."""
     voters, blank = SHAPES[seed % len(SHAPES)]
     world = Recorder(voters, blank, seed, lenient, bytes_in_flight_max=600, append_bytes_max=400)
-    chance = world.random
-    loss = chance.choice((0.0, 0.05, 0.3))
-    trouble = chance.choice((0.0, 0.01, 0.04))
-    impatience = chance.choice((0.01, 0.05))
-    in_order = chance.random() < 0.4
+
+    # Each schedule has its own rates of faults.
+    random = world.random
+    loss_rate = random.choice((0.0, 0.05, 0.3))
+    fault_rate = random.choice((0.0, 0.01, 0.04))
+    timeout_rate = random.choice((0.01, 0.05))
+    in_order = random.random() < 0.4
+
     for _ in range(STEPS):
-        choice = chance.random()
+        # One number from [0, 1) selects the kind of input.
+        choice = random.random()
         running = world.running
-        if choice < trouble or not running:
+        if choice < fault_rate or not running:
             _disturb(world)
-        elif choice < trouble + impatience:
-            _lose_patience(world)
+        elif choice < fault_rate + timeout_rate:
+            _tick_one_node(world)
         elif choice < 0.2:
-            for node in chance.sample(running, chance.randint(1, len(running))):
+            for node in random.sample(running, random.randint(1, len(running))):
                 world.tick(node.name)
         elif choice < 0.35:
-            world.sync(chance.choice(running).name, chance.choice((1, None)))
+            world.sync(random.choice(running).name, random.choice((1, None)))
         elif choice < 0.55:
             leaders = _leaders(world)
             if leaders:
-                _lead(world, chance.choice(leaders))
+                _act_as_leader(world, random.choice(leaders))
         elif choice < 0.62:
-            _house_keeping(world)
+            _apply_and_snapshot(world)
         else:
-            _deliver_some(world, loss, in_order)
+            _deliver_some(world, loss_rate, in_order)
     return world
 
 
 def compare(oracle: Etcd, seed: int, report: Report, lenient: bool = False) -> None:
-    """Play one schedule on both sides. If they differ, raises Different with the steps before."""
+    """Play one schedule on both sides, and add it to `report`. Raises Different with the preceding steps."""
     world = play(seed, lenient)
     judge = Judge()
     answers = oracle.run(world.lines())
     for position, (step, answer) in enumerate(zip(world.steps, answers, strict=True)):
-        differs = judge.difference(step, answer)
-        if differs:
+        difference = judge.difference(step, answer)
+        if difference:
             before = [f"  {s.node} {s.what}" for s in world.steps[:position] if s.node == step.node]
             raise Different(
-                f"schedule {seed}, step {position}, node {step.node}: {differs}\n"
-                + "\n".join(before[-CONTEXT:])
+                f"schedule {seed}, step {position}, node {step.node}: {difference}\n"
+                + "\n".join(before[-CONTEXT_STEPS:])
                 + f"\n> {step.node} {step.what}\n  to etcd: {step.do}\n"
                 f"repeat: scripts/campaign oracle --schedules 1 --seed {seed}"
             )
+
     report.schedules += 1
     report.steps += judge.compared
     report.commits += world.checker.commits
@@ -194,17 +214,21 @@ def compare(oracle: Etcd, seed: int, report: Report, lenient: bool = False) -> N
 
 
 def main() -> int:
-    """scripts/campaign oracle."""
+    """Compare the schedules. Returns 1 if one did not pass, and 2 if etcd's side cannot be built."""
     parser = argparse.ArgumentParser(prog="scripts/campaign oracle", description=__doc__)
     parser.add_argument("--schedules", type=int, default=1000, help="how many (default 1000)")
     parser.add_argument("--seed", type=int, default=0, help="the first one's seed (default 0)")
     arguments = parser.parse_args()
+
     if reason := etcd.missing():
         print(f"scripts/campaign oracle: not possible here: {reason}", file=sys.stderr)
         return 2
+
     seeds = range(arguments.seed, arguments.seed + arguments.schedules)
-    report, failed, began_s = Report(), 0, time.monotonic()
-    with suppress(KeyboardInterrupt), Etcd() as oracle:  # report even after an interrupt
+    report = Report()
+    failed = 0
+    began_s = time.monotonic()
+    with suppress(KeyboardInterrupt), Etcd() as oracle:  # Print the report even after Ctrl-C.
         for seed in seeds:
             try:
                 compare(oracle, seed, report)

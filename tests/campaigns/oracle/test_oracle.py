@@ -1,4 +1,9 @@
-"""The oracle agrees over random schedules, every allowed difference is met, and planted bugs are found."""
+"""neumann's Raft core decides like etcd's (the "oracle"), and this comparison finds planted bugs.
+
+`compare` gives both the same random schedule of ticks, messages and faults. It raises Different at the first
+difference that is not in `ALLOWED`. `planted` patches a `Mutation` into the core: in one function, the source
+text `old` becomes `new`.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ PLANTED_SCHEDULES = 150
 
 @pytest.fixture(scope="module")
 def oracle() -> Iterator[Etcd]:
+    """The running Go program with etcd's Raft."""
     with Etcd() as running:
         yield running
 
@@ -32,13 +38,15 @@ def test_we_and_etcd_decide_alike(oracle: Etcd) -> None:
     report = Report()
     for seed in range(SCHEDULES):
         compare(oracle, seed, report)
+
+    # The schedules must have exercised something.
     assert report.steps > SCHEDULES * 100
     assert report.elections > SCHEDULES
     assert report.commits > SCHEDULES
-    assert set(report.met) == set(ALLOWED), "a difference that is never met is not to be allowed"
+    assert set(report.met) == set(ALLOWED), "a difference that never occurs should not be allowed"
 
 
-KNOWN = {
+SHARED_BUG_NAMES = {
     "an entry of an earlier term is committed by counting",
     "a late, shorter Append cuts the log",
     "a follower commits what it has, not what it was shown",
@@ -47,49 +55,54 @@ KNOWN = {
     "votes of any term are counted",
     "elections begin without a pre-vote",
 }
-BUGS = (
-    *(mutation for mutation in MUTATIONS if mutation.name in KNOWN),
+"""The names of those bugs in mutations/table.py that the comparison must find."""
+EXTRA_BUGS = (
     Mutation(
         "two votes in one term",
-        "neumann.raft.election",
-        "Election.reply",
-        'free = state.voted_for == candidate or (state.voted_for == NO_CANDIDATE and state.leader == "")\n',
-        "free = True\n"
+        module="neumann.raft.election",
+        function="Election.reply",
+        old=(
+            "free = state.voted_for == candidate or "
+            '(state.voted_for == NO_CANDIDATE and state.leader == "")\n'
+        ),
+        new="free = True\n"
         "        if not request.pre and state.role is Role.FOLLOWER:\n"
         "            state.voted_for = NO_CANDIDATE\n",
     ),
     Mutation(
         "a vote for a log that is behind",
-        "neumann.raft.election",
-        "Election._far_enough",
-        "(request.last_term, request.last_index) >= needed",
-        "request.last_index >= needed[1]",
+        module="neumann.raft.election",
+        function="Election._far_enough",
+        old="(request.last_term, request.last_index) >= needed",
+        new="request.last_index >= needed[1]",
     ),
     Mutation(
         "a voter that hears a leader answers candidates",
-        "neumann.raft.election",
-        "Election.in_lease",
-        'state.leader != "" and ',
-        "False and ",
+        module="neumann.raft.election",
+        function="Election.in_lease",
+        old='state.leader != "" and ',
+        new="False and ",
     ),
     Mutation(
         "a member more than the majority is needed",
-        "neumann.raft.quorum",
-        "reached_by_majority",
-        "(len(values) - 1) // 2",
-        "(len(values) - 1) // 2 - (len(values) > 3)",
+        module="neumann.raft.quorum",
+        function="reached_by_majority",
+        old="(len(values) - 1) // 2",
+        new="(len(values) - 1) // 2 - (len(values) > 3)",
     ),
 )
+BUGS = (*(mutation for mutation in MUTATIONS if mutation.name in SHARED_BUG_NAMES), *EXTRA_BUGS)
 
 
 def test_every_known_bug_is_planted() -> None:
-    assert len(BUGS) == len(KNOWN) + 4
+    """A bug that is renamed in mutations/table.py would otherwise drop out unnoticed."""
+    assert len(BUGS) == len(SHARED_BUG_NAMES) + len(EXTRA_BUGS)
 
 
 @pytest.mark.release("planted")
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_planted_bug_is_found(oracle: Etcd, bug: Mutation) -> None:
-    """Our own checkers are off, so that the oracle has to find it."""
+    """`lenient` turns the core's own safety checker off, so that the comparison has to find the bug."""
     with planted(bug), pytest.raises(Different):
         for seed in range(PLANTED_SCHEDULES):
             compare(oracle, seed, Report(), lenient=True)

@@ -1,7 +1,10 @@
-"""One of our messages in etcd's terms. There, node ids are numbers: "a" is 1.
+"""Translates neumann's Raft messages and state into operations for etcd's Raft (etcd/main.go).
 
-An entry's data is its frame's chain value and its place in the frame, which no other entry has. The NOOP of a
-term is empty, like the one that etcd appends by itself.
+recorder.py calls these functions. An operation is a JSON object, whose "do" is usually one of etcd's message
+types. etcd's node ids are numbers: "a" is 1.
+
+An entry's data is its frame's chained checksum and its position in the frame, which no other entry has. The
+NOOP of a term is empty, like the one that etcd appends automatically.
 """
 
 from __future__ import annotations
@@ -19,13 +22,13 @@ Operation = dict[str, Any]
 
 
 def number(node_id: str) -> int:
-    """etcd's number of a node; 0 for nobody."""
+    """Return etcd's number for a node, or 0 for no node."""
     return ord(node_id) - ord("a") + 1 if node_id else 0
 
 
 @lru_cache(maxsize=4096)
 def entries(frame: Frame) -> tuple[dict[str, Any], ...]:
-    """The entries of a frame."""
+    """Return the entries of a frame, as etcd gets them."""
     header = frame.header
     count = header.last_index - header.first_index + 1
     if header.kind is Kind.NOOP:
@@ -35,7 +38,7 @@ def entries(frame: Frame) -> tuple[dict[str, Any], ...]:
 
 @lru_cache(maxsize=4096)
 def frame_sum(frame: Frame) -> int:
-    """The sum of the checksums of the frame's entries."""
+    """Return the sum of the checksums of the frame's entries, with which both logs are compared."""
     first = frame.header.first_index
     return sum(
         zlib.crc32(f"{first + position}/{entry['term']}/{entry['data']}".encode())
@@ -44,7 +47,6 @@ def frame_sum(frame: Frame) -> int:
 
 
 def members(configuration: Configuration) -> Operation:
-    """The voters and the learners."""
     return {
         "voters": [number(voter) for voter in configuration.voters],
         "learners": [number(learner) for learner in configuration.learners],
@@ -83,8 +85,8 @@ def append(sender: str, message: Append) -> Operation:
     }
 
 
-def append_behind(sender: str, message: Append, index: int) -> Operation | None:
-    """The same Append, but only what follows `index`; None if nothing does."""
+def append_after(sender: str, message: Append, index: int) -> Operation | None:
+    """Translate only the part of an Append after `index`. Returns None if no frame starts there."""
     before = [frame for frame in message.frames if frame.header.last_index <= index]
     rest = message.frames[len(before) :]
     if not rest or rest[0].header.first_index != index + 1:
@@ -105,17 +107,19 @@ def append_reply(sender: str, reply: AppendReply) -> Operation:
 
 
 def heartbeat(sender: str, message: SnapshotOffer) -> Operation:
-    """A snapshot offer counts only as a sign of life; etcd sends the snapshot itself (see `snapshot`)."""
+    """Translate a snapshot offer, which is only a sign of life. `snapshot` delivers the snapshot itself."""
     return {"do": "MsgHeartbeat", "from": number(sender), "term": message.term}
 
 
 def snapshot(sender: str, term: int, point: tuple[int, int], members_then: Configuration) -> Operation:
+    """Return the message that installs a snapshot, which ends at `point`: (index, term)."""
+    index, log_term = point
     return {
         "do": "MsgSnap",
         "from": number(sender),
         "term": term,
-        "index": point[0],
-        "logTerm": point[1],
+        "index": index,
+        "logTerm": log_term,
         **members(members_then),
     }
 
@@ -125,7 +129,7 @@ def timeout_now(sender: str, message: TimeoutNow) -> Operation:
 
 
 def new(core: Raft, frames: list[Frame]) -> Operation:
-    """A new node with the state of `core`."""
+    """Return the operation that replaces etcd's node by a new one with the state of `core`."""
     return {
         "do": "new",
         "term": core.term,
