@@ -1,7 +1,7 @@
-"""scripts/setup, which creates .venv in a checkout and installs the project with one of its extras.
+"""scripts/setup, which installs the project into .venv, and the checkout that the other scripts then use.
 
-The tests run it on a project without dependencies, so that no package index is needed. The extra `peers` has
-the other databases with which the benchmarks compare.
+The tests run scripts/setup on a project without dependencies, so that no package index is needed. The extra
+`peers` has the other databases with which the benchmarks compare.
 """
 
 import os
@@ -150,3 +150,16 @@ def test_cdpath_and_user_installations_do_not_disturb_it(checkout):
 
     assert ended.code == 0
     assert "pip>=1" not in ended.err
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("command", ["bench", "drill", "campaign sim"])
+def test_a_script_runs_its_own_checkout_when_it_is_called_in_another(command, tmp_path):
+    """Bug: the packages of the current directory won, so a comparison of two checkouts measured one twice."""
+    (tmp_path / "neumann").mkdir()
+    (tmp_path / "neumann/__init__.py").write_text("raise SystemExit('imported the other checkout')")
+    script, *arguments = command.split()
+
+    ended = run(["env", "-C", tmp_path, ROOT / "scripts" / script, *arguments, "--help"])
+
+    assert ended.code == 0, ended.err
