@@ -1,4 +1,7 @@
-"""A repository on each backend: a directory, a host over ssh, an object store."""
+"""Fixtures that run a test on each backend: a directory, a host over SSH, and an S3 object store.
+
+`host` and `bucket` are the fixtures that provide the local SSH and S3 servers.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +27,12 @@ from tests.support import remotes
     ]
 )
 def location(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The name of an empty repository on each backend."""
+    """The location of an empty repository, on each backend in turn."""
     if request.param == "store":
         for name, value in request.getfixturevalue("bucket").environ.items():
             monkeypatch.setenv(name, value)
         return f"s3://{remotes.BUCKET}/{uuid.uuid4()}"
+
     (tmp_path / "repo").mkdir()
     if request.param == "host":
         for name, value in request.getfixturevalue("host").environ.items():
@@ -39,12 +43,12 @@ def location(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 @pytest.fixture
 def repository(location: str) -> Iterator[RepositoryFiles]:
-    """The repository there."""
+    """The empty repository at `location`, opened."""
     backends = Backends(RealDisk())
     yield RepositoryFiles(backends, location, random.randbytes(8))
     backends.close()
 
 
 def problems_in(repository: RepositoryFiles) -> list:
-    """What a check of every file finds."""
+    """Verify the checksums of every file, and return the problems."""
     return verify(repository, CHECKSUMS).problems

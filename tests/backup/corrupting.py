@@ -1,4 +1,4 @@
-"""Corrupts a file of a repository."""
+"""Two ways in which the backup tests corrupt a file of a repository."""
 
 from __future__ import annotations
 
@@ -7,9 +7,12 @@ from tests.support.bits import flip
 
 
 def corrupt(path):
+    """Flip a bit near the start of the file, without changing its size."""
     flip(path, 20)
 
 
 def zero_seal(segment):
+    """Overwrite the last frame of a log segment, which holds its seal, with zeros."""
     data = segment.read_bytes()
-    segment.write_bytes(data[: intact_frames(data[:-1], "").bytes].ljust(len(data), b"\0"))
+    seal_offset = intact_frames(data[:-1], "").bytes  # Without its last byte, the last frame is not intact.
+    segment.write_bytes(data[:seal_offset].ljust(len(data), b"\0"))

@@ -1,4 +1,11 @@
-"""Stops before any step that changes a repository: to kill the program there, or to let another one run."""
+"""Interrupts the code under test before a chosen step, to kill it there or to let another program run.
+
+A step is a change of a repository: a rename, link or removal on disk, or a write or delete in S3. For
+example:
+
+    with before_step(3, kill):
+        expire(...)  # makes three changes, and raises Killed in place of the fourth
+"""
 
 from __future__ import annotations
 
@@ -11,18 +18,21 @@ import pytest
 from neumann.backends.s3 import S3Backend
 from neumann.env.disk import RealDisk
 
-_ON_DISK = ("rename", "link", "unlink", "remove_tree")
-_IN_STORE = ("put_object", "delete_object", "delete_objects", "complete_multipart_upload")
+_DISK_STEPS = ("rename", "link", "unlink", "remove_tree")
+_S3_STEPS = ("put_object", "delete_object", "delete_objects", "complete_multipart_upload")
 
 
 class Killed(BaseException):
-    """The program was killed. No clean-up of it changes anything any more."""
+    """Simulates the death of the process. Its cleanup code can make no further step either."""
 
 
 @contextmanager
 def before_step(number: int, act: Callable[[], None]) -> Iterator[list[int]]:
-    """Call `act` before the step with this number, which counts from 0. The list that this yields has an item
-    for each step that was begun. After Killed every further step is refused too."""
+    """Call `act` before the step with this number, which counts from 0.
+
+    Yields a list that gets an item for each step that has begun. The steps of `act` itself do not count. Once
+    `act` has raised Killed, every further step raises it too.
+    """
     begun: list[int] = []
     is_acting = is_dead = False
 
@@ -32,6 +42,7 @@ def before_step(number: int, act: Callable[[], None]) -> Iterator[list[int]]:
             return
         if is_dead:
             raise Killed
+
         begun.append(len(begun))
         if len(begun) - 1 == number:
             is_acting = True
@@ -43,26 +54,26 @@ def before_step(number: int, act: Callable[[], None]) -> Iterator[list[int]]:
             finally:
                 is_acting = False
 
-    def stepping(change: Callable[..., Any]) -> Callable[..., Any]:
+    def counted_as_step(change: Callable[..., Any]) -> Callable[..., Any]:
         def run(*args: Any, **options: Any) -> Any:
             step()
             return change(*args, **options)
 
         return run
 
-    def asking(self: S3Backend, operation: str, *args: Any, **options: Any) -> Any:
-        if operation in _IN_STORE:
+    def counted_request(self: S3Backend, operation: str, *args: Any, **options: Any) -> Any:
+        if operation in _S3_STEPS:
             step()
-        return request(self, operation, *args, **options)
+        return real_request(self, operation, *args, **options)
 
-    request = S3Backend._request
+    real_request = S3Backend._request
     with pytest.MonkeyPatch.context() as patch:
-        for name in _ON_DISK:
-            patch.setattr(RealDisk, name, stepping(getattr(RealDisk, name)))
-        patch.setattr(S3Backend, "_request", asking)
+        for name in _DISK_STEPS:
+            patch.setattr(RealDisk, name, counted_as_step(getattr(RealDisk, name)))
+        patch.setattr(S3Backend, "_request", counted_request)
         yield begun
 
 
 def kill() -> None:
-    """An act."""
+    """Simulate a kill. Pass this function as the `act` of `before_step`."""
     raise Killed

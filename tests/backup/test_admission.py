@@ -1,4 +1,7 @@
-"""What backup-create refuses to write to, with real nodes."""
+"""`backup-create` refuses a repository that has another history's log, or that is no longer mounted.
+
+`Server` and `Cluster` run real node processes, and `run_admin` runs `neumann-admin` in this process.
+"""
 
 from __future__ import annotations
 
@@ -15,26 +18,33 @@ pytestmark = pytest.mark.integration
 
 
 def test_a_disk_copy_stores_no_backup_next_to_the_log_of_the_original(tmp_path, monkeypatch):
-    server, repo = Server(tmp_path / "node"), tmp_path / "repo"
+    server = Server(tmp_path / "node")
+    repo = tmp_path / "repo"
 
     def admin(*words):
         return run_admin(words, {"NEUMANN_ADMIN": server.admin_url}, monkeypatch)
 
-    def run(rows, *flags):
+    def start_and_write(rows, *flags):
         server.start(*flags)
         for row in range(rows):
             assert admin("put", "t", f"{rows}-{row}", "1").code == 0
 
     try:
-        run(1, "--bootstrap")
+        # Copy the data directory after the first write.
+        start_and_write(1, "--bootstrap")
         assert server.stop() == 0
         shutil.copytree(server.data, tmp_path / "copy", symlinks=True)
-        run(2)
+
+        # The original continues, and its log reaches the repository.
+        start_and_write(2)
         assert admin("archive-flush").code == server.stop() == 0
         shutil.copytree(server.archive, repo / "wal")
+
+        # The disk copy takes its place, and writes other entries at the same indexes.
         shutil.rmtree(server.data)
         (tmp_path / "copy").rename(server.data)
-        run(20)
+        start_and_write(20)
+
         before = files_in(repo)
         assert admin("backup-create", "--repo", repo).code == WrongHistory.exit_code
         assert files_in(repo) == before
@@ -57,11 +67,16 @@ def test_an_empty_mount_point_is_written_to_only_after_the_remedy(tmp_path, monk
         cluster.wait_for(lambda status: status["archive"]["on"], "archiving")
         node.must_request("PUT", "/kv/t/k", 1)
         assert admin("backup-create", "--repo", repo).code == 0
+
+        # An unmounted volume leaves an empty directory.
         repo.rename(tmp_path / "unmounted")
         repo.mkdir()
+
         refused = admin("backup-create", "--repo", repo)
         assert refused.code == RefusedByState.exit_code
         assert not (repo / "snapshots").exists()
         assert f"backup --init --repo {repo}" in refused.err
+
+        # The command in the error starts a new repository there.
         assert admin("backup-create", "--init", "--repo", repo).code == 0
         assert admin("drill", "--repo", repo).code == 0

@@ -1,4 +1,9 @@
-"""Transfers to and from a repository hold a bounded number of bytes, and few copies of them."""
+"""Transfers to and from a repository hold a bounded number of bytes, and few copies of them.
+
+Each test moves more data than its memory limit would allow if it were kept or copied too often.
+`write_starts(root, 1)` writes a small repository, and `serving` runs a local S3 server that has a directory
+at LOCATION. A part (`*.part`) holds the archived frames of a log segment that is not sealed yet.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +36,12 @@ MIB = 1024 * 1024
 
 @contextlib.contextmanager
 def allocating_less_than(mib):
+    """Assert that the peak of Python's allocations within the block stays below `mib` MiB."""
     tracemalloc.start()
     try:
         yield
-        assert tracemalloc.get_traced_memory()[1] / MIB < mib
+        _, peak_bytes = tracemalloc.get_traced_memory()
+        assert peak_bytes / MIB < mib
     finally:
         tracemalloc.stop()
 
@@ -47,16 +54,18 @@ def backends():
 
 @pytest.fixture(scope="module")
 def object_store():
-    """It runs in another process, so its buffers do not count."""
+    """A local S3 server. It runs in another process, so its buffers do not count."""
     with store() as server:
         yield server
 
 
 @pytest.fixture
 def encrypted(object_store, backends, tmp_path, monkeypatch):
+    """The backend of an encrypted repository in the object store, already connected."""
     for name, value in object_store.environ.items():
         monkeypatch.setenv(name, value)
-    create_key_file(key_file := str(tmp_path / "key"))
+    key_file = str(tmp_path / "key")
+    create_key_file(key_file)
     backend = backends.repository(f"{LOCATION}/{tmp_path.name}", key_file)
     backend.create("first", b"connects, and creates the data key")
     return backend
@@ -64,16 +73,19 @@ def encrypted(object_store, backends, tmp_path, monkeypatch):
 
 def test_a_segment_is_copied_twice_for_its_upload_and_once_for_its_download(encrypted):
     data = os.urandom(16 * MIB)
-    with allocating_less_than(40):
+
+    with allocating_less_than(40):  # two copies of 16 MiB, but not three
         encrypted.create("wal/segment", data)
-    with allocating_less_than(28):
+    with allocating_less_than(28):  # one copy, but not two
         assert encrypted.read_range("wal/segment", 0, len(data)) == data
     with allocating_less_than(16):  # Its end is read without keeping the rest.
         assert encrypted.read_range("wal/segment", len(data) - 100, 200) == data[-100:]
 
 
 def test_a_multipart_upload_holds_one_part(encrypted):
-    upload, piece = encrypted.upload("file"), os.urandom(MIB)
+    upload = encrypted.upload("file")
+    piece = os.urandom(MIB)
+
     with allocating_less_than(24):
         for _ in range(20):
             upload.write(piece)
@@ -84,38 +96,49 @@ def test_a_multipart_upload_holds_one_part(encrypted):
 def test_the_table_files_of_a_backup_share_their_read_ahead(tmp_path, backends, monkeypatch):
     monkeypatch.setattr(content, "_AHEAD_BYTES_TOTAL", 4 * MIB)
     [state] = write_starts(tmp_path, 1)
-    version, tables = (command.pack_value(os.urandom(MIB // 128)), 1, 1), []
+
+    # Write 16 table files of 2 MiB each.
+    version = (command.pack_value(os.urandom(MIB // 128)), 1, 1)
+    tables = []
     for table in range(16):
         rows = [(command.row_key("t", f"{row:03}/{table}"), version) for row in range(256)]
         tables.append(write_table(RealDisk(), f"{tmp_path}/{names.TABLES}", rows, 4096))
     manifest = state._replace(tables=tuple(tables))
+
     with serving(tmp_path) as bucket:
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)
-        backends.list(directory := f"{LOCATION}/{names.TABLES}")
+        directory = f"{LOCATION}/{names.TABLES}"
+        backends.list(directory)  # connects before the measurement
         with allocating_less_than(16):
             assert content.read_content(backends, directory, manifest).rows == 16 * 256
 
 
 def write_parts(root, count):
-    """Write a repository that ends with parts of one large entry each, and return their indexes."""
+    """Write a repository that ends with `count` parts of one 1 MiB entry each, and return their indexes."""
     [state] = write_starts(root, 1)
-    first_index, put = state.point.index + 1, command.encode_put("t", "key", command.pack_value(bytes(MIB)))
+    first_index = state.point.index + 1
+    put = command.encode_put("t", "key", command.pack_value(bytes(MIB)))
     for _ in range(count):
         state = write_log(root, state, [(Kind.DATA, put)], names.PART)
     return list(range(first_index, first_index + count))
 
 
 def last_indexes(root):
+    """Read every log file of the repository, and return the last index of each."""
     catalog = Catalog(RealDisk(), f"{root}/{names.WAL}")
     return [catalog.scan(file, bodies=True).last.index for file in catalog.files]
 
 
-@pytest.mark.parametrize(("temporary", "mib"), [(".", 16), ("missing", 48)])
+@pytest.mark.parametrize(
+    ("temporary", "mib"),
+    [pytest.param(".", 16, id="spilled to disk"), pytest.param("missing", 48, id="no temporary directory")],
+)
 def test_parts_stay_in_memory_only_without_a_temporary_directory(tmp_path, monkeypatch, temporary, mib):
     """Bug: a restore or an expiry held all parts, which can be most of an import."""
     monkeypatch.setenv("TMPDIR", str(tmp_path / temporary))
     indexes = write_parts(tmp_path, 40)
+
     with allocating_less_than(mib):
         assert last_indexes(tmp_path)[-40:] == indexes
 
@@ -124,12 +147,15 @@ def test_a_short_write_to_the_temporary_file_loses_no_part(tmp_path, monkeypatch
     """Bug: the part was dropped. A quota, or another program that fills the disk, has the same effect."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     indexes = write_parts(tmp_path, 12)
+
+    # The limit on the file size cuts a write to the temporary file short.
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (3 * MIB // 2, limits[1]))
     try:
         ends = last_indexes(tmp_path)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
     assert ends[-12:] == indexes
 
 
@@ -137,7 +163,10 @@ def test_a_copy_keeps_few_parts_in_memory(tmp_path, backends, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     indexes = write_parts(tmp_path / "source", 40)
     (tmp_path / "target").mkdir()
-    source, target = (RepositoryFiles(backends, f"{tmp_path}/{one}", b"copy") for one in ("source", "target"))
+    source, target = (
+        RepositoryFiles(backends, f"{tmp_path}/{name}", b"copy") for name in ("source", "target")
+    )
+
     with allocating_less_than(36):
         assert not copy(source, target, time.time_ns).problems
     assert last_indexes(tmp_path / "target")[-40:] == indexes

@@ -1,4 +1,9 @@
-"""A copy succeeds only if the target can restore what the source can."""
+"""A copy of a repository succeeds only if the target can restore what the source can.
+
+`Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
+and archives a row, and takes a verified backup. `files_in` lists the files of a repository, without its
+records.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ pytestmark = pytest.mark.integration
 
 
 def backed_up(tmp_path, name, *keys):
-    """The repository of the store `name`, with one more backup for each key."""
+    """Open the store `name`, write each key and take a backup after it. Returns the store's repository."""
     (tmp_path / name).mkdir(exist_ok=True)
     with neumann.sync.open(tmp_path / f"data-{name}") as db:
         for key in keys:
@@ -41,13 +46,16 @@ def no_recheck_pause(monkeypatch):
 
 @pytest.fixture
 def offsite(tmp_path):
+    """An empty directory, the target of the copies."""
     (tmp_path / "offsite").mkdir()
     return tmp_path / "offsite"
 
 
 def test_another_cluster_with_the_same_backup_id_is_refused(tmp_path, offsite):
-    first, second = backed_up(tmp_path, "a", "k"), backed_up(tmp_path, "b", "k")
+    first = backed_up(tmp_path, "a", "k")
+    second = backed_up(tmp_path, "b", "k")
     assert first.copy_to(offsite).newest_backup == second.list().backups[0].id
+
     before = files_in(offsite)
     with pytest.raises(WrongHistory):
         second.copy_to(offsite)
@@ -58,7 +66,9 @@ def test_another_cluster_with_the_same_backup_id_is_refused(tmp_path, offsite):
 def test_a_disk_copy_with_another_backup_under_the_same_id_is_refused(tmp_path, offsite):
     backed_up(tmp_path, "a")
     shutil.copytree(tmp_path / "data-a", tmp_path / "data-b", symlinks=True)
-    first, second = backed_up(tmp_path, "a", "k"), backed_up(tmp_path, "b", "k")
+    first = backed_up(tmp_path, "a", "k")
+    second = backed_up(tmp_path, "b", "k")
+
     assert first.copy_to(offsite).newest_backup == second.list().backups[0].id
     with pytest.raises(WrongHistory):
         second.copy_to(offsite)
@@ -66,7 +76,8 @@ def test_a_disk_copy_with_another_backup_under_the_same_id_is_refused(tmp_path, 
 
 def test_the_log_of_another_cluster_refuses_backups(tmp_path):
     months = Months(tmp_path / "cluster")
-    months.pass_days(1, every=2)
+    months.pass_days(1, every=2)  # log, but no backup yet
+
     before = files_in(months.path)
     with pytest.raises(WrongHistory):
         backed_up(tmp_path, "a", "k").copy_to(months.path)
@@ -76,6 +87,7 @@ def test_the_log_of_another_cluster_refuses_backups(tmp_path):
 def test_a_link_to_the_source_is_not_a_copy(tmp_path):
     source = backed_up(tmp_path, "a", "k")
     (tmp_path / "link").symlink_to("a")
+
     with pytest.raises(BadInput):
         source.copy_to(tmp_path / "link")
     assert not source.list().copies
@@ -83,16 +95,21 @@ def test_a_link_to_the_source_is_not_a_copy(tmp_path):
 
 @pytest.mark.parametrize("has_links", [True, False])
 def test_a_corrupt_table_file_at_the_target_is_not_reused(tmp_path, offsite, has_links):
-    storage, backends = Storage(), Backends(RealDisk())
+    """A directory shares table files as hard links. An object store shares them in tables/."""
+    storage = Storage()
+    backends = Backends(RealDisk())
     backends.mount(MemoryBackend("s3://memory/repo", storage, OBJECT_STORE))
     source = RepositoryFiles(backends, backed_up(tmp_path, "a", "k").location, b"s")
     target = RepositoryFiles(backends, str(offsite) if has_links else "s3://memory/repo", b"t")
     copy(source, target, time.time_ns)
+
     [table] = target.find("latest").tables
     if has_links:
         corrupt(next(offsite.rglob(table)))
     else:
         storage.corrupt(f"tables/{table}", 20)
+
+    # The next backup has the same table file.
     backed_up(tmp_path, "a", "l")
     assert copy(source, target, time.time_ns).ok
     assert table in target.find("latest").tables
@@ -101,8 +118,11 @@ def test_a_corrupt_table_file_at_the_target_is_not_reused(tmp_path, offsite, has
 
 @pytest.mark.parametrize("backup", [0, 1], ids=["older", "newest"])
 def test_a_backup_that_was_found_corrupt_at_the_target_is_copied_again(tmp_path, offsite, backup):
-    source, target = backed_up(tmp_path, "a", "k", "l"), Repository(offsite)
+    source = backed_up(tmp_path, "a", "k", "l")
+    target = Repository(offsite)
     copied = source.copy_to(target).backups
+
+    # Corrupt, in only one of the backups, a table file that both have.
     [name] = [path.name for path in (offsite / "snapshots" / copied[0]).glob("*.table")]
     path = offsite / "snapshots" / copied[backup] / name
     data = path.read_bytes()
@@ -110,25 +130,32 @@ def test_a_backup_that_was_found_corrupt_at_the_target_is_copied_again(tmp_path,
     path.write_bytes(data)
     corrupt(path)
     assert not target.verify().ok
-    done = source.copy_to(target)
-    assert done.ok
-    assert done.backups == (copied[backup],)
+
+    result = source.copy_to(target)
+    assert result.ok
+    assert result.backups == (copied[backup],)
     assert path.read_bytes() == data
-    assert all(one.verified for one in target.list().backups)
+    assert all(listed.verified for listed in target.list().backups)
     assert not source.copy_to(target).backups
 
 
 def test_a_segment_that_was_found_corrupt_at_the_target_fails_the_copy(tmp_path, offsite):
     months = Months(tmp_path / "cluster")
     months.pass_days(2)
-    source, target = Repository(months.path), Repository(offsite)
+    source = Repository(months.path)
+    target = Repository(offsite)
     source.copy_to(target)
-    corrupt(segment := segment_files(f"{offsite}/wal")[1])
+    segment = segment_files(f"{offsite}/wal")[1]
+    corrupt(segment)
     assert not target.verify().ok
+
+    # A copy transfers the new files, but does not overwrite the corrupt segment.
     months.pass_days(1)
-    done = source.copy_to(target)
-    assert [type(error) for error in done.problems] == [Corrupt]
+    result = source.copy_to(target)
+    assert [type(error) for error in result.problems] == [Corrupt]
     assert files_in(offsite) == files_in(months.path)
+
+    # Once the operator has deleted it, the copy replaces it.
     segment.unlink()
     assert source.copy_to(target).log_files == (segment.name,)
     again = source.copy_to(target)
@@ -143,10 +170,12 @@ def test_a_zeroed_seal_at_the_source_stops_no_other_file(tmp_path, offsite):
     months.pass_days(3)
     first, damaged, *later = segment_files(f"{months.path}/wal")
     zero_seal(damaged)
-    done = Repository(months.path).copy_to(offsite)
-    assert [type(error) for error in done.problems] == [Corrupt]
+
+    result = Repository(months.path).copy_to(offsite)
+
+    assert [type(error) for error in result.problems] == [Corrupt]
     assert later
-    assert [one.name for one in segment_files(f"{offsite}/wal")] == [one.name for one in (first, *later)]
+    assert [path.name for path in segment_files(f"{offsite}/wal")] == [path.name for path in (first, *later)]
 
 
 def test_a_timeline_that_is_retired_only_at_the_target_fails_the_copy(tmp_path, offsite):
@@ -154,9 +183,13 @@ def test_a_timeline_that_is_retired_only_at_the_target_fails_the_copy(tmp_path, 
     months.pass_days(1)
     months.restore(months.cluster.archived_end.last)
     months.pass_days(1)
-    source, timeline = Repository(months.path), str(months.cluster.manifest.history.timeline)
+
+    source = Repository(months.path)
+    timeline = str(months.cluster.manifest.history.timeline)
     retire.retire(months.repository(), [timeline], 0)
     assert source.copy_to(offsite).ok
+
+    # The source reinstates the timeline, and copies fail until the target does too.
     retire.reinstate(months.repository(), [timeline])
     assert [type(error) for error in source.copy_to(offsite).problems] == [WrongHistory]
     retire.reinstate(months.repository(offsite), [timeline])

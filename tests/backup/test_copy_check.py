@@ -1,4 +1,11 @@
-"""A copy warns if `latest` cannot be restored from it."""
+"""A copy of a repository warns if `latest` cannot be restored from its target.
+
+For this check, the copy reads the headers of the target's log segments after the newest backup. It caches
+them at a remote target. `remember_log` fills the general cache of headers, as `expire` does.
+
+`write_aged(root, segments, per_backup)` writes a repository, `serving` runs a local S3 server that has a
+directory at LOCATION, and `caplog` collects the warnings.
+"""
 
 import shutil
 from pathlib import Path
@@ -35,6 +42,7 @@ def segments(root):
 
 
 def lose(root, *positions):
+    """Delete the segments at these positions in the log, which count from 0."""
     paths = segments(root)
     for position in positions:
         paths[position].unlink()
@@ -65,6 +73,7 @@ def test_each_copy_warns_exactly_if_a_restore_is_refused(source, target, caplog,
     lose(source, *lost)
     if not has_backups:
         shutil.rmtree(source / "snapshots")
+
     for _ in range(2):  # The second copy transfers nothing.
         caplog.clear()
         assert Repository(source).copy_to(target).ok
@@ -75,9 +84,11 @@ def test_each_copy_warns_exactly_if_a_restore_is_refused(source, target, caplog,
 
 def test_the_command_warns_despite_quiet_and_in_json(source, target, monkeypatch):
     lose(source, 7)
-    words = "backup-copy", target, "--repo", source, "--quiet"
-    quiet = run_admin(words, {}, monkeypatch)
-    [warning] = run_admin((*words, "--format", "json"), {}, monkeypatch).json["warnings"]
+
+    command = "backup-copy", target, "--repo", source, "--quiet"
+    quiet = run_admin(command, {}, monkeypatch)
+    [warning] = run_admin((*command, "--format", "json"), {}, monkeypatch).json["warnings"]
+
     assert (quiet.code, quiet.err) == (0, f"warning: {warning}\n")
 
 
@@ -105,6 +116,7 @@ def test_a_segment_that_only_the_target_still_has_is_no_gap(source, target, capl
 def test_a_source_that_is_being_written_raises_no_warning(source, target, caplog):
     """Its log is behind its newest backup at first, and then grows by a file at each step of the copy."""
     part = add_part(source)
+    # Hold back the last five segments and a part (an unsealed segment), and let them arrive one by one.
     pending = [path.rename(source.parent / path.name) for path in (*segments(source)[4:], part)]
 
     def archive_next(done, total):
@@ -130,20 +142,23 @@ def test_a_check_that_fails_is_a_warning_and_no_error(source, target, caplog, mo
 def test_it_reads_only_unknown_segments_after_the_newest_backup(source, target, monkeypatch, is_encrypted):
     key_file = ""
     if is_encrypted:
-        create_key_file(key_file := str(source.with_name("key")))
+        key_file = str(source.with_name("key"))
+        create_key_file(key_file)
     lose(source, 7)
+
     with serving(target) as bucket:
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)
 
         def downloads_of_a_copy():
+            """Copy to the bucket, and return the names of the segments that were requested from it."""
             bucket.reset()
             assert Repository(source).copy_to(Repository(LOCATION, encryption_key_file=key_file or None)).ok
             return sorted(Path(key).name for key in bucket.downloads.elements() if key.endswith(".wal"))
 
         names = [path.name for path in segments(source)]
         assert downloads_of_a_copy() == names  # The transfer itself requests each one once.
-        assert downloads_of_a_copy() == names[6:]
+        assert downloads_of_a_copy() == names[6:]  # those after the newest backup
         with opened(LOCATION, key_file) as (_, repository):
             remember_log(repository)
         assert downloads_of_a_copy() == []
@@ -239,6 +254,7 @@ def test_a_cached_segment_in_cold_storage_raises_the_warning(long_source, target
 
 def test_a_copy_keeps_the_cached_evidence_of_a_lost_segment(long_source, target, target_bucket):
     *earlier, last = segments(long_source)
+    # The target has cached the header of only the last segment, which both sites then lose.
     shutil.copytree(long_source, target, dirs_exist_ok=True)
     lose(target, *range(len(earlier)))
     with opened(str(target), "") as (_, repository):

@@ -1,4 +1,11 @@
-"""The blame of a problem decides what a check records."""
+"""The blame of a problem decides what a check of a repository records.
+
+`Findings` collects the problems of one check. Each is blamed on the checked BACKUP, on an OTHER_FILE, on a
+conflict of TIMELINES, or on the NODE beside the command.
+
+`errors_to_record()` says why the backup has failed: [] if it has passed, and None if it has done neither.
+`losses_to_record()` become known losses, which `excuse` lets later checks pass over.
+"""
 
 import pytest
 
@@ -11,6 +18,7 @@ CORRUPT = Corrupt("a table file is corrupt")
 
 
 def findings_of(*blamed):
+    """Return the findings of a check that met these pairs of an error and its blame."""
     findings = Findings()
     for error, blame in blamed:
         findings.add([error], blame)
@@ -33,6 +41,7 @@ def test_a_check_without_problems_is_recorded_as_passed():
 )
 def test_the_effects_of_each_blame(blame, failures, errors, losses):
     findings = findings_of((GAP, blame))
+
     assert findings.problems == [GAP]
     assert findings.failures == failures
     assert findings.errors_to_record() == errors
@@ -43,6 +52,7 @@ def test_the_effects_of_each_blame(blame, failures, errors, losses):
 @pytest.mark.parametrize("blame", [Blame.OTHER_FILE, Blame.TIMELINES, Blame.NODE])
 def test_no_other_problem_hides_a_corrupt_backup(blame):
     findings = findings_of((GAP, blame), (CORRUPT, Blame.BACKUP))
+
     assert findings.errors_to_record() == [CORRUPT]
     assert not findings.records_nothing()
 
@@ -51,6 +61,7 @@ def test_no_other_problem_hides_a_corrupt_backup(blame):
 def test_a_known_loss_is_excused_only_without_a_failure_and_stays_recorded(blame):
     findings = findings_of((GAP, Blame.OTHER_FILE), (CORRUPT, blame))
     findings.excuse(lambda error: error is GAP)
+
     expected = ([CORRUPT], [GAP]) if blame is Blame.OTHER_FILE else ([GAP, CORRUPT], [])
     assert (findings.problems, findings.known_losses) == expected
     assert GAP in findings.losses_to_record()
@@ -60,6 +71,7 @@ def test_an_excused_loss_still_fails_the_backup_that_needs_it():
     findings = findings_of((CORRUPT, Blame.OTHER_FILE))
     findings.excuse(lambda error: True)
     findings.add([CORRUPT], Blame.BACKUP)
+
     assert findings.errors_to_record() == [CORRUPT]
 
 
@@ -73,6 +85,7 @@ def test_an_excused_loss_still_fails_the_backup_that_needs_it():
 )
 def test_a_repeated_problem_has_one_blame(first, second, errors):
     findings = findings_of((GAP, first), (ArchiveGap(GAP.message), second))
+
     assert findings.problems == [GAP]
     assert findings.errors_to_record() == errors
 

@@ -1,4 +1,9 @@
-"""The files of other programs are neither backups nor corruption, and are never deleted."""
+"""The files of other programs are neither backups nor corruption, and are never deleted.
+
+`Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
+and archives a row, and takes a verified backup. BACKUP, PIN and CHECK are kinds of records about a backup,
+and BEGUN announces one in progress.
+"""
 
 import shutil
 
@@ -21,9 +26,19 @@ from neumann.errors import Corrupt, NotFound, RefusedByState
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend, Storage
 from tests.support.months import DAY, Months, files_in
 
+# Files such as a NAS, macOS or an operator's tools leave. Some resemble neumann's own names.
 FOREIGN = {
-    *("@eaDir/manifest@SynoEAStream", ".DS_Store", "._manifest.1f.tmp", "report.tmp", "notes.txt.gz"),
-    *("SHA256SUMS", "manifest.sha256", "manifest.gz.md5", "manifest.asc", "._manifest.gz", "1-1.par2"),
+    "@eaDir/manifest@SynoEAStream",
+    ".DS_Store",
+    "._manifest.1f.tmp",
+    "._manifest.gz",
+    "report.tmp",
+    "notes.txt.gz",
+    "SHA256SUMS",
+    "manifest.sha256",
+    "manifest.gz.md5",
+    "manifest.asc",
+    "1-1.par2",
 }
 
 
@@ -35,6 +50,7 @@ def add_files(directory, names=FOREIGN):
 
 @pytest.fixture
 def months(tmp_path):
+    """A repository with two daily backups."""
     months = Months(tmp_path)
     months.pass_days(2)
     return months
@@ -44,37 +60,48 @@ def months(tmp_path):
 def oldest(months):
     """The oldest backup, and its directory, which has foreign files."""
     backup = months.repository().backups()[-1]
-    add_files(directory := months.path / "snapshots" / backup.id)
+    directory = months.path / "snapshots" / backup.id
+    add_files(directory)
     return backup, directory
 
 
 def test_a_deleted_backup_is_gone_although_its_directory_stays(months, oldest):
-    repository, (backup, directory) = months.repository(), oldest
+    repository = months.repository()
+    backup, directory = oldest
     add_files(months.path / "records/pin", [".index.json"])
+
     delete_backup(repository, backup)
+
     assert files_in(directory) == FOREIGN
     checked = check_backups(repository)
     assert len(checked.backups) == 1
     assert not checked.problems
     assert not checked.skipped
     assert snapshots_in(repository.files, repository.snapshots)[1] == []
-    (offsite := months.root / "offsite").mkdir()
+
+    offsite = months.root / "offsite"
+    offsite.mkdir()
     assert copy(repository, months.repository(offsite), lambda: 0).ok
 
 
 @pytest.mark.parametrize("trace", [BACKUP, PIN, CHECK, "table file", "temporary file", "empty directory"])
 def test_a_lost_backup_is_still_reported(months, oldest, trace):
-    repository, (backup, directory) = months.repository(), oldest
+    """Only foreign files and one trace of neumann's own are left, which shows that the backup was lost."""
+    repository = months.repository()
+    backup, directory = oldest
     repository.remove_backup(backup)
     if trace != CHECK:
         remove_checks(repository, {backup.id})
     if trace in (BACKUP, PIN):
         repository.write_record(trace, backup.id, {})
-    elif trace.endswith("file"):
-        add_files(directory, backup.tables if trace == "table file" else ["manifest.1f.tmp"])
+    elif trace == "table file":
+        add_files(directory, backup.tables)
+    elif trace == "temporary file":
+        add_files(directory, ["manifest.1f.tmp"])
     elif trace == "empty directory":
         shutil.rmtree(directory)
         directory.mkdir()
+
     assert [error.detail["path"] for error in check_backups(repository).problems] == [str(directory)]
 
 
@@ -82,26 +109,34 @@ def test_a_lost_backup_is_still_reported(months, oldest, trace):
     "name", ["manifest.gz", "{table}.zst", "manifest.xz.gpg", "{id}.tar.gz", "{id}.ZIP", "{id}/manifest"]
 )
 def test_a_packed_or_nested_backup_without_records_is_reported_and_kept(months, oldest, name):
-    repository, (backup, directory) = months.repository(), oldest
+    repository = months.repository()
+    backup, directory = oldest
     packed = name.format(id=backup.id, table=min(backup.tables))
     add_files(directory, [packed])
+
     delete_backup(repository, backup)
+
     assert files_in(directory) == {*FOREIGN, packed}
     assert [error.detail["path"] for error in check_backups(repository).problems] == [str(directory)]
 
 
 def test_the_cleanup_of_a_killed_backup_removes_only_its_own_files(months):
-    repository, directory = months.repository(), months.path / "snapshots/900-1"
+    repository = months.repository()
+    directory = months.path / "snapshots/900-1"
     add_files(directory, [*FOREIGN, f"{'a' * 64}.table", f"{'b' * 64}.table.1f.tmp", "manifest.20.tmp"])
     repository.write_record(BEGUN, "900-1.1f", {"begun_ns": 0, "tables": []})
+
     upload.remove_leftovers(repository, 2 * DAY)
+
     assert files_in(directory) == FOREIGN
     assert not repository.record_names(BEGUN)
     assert not check_backups(repository).problems
 
 
 def test_a_pin_notices_a_concurrent_deletion(months, oldest, monkeypatch):
-    repository, (backup, _), write_pin = months.repository(), oldest, manage.write_pin
+    repository = months.repository()
+    backup, _ = oldest
+    write_pin = manage.write_pin
 
     def write_too_late(*arguments):
         delete_backup(repository, backup)
@@ -114,6 +149,7 @@ def test_a_pin_notices_a_concurrent_deletion(months, oldest, monkeypatch):
 
 
 def test_hidden_files_do_not_hide_the_owner(months):
+    """`read_owners` reads only a limited number of files, and the hidden ones must not use that up."""
     add_files(months.path / "wal", [f"._{number}" for number in range(20)])
     assert list(read_owners(months.repository().backend, "wal", 20))
 
@@ -122,15 +158,18 @@ def test_a_bad_sector_is_recognized_beside_a_foreign_directory():
     key = "snapshots/1-1/manifest"
     storage = Storage(dict.fromkeys([key, "snapshots/1-1/@eaDir/x", "wal/1"], b"x"), unreadable={key})
     backend = MemoryBackend(storage=storage, capabilities=FILE_SYSTEM)
+
     with pytest.raises(Corrupt):
         bad_sectors.checked(backend, key, lambda: backend.read(key))
 
 
 def test_system_files_do_not_make_an_empty_mount_point_a_copy(months):
-    (offsite := months.root / "offsite").mkdir()
+    offsite = months.root / "offsite"
+    offsite.mkdir()
     copy(months.repository(), months.repository(offsite), lambda: DAY)
     shutil.rmtree(offsite)
     add_files(offsite, ["wal/.DS_Store"])
+
     with pytest.raises(RefusedByState):
         copy(months.repository(), months.repository(offsite), lambda: DAY)
 
@@ -162,6 +201,8 @@ def test_a_foreign_name_may_be_private_or_vanish(months, monkeypatch, call, name
 
 @pytest.mark.parametrize("name", ["wal/.DS_Store", "encrypted/@eaDir/x", "encrypted/wal/.DS_Store"])
 def test_system_files_do_not_prevent_a_new_encrypted_repository(tmp_path, name):
-    create_key_file(key_file := f"{tmp_path}/key")
+    key_file = f"{tmp_path}/key"
+    create_key_file(key_file)
     add_files(tmp_path / "repo", [name])
+
     Backends(RealDisk()).repository(f"{tmp_path}/repo", key_file).check_access()

@@ -1,4 +1,11 @@
-"""`latest` is refused if a record or a backup shows that its timeline went further than the log."""
+"""`latest` is refused if a record or a backup shows that its timeline went further than the archived log.
+
+A lost last segment leaves no gap, so only other evidence reveals it: see RECORDERS. A complete segment ends
+with a seal. A part (`*.part`) holds the archived frames of a log segment that is not sealed yet.
+
+`Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
+and archives a row, and takes a verified backup.
+"""
 
 import shlex
 import shutil
@@ -26,7 +33,7 @@ from neumann.backup.restore.prepare import planned
 from neumann.backup.retention.policy import Keep
 from neumann.backup.verify import LOG, QUICK, verify
 from neumann.env.disk import RealDisk
-from neumann.errors import ArchiveGap, Corrupt
+from neumann.errors import ArchiveGap, BadInput, Corrupt
 from neumann.format import names, special
 from neumann.runtime import file_env
 from neumann.storage.wal.segment_file import intact_frames, scan_part
@@ -37,15 +44,17 @@ from tests.support.histories import T0, segment_files
 from tests.support.many_starts import put, write_log, write_starts
 from tests.support.months import DAY, Months
 
+ONE_DAY = Keep(snapshot_days=1, full_days=1, weekly_days=1)
+
 
 @pytest.fixture
 def months(tmp_path):
-    """Two backups, and one more segment."""
-    made = Months(tmp_path)
-    made.pass_days(2)
-    made.cluster.put("late", 1)
-    made.cluster.seal()
-    return made
+    """A repository with two daily backups, and then one more segment with the row "late"."""
+    history = Months(tmp_path)
+    history.pass_days(2)
+    history.cluster.put("late", 1)
+    history.cluster.seal()
+    return history
 
 
 def segments(months):
@@ -53,11 +62,12 @@ def segments(months):
 
 
 def restore(months, **options):
+    """Restore the repository, by default to `latest`."""
     return Repository(months.path).restore(months.root / "restored", **({"until": "latest"} | options))
 
 
-def refused_after(months, **options):
-    """The index that the refusal offers, which must restore."""
+def index_offered_by_refusal(months, **options):
+    """Assert that `latest` is refused, and return the index that the error offers, which must restore."""
     with pytest.raises(ArchiveGap) as refused:
         restore(months, **options)
     index = refused.value.detail["last_index"]
@@ -65,25 +75,42 @@ def refused_after(months, **options):
     return index
 
 
+def without_seal(data):
+    """Return the bytes of a segment without its last frame, which is the seal."""
+    return data[: intact_frames(data[:-1], "").bytes]
+
+
+def run_remedy(error, monkeypatch):
+    """Run the `neumann-admin` command that the error prints, and assert that it succeeds."""
+    command = shlex.split(error.remedy.partition("neumann-admin")[2])
+    assert run_admin(command, {}, monkeypatch).code == 0
+
+
 def last_scan(repository):
+    """Return the last log file, and the result of reading its headers."""
     catalog = open_log(repository)
     return catalog.files[-1], catalog.scan(catalog.files[-1], bodies=False)
 
 
 def record_probe(repository):
+    """Record the end of the log as the leader's periodic check does."""
     segment, scan = last_scan(repository)
     end = FileEnd(Stamp(segment.bytes, ""), scan.last, scan.last_time_ns)
     ProbeCache({segment.path.rpartition("/")[2]: end}).write(repository, segment.timeline)
 
 
 def record_drill(repository):
+    """Record a drill that has restored up to the end of the log."""
     segment, scan = last_scan(repository)
-    backup, time_ns = repository.find("latest").id, scan.last_time_ns
+    backup = repository.find("latest").id
+    time_ns = scan.last_time_ns
     write_check(
         repository, Check(backup, DRILL, time_ns, "", str(segment.timeline), scan.last.index, time_ns)
     )
 
 
+# The four ways in which a repository records how far its log went. `note_log` names the first and the last
+# segment, and `remember_log` caches the headers of the segments.
 RECORDERS = [note_log, remember_log, record_probe, record_drill]
 
 
@@ -92,14 +119,18 @@ RECORDERS = [note_log, remember_log, record_probe, record_drill]
 def test_each_record_shows_a_lost_segment(months, record, has_part):
     record(months.repository())
     assert restore(months, dry_run=True).index == months.cluster.archived_end.last
+
     last = segments(months)[-1]
     if has_part:
         data = last.read_bytes()
-        last.with_suffix(".wal.part").write_bytes(data[: intact_frames(data[:-1], "").bytes])
+        last.with_suffix(".wal.part").write_bytes(without_seal(data))
     last.unlink()
+
     assert Repository(months.path).list().problems
     assert not verify(months.repository(), LOG).ok
-    assert refused_after(months) == last_scan(months.repository())[1].last.index
+    offered_index = index_offered_by_refusal(months)
+    _, scan = last_scan(months.repository())
+    assert offered_index == scan.last.index
 
 
 @pytest.mark.parametrize("record", RECORDERS)
@@ -108,13 +139,15 @@ def test_each_record_shows_a_segment_whose_seal_was_zeroed(months, record):
     record(months.repository())
     last = segments(months)[-1]
     data = last.read_bytes()
-    unsealed = data[: intact_frames(data[:-1], "").bytes]
+    unsealed = without_seal(data)
+
     last.write_bytes(unsealed)
     with pytest.raises(Corrupt):  # Without the zeros, the file itself shows the damage.
         restore(months, dry_run=True)
+
     last.write_bytes(unsealed.ljust(len(data), b"\0"))
     assert not verify(months.repository(), LOG).ok
-    assert refused_after(months) == months.cluster.manifest.point.index
+    assert index_offered_by_refusal(months) == months.cluster.manifest.point.index
 
 
 @pytest.mark.parametrize("position", [-2, -1])
@@ -123,23 +156,29 @@ def test_a_refusal_names_the_segment_whose_seal_was_zeroed(months, position):
     months.cluster.put("later", 2)
     months.cluster.seal()
     remember_log(months.repository())
-    zero_seal(damaged := segments(months)[position])
+    damaged = segments(months)[position]
+    zero_seal(damaged)
+
     with pytest.raises(ArchiveGap, match=damaged.name):
         restore(months)
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
 def test_a_fallback_must_reach_the_corrupt_backup(months, dry_run):
+    """A restore that falls back to an older backup must not end before the state of the corrupt one."""
     newest, older = months.repository().backups()
     shutil.rmtree(months.path / "records")
     for segment in segments(months)[-2:]:
         segment.unlink()
     assert restore(months, dry_run=True).index == newest.published.index
+
+    # The newest backup is the only evidence of its index. Corrupt a table file that only it has.
     table = months.path / "snapshots" / newest.id / min(newest.tables - older.tables)
     data = bytearray(table.read_bytes())
     data[20] ^= 1
     table.write_bytes(data)
-    assert refused_after(months, dry_run=dry_run) < newest.published.index
+
+    assert index_offered_by_refusal(months, dry_run=dry_run) < newest.published.index
 
 
 def test_a_drill_advises_no_restore_into_its_scratch_directory(months):
@@ -147,6 +186,7 @@ def test_a_drill_advises_no_restore_into_its_scratch_directory(months):
     remember_log(repository)
     log = verify(repository, LOG).log
     zero_seal(segments(months)[-1])
+
     with pytest.raises(ArchiveGap) as refused:
         run_drill(file_env(repository.files), repository, log, T0)
     assert refused.value.detail["reason"] == "lost_end"
@@ -159,6 +199,7 @@ def test_corrupt_records_refuse_nothing(months):
     segments(months)[-1].unlink()
     for path in months.path.glob("records/*/*"):
         path.write_bytes(b"corrupt")
+
     assert restore(months).index == months.cluster.manifest.point.index
 
 
@@ -168,6 +209,7 @@ def test_a_later_backup_and_its_log_replace_the_lost_log(months):
     lost = segments(months)[-1]
     months.pass_days(1)
     lost.unlink()
+
     assert restore(months).index == months.cluster.manifest.point.index
 
 
@@ -179,27 +221,35 @@ def test_a_backup_does_not_hide_the_loss_of_its_timelines_log(months, record, ha
     months.restore(months.cluster.archived_end.last)
     months.pass_days(1)
     record(months.repository())
-    backup, last = months.repository().find("latest"), segments(months)[-1]
+    backup = months.repository().find("latest")
+    last = segments(months)[-1]
     data = last.read_bytes()
+
+    # The log continues, and then every segment of the new timeline is lost.
     months.cluster.put("unrecorded", 1)
     months.cluster.seal()
     for segment in set(segments(months)) - earlier:
         segment.unlink()
     if has_part:
-        last.with_suffix(".wal.part").write_bytes(data[: intact_frames(data[:-1], "").bytes])
+        last.with_suffix(".wal.part").write_bytes(without_seal(data))
+
     assert Repository(months.path).list().problems
     assert restore(months, until=None, until_name=backup.id, dry_run=True).index == backup.published.index
-    assert refused_after(months) == backup.published.index
+    assert index_offered_by_refusal(months) == backup.published.index
 
 
 def test_a_cached_part_with_a_seal_is_not_a_lost_segment(tmp_path):
     """Bug: no segment began where that part did, so `latest` was refused in an intact repository."""
-    root, seal = tmp_path / "repo", special.encode(special.Marker(seal=True))
+    root = tmp_path / "repo"
+    seal = special.encode(special.Marker(seal=True))
     [state] = write_starts(root, 1)
     end = write_log(root, state, [put(2), seal])
-    write_log(root, write_log(root, state, [put(2)], names.PART), [seal], names.PART)
+    # The same two entries also arrive as two parts, of which the second has only the seal.
+    after_put = write_log(root, state, [put(2)], names.PART)
+    write_log(root, after_put, [seal], names.PART)
     part = max((root / "wal").glob("*.part"))
     known = {part.name: KnownSegment(part.stat().st_size, scan_part(part.read_bytes(), part.name))}
+
     repository = RepositoryFiles(Backends(RealDisk()), str(root), b"test")
     catalog = Catalog(repository.files, f"{root}/wal", known=known)
     with planned(file_env(repository.files), Request(LATEST), repository, catalog=catalog) as plan:
@@ -208,17 +258,22 @@ def test_a_cached_part_with_a_seal_is_not_a_lost_segment(tmp_path):
 
 def test_expired_log_and_a_copy_without_log_refuse_nothing(months):
     months.pass_days(1)
-    repository, pinned = months.repository(), months.repository().find("latest")
-    timeline, log = str(pinned.manifest.history.timeline), segments(months)
+    repository = months.repository()
+    pinned = repository.find("latest")
+    timeline = str(pinned.manifest.history.timeline)
+    log = segments(months)
     Repository(months.path).pin(pinned.id)
     for record in RECORDERS:
         record(repository)
+
+    # A restore abandons the timeline, and its whole log expires. Its pinned backup stays restorable.
     months.restore(repository.backups()[-1].published.index)
     months.pass_days(4)
     for day in (10, 11, 13):
-        expire(repository, Keep(1, 1, 1), lambda day=day: T0 + day * DAY, confirm=True)
+        expire(repository, ONE_DAY, lambda day=day: T0 + day * DAY, confirm=True)
         assert restore(months, timeline=timeline, dry_run=True).index == pinned.published.index
     assert not any(segment.exists() for segment in log)
+
     (months.root / "weekly").mkdir()
     assert Repository(months.path).copy_to(months.root / "weekly", backups_only=True).ok
     assert Repository(months.root / "weekly").restore(months.root / "restored", until="latest").rows
@@ -228,16 +283,21 @@ def test_the_expired_end_of_an_abandoned_branch_refuses_nothing(months):
     """Bug: while the log before the fork stayed, so did the leader's record of the segments after it."""
     fork = months.cluster.archived_end.last
     months.pass_days(1)
-    repository, pinned = months.repository(), months.repository().find("latest")
-    timeline, log = str(pinned.manifest.history.timeline), segments(months)
+    repository = months.repository()
+    pinned = repository.find("latest")
+    timeline = str(pinned.manifest.history.timeline)
+    log = segments(months)
     Repository(months.path).pin(pinned.id)
     for record in RECORDERS:
         record(repository)
+
+    # The new timeline takes no verified backup, so it still needs the log before the fork.
     months.restore(fork)
     months.pass_days(4, every=7)
     for day in (10, 11, 13):
-        expire(repository, Keep(1, 1, 1), lambda day=day: T0 + day * DAY, confirm=True)
+        expire(repository, ONE_DAY, lambda day=day: T0 + day * DAY, confirm=True)
         assert restore(months, timeline=timeline, dry_run=True).index == pinned.published.index
+
     assert any(segment.exists() for segment in log)
     assert not log[-1].exists()
 
@@ -248,10 +308,13 @@ def test_the_listing_is_not_searched_name_by_name(tmp_path, monkeypatch):
     mismatches = []
 
     class Name(str):
+        """A file name that counts its failed comparisons, which a linear search causes."""
+
         __hash__ = str.__hash__
 
         def __eq__(self, other):
-            if not (equal := super().__eq__(other)):
+            equal = super().__eq__(other)
+            if not equal:
                 mismatches.append(other)
             return equal
 
@@ -259,19 +322,22 @@ def test_the_listing_is_not_searched_name_by_name(tmp_path, monkeypatch):
         listed, parts = list_with_parts(*arguments)
         return list(map(Name, listed)), parts
 
-    write_aged(tmp_path / "repo", 200, 10)
+    write_aged(tmp_path / "repo", segments=200, per_backup=10)
     monkeypatch.setattr(reader, "list_with_parts", listing)
+
     Repository(tmp_path / "repo").restore(tmp_path / "restored", until="latest", dry_run=True)
     assert len(mismatches) < 200
 
 
 def abandon_branch(months):
-    """Undo two segments, the second of which the leader has recorded. Returns the fork and those segments."""
-    fork, earlier = months.cluster.archived_end.last, set(segments(months))
+    """Abandon two segments, of which the leader has recorded the second. Returns the fork and both paths."""
+    fork = months.cluster.archived_end.last
+    earlier = set(segments(months))
     for key in ("first", "second"):
         months.cluster.put(key, 1)
         months.cluster.seal()
     record_probe(months.repository())
+
     undone = sorted(set(segments(months)) - earlier)
     months.restore(fork)
     months.pass_days(5, every=7)
@@ -280,18 +346,21 @@ def abandon_branch(months):
 
 def test_the_cache_of_headers_does_not_make_an_expired_branch_look_lost(months):
     """Bug: it named the segments of the branch until the next expiry."""
-    repository, timeline = months.repository(), months.cluster.manifest.history.timeline
+    repository = months.repository()
+    timeline = months.cluster.manifest.history.timeline
     fork, undone = abandon_branch(months)
     note_log(repository)
-    expire(repository, Keep(1, 1, 1), lambda: T0 + 10 * DAY, confirm=True)
+
+    expire(repository, ONE_DAY, lambda: T0 + 10 * DAY, confirm=True)
     for day in (11, 13):
-        expire(repository, Keep(1, 1, 1), lambda day=day: T0 + day * DAY, confirm=True)
+        expire(repository, ONE_DAY, lambda day=day: T0 + day * DAY, confirm=True)
         assert not any(segment.exists() for segment in undone)
         assert restore(months, timeline=str(timeline), dry_run=True).index == fork
 
 
 @pytest.mark.parametrize("steps", ["record lose lose", "lose record", "lose lose", "lose lose record"])
 def test_the_lost_end_of_an_abandoned_branch_is_refused(months, steps):
+    """Each "lose" deletes the last segment of the branch, and "record" notes the ends of the log."""
     timeline = str(months.cluster.manifest.history.timeline)
     _, undone = abandon_branch(months)
     for step in steps.split():
@@ -299,6 +368,7 @@ def test_the_lost_end_of_an_abandoned_branch_is_refused(months, steps):
             undone.pop().unlink()
         else:
             note_log(months.repository())
+
     with pytest.raises(ArchiveGap) as refused:
         restore(months, timeline=timeline)
     assert refused.value.detail["reason"] == "lost_end"
@@ -311,6 +381,7 @@ def test_a_record_that_is_newer_than_the_listing_is_not_a_loss(months):
     months.cluster.put("later", 1)
     months.cluster.seal()
     note_log(repository)
+
     require_end(repository, catalog, log.snapshots, log.latest, ())
     with planned(file_env(), Request(LATEST), repository, catalog=catalog) as plan:
         assert plan.path.cut.index == months.cluster.archived_end.last
@@ -324,6 +395,7 @@ def test_the_record_of_a_lost_backup_counts_without_any_log(tmp_path):
             db.put("t", key, 1)
             backup = db.backup(tmp_path / "repo")
     shutil.rmtree(tmp_path / "repo/snapshots" / backup.id)
+
     with pytest.raises(ArchiveGap):
         Repository(tmp_path / "repo").open_at("latest")
 
@@ -339,8 +411,9 @@ def test_starts_work_again_after_the_printed_command(months, monkeypatch, direct
     segments(months)[-1].unlink()
     with pytest.raises(ArchiveGap) as refused:
         start("the first")
-    words = shlex.split(refused.value.remedy.partition("neumann-admin")[2])
-    assert run_admin(words, {}, monkeypatch).code == 0
+
+    run_remedy(refused.value, monkeypatch)
+
     with start(directory) as db:
         db.put("t", "after", 1)
     with start("the next") as db:
@@ -356,25 +429,29 @@ def test_an_outdated_directory_does_not_serve_in_place_of_a_run_whose_log_is_los
     earlier = set(months.path.glob("wal/*.wal*")) | set(months.path.glob("snapshots/*"))
     with start("newer") as db:
         db.put("t", "lost", 1)
+
+    # The log and the backups of the newer run are lost, but a record of its log remains.
     record_probe(months.repository())
     for segment in set(months.path.glob("wal/*.wal*")) - earlier:
         segment.unlink()
     for backup in set(months.path.glob("snapshots/*")) - earlier:
         shutil.rmtree(backup)
+
     for name in ("empty", "outdated"):
         with pytest.raises(ArchiveGap) as refused:
             start(name)
-    words = shlex.split(refused.value.remedy.partition("neumann-admin")[2])
-    assert run_admin(words, {}, monkeypatch).code == 0
+
+    run_remedy(refused.value, monkeypatch)
     with start("empty") as db:
         assert [row.key for row in db.scan("t")] == ["k1", "k2", "last", "late"]
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("flag", "code"), [("--dry-run", 0), ("--as-new-cluster", 2)])
+@pytest.mark.parametrize(("flag", "code"), [("--dry-run", 0), ("--as-new-cluster", BadInput.exit_code)])
 def test_neither_a_dry_run_nor_a_clone_becomes_latest(months, monkeypatch, flag, code):
     before = set(months.path.rglob("*"))
     words = ["restore", "--repo", str(months.path), "--to", str(months.root / "new"), "--until", "latest"]
+
     assert run_admin([*words, "--make-latest", flag], {}, monkeypatch).code == code
     assert set(months.path.rglob("*")) == before
     assert not (months.root / "new").exists()
@@ -385,6 +462,7 @@ def test_a_recorded_segment_that_arrived_without_its_seal_is_not_left_out(months
     note_log(months.repository())
     last = segments(months)[-1]
     data = last.read_bytes()
-    last.write_bytes(data[: intact_frames(data[:-1], "").bytes])
+    last.write_bytes(without_seal(data))
+
     with pytest.raises(Corrupt):
         restore(months)

@@ -1,4 +1,12 @@
-"""After `restore --make-latest` has succeeded, a start without a volume has the chosen state."""
+"""After `restore --make-latest` has succeeded, a node that starts without data gets the chosen state.
+
+Such a node restores `latest` automatically. The flag makes the restored timeline the one that `latest`
+selects.
+
+`Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
+and archives a row, and takes a verified backup. A part (`*.part`) holds the archived frames of a log segment
+that is not sealed yet.
+"""
 
 import shlex
 
@@ -18,16 +26,18 @@ from tests.support.months import Months
 
 @pytest.fixture
 def months(tmp_path):
-    made = Months(tmp_path)
-    made.pass_days(1)
+    """A repository with one backup, and then two segments with the rows "late-a" to "late-e"."""
+    history = Months(tmp_path)
+    history.pass_days(1)
     for keys in ("ab", "cde"):
         for key in keys:
-            made.cluster.put(f"late-{key}", 1)
-        made.cluster.seal()
-    return made
+            history.cluster.put(f"late-{key}", 1)
+        history.cluster.seal()
+    return history
 
 
-def start(months, name):
+def start_without_data(months, name):
+    """Restore as a node does that starts in the empty directory `name`."""
     node = NodeConfig(id="n1", data_dir=str(months.root / name))
     restore_latest(file_env(), Config(node=node, backup=BackupConfig(protect=str(months.path))))
 
@@ -40,14 +50,18 @@ def latest_keys(months):
 @pytest.mark.parametrize("since", ["a run on that directory", "another restore"])
 def test_a_repetition_that_would_roll_nothing_back_is_refused(months, monkeypatch, since):
     def roll_back(index, name, *more):
+        """Restore this index of the first timeline into the directory `name`, and return the exit code."""
         node = "--data-dir", months.root / name, "--node-id", "n1"
         words = ["restore", "--repo", months.path, "--until-index", str(index), *node, "--make-latest", *more]
         return run_admin([*words, "--timeline", timeline], {}, monkeypatch).code
 
     cluster = months.cluster
-    index, timeline = cluster.manifest.point.index, str(cluster.manifest.history.timeline)
+    index = cluster.manifest.point.index
+    timeline = str(cluster.manifest.history.timeline)
     assert roll_back(index, "chosen") == roll_back(index, "chosen") == 0
     chosen = latest_keys(months)
+
+    # Something else changes `latest`.
     if since == "another restore":
         assert roll_back(cluster.archived_end.last, "other") == 0
     else:
@@ -56,6 +70,8 @@ def test_a_repetition_that_would_roll_nothing_back_is_refused(months, monkeypatc
         cluster.put("bad", 1)
         cluster.seal()
     assert latest_keys(months) != chosen
+
+    # The same command would now find its directory already restored, so it needs --again.
     assert roll_back(index, "chosen") == RefusedByState.exit_code
     assert roll_back(index, "chosen", "--again") == 0
     assert latest_keys(months) == chosen
@@ -68,15 +84,17 @@ def test_the_remedy_of_a_start_also_helps_the_next_one(months, monkeypatch, faul
         before.unlink()
     else:
         data = bytearray(last.read_bytes())
-        if fault != "segment":
+        if fault != "segment":  # Turn it into a part, without the seal.
             del data[intact_frames(bytes(data[:-1]), "").bytes :]
             last = last.rename(f"{last}.part")
-        data[20 if "header" in fault else data.index(b"late-d")] ^= 1
+        corrupt_offset = 20 if fault == "header of a part" else data.index(b"late-d")
+        data[corrupt_offset] ^= 1
         last.write_bytes(data)
+
     with pytest.raises((ArchiveGap, Corrupt)) as refused:
-        start(months, "first")
-    assert (
-        run_admin(shlex.split(refused.value.remedy.partition("neumann-admin")[2]), {}, monkeypatch).code == 0
-    )
-    start(months, "second")
+        start_without_data(months, "first")
+    remedy = shlex.split(refused.value.remedy.partition("neumann-admin")[2])
+    assert run_admin(remedy, {}, monkeypatch).code == 0
+
+    start_without_data(months, "second")
     assert len(latest_keys(months)) == len(months.cluster.rows_at(refused.value.detail["restorable_index"]))

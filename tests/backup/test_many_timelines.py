@@ -1,4 +1,12 @@
-"""The cost of a start does not grow with the number of timelines, and no cache hides a fault."""
+"""The cost of a start does not grow with the number of timelines, and no cache hides a fault.
+
+A job without a persistent volume restores at each start, so each run is a new timeline. `write_starts` writes
+the repository of many runs, and returns the state at the end of each. With `expired`, that many earlier runs
+are known only from the history of the later ones.
+
+`remember_log` caches the headers of the log files. A part (`*.part`) holds the archived frames of a log
+segment that is not sealed yet.
+"""
 
 from __future__ import annotations
 
@@ -37,28 +45,31 @@ pytestmark = pytest.mark.integration
 RUNS = 20
 
 
-def opened(location: Path | str) -> RepositoryFiles:
+def open_files(location: Path | str) -> RepositoryFiles:
     return open_repository(file_env(), str(location), "")
 
 
-def path_to(location: Path | str, target: Target = LATEST, **options: object) -> RecoveryPath:
-    with planned(file_env(), Request(target, **options), opened(location)) as plan:
+def recovery_path(location: Path | str, target: Target = LATEST, **options: object) -> RecoveryPath:
+    """Plan a restore, and return its path: where it starts (`snapshot`) and where it ends (`cut`)."""
+    with planned(file_env(), Request(target, **options), open_files(location)) as plan:
         return plan.path
 
 
 def plan_start(location: Path, root: Path) -> None:
     """Plan an automatic restore, which renews the header cache."""
     destination = Destination.of(Config(node=NodeConfig(id="n1", data_dir=str(root / "started"))))
-    with planned_restore(file_env(), Request(LATEST, is_automatic=True), destination, opened(location)):
+    with planned_restore(file_env(), Request(LATEST, is_automatic=True), destination, open_files(location)):
         pass
 
 
 def downloaded(bucket: Bucket, word: str) -> int:
+    """Return how many different objects with `word` in their key were downloaded."""
     return sum(word in key for key in bucket.downloads)
 
 
 @pytest.fixture
 def bucket(tmp_path: Path, monkeypatch):
+    """A local S3 server that counts requests. It has the directory `bucket.root` at LOCATION."""
     with serving(tmp_path / "bucket") as served:
         for name, value in served.environ.items():
             monkeypatch.setenv(name, value)
@@ -68,9 +79,10 @@ def bucket(tmp_path: Path, monkeypatch):
 @pytest.mark.release
 def test_a_run_reads_few_files_of_earlier_runs(bucket, tmp_path):
     write_starts(bucket.root, 60)
-    expire.expire(opened(LOCATION), Keep(), time.time_ns, confirm=True)
+    expire.expire(open_files(LOCATION), Keep(), time.time_ns, confirm=True)
     earlier = {str(path.relative_to(bucket.root)) for path in bucket.root.rglob("*")}
     bucket.reset()
+
     assert run_job(tmp_path / "data", LOCATION, bucket.environ) == 61
     assert len(earlier & bucket.downloads.keys()) <= 20, bucket.downloads
 
@@ -80,20 +92,25 @@ def test_an_automatic_restore_spares_the_next_one_its_requests(bucket, has_parts
     requests = []
     for runs in (5, RUNS):
         write_starts(bucket.root / str(runs), runs)
-        for part in () if has_parts else bucket.root.glob("*/wal/*.part"):
-            part.unlink()
+        if not has_parts:
+            for part in bucket.root.glob("*/wal/*.part"):
+                part.unlink()
         plan_start(bucket.root / str(runs), tmp_path)
         bucket.reset()
-        path_to(f"{LOCATION}/{runs}")
+        recovery_path(f"{LOCATION}/{runs}")
         requests.append(bucket.requests)
-    assert requests[0] == requests[1]
+
+    after_few_runs, after_many_runs = requests
+    assert after_few_runs == after_many_runs
 
 
 @pytest.mark.parametrize("kind", [TargetKind.INDEX, TargetKind.TIME])
 def test_an_old_target_needs_few_manifests(bucket, kind):
     end = write_starts(bucket.root, RUNS)[8]
-    remember_log(opened(bucket.root))
-    path = path_to(LOCATION, Target(kind, "then", index=end.point.index, time_ns=end.time_ns))
+    remember_log(open_files(bucket.root))
+
+    path = recovery_path(LOCATION, Target(kind, "then", index=end.point.index, time_ns=end.time_ns))
+
     assert path.cut.index == end.point.index
     assert path.snapshot.manifest.history == end.history
     assert downloaded(bucket, names.MANIFEST) <= 6
@@ -104,31 +121,38 @@ def test_an_old_target_needs_few_manifests(bucket, kind):
 def test_a_late_upload_of_a_distant_ancestor_is_a_conflict(tmp_path, is_appended):
     ancestor = write_starts(tmp_path, RUNS)[2]
     plan_start(tmp_path, tmp_path)
+
+    # The third run uploads a write after its log was cached, in a new part or at the end of the cached one.
     write_log(tmp_path, ancestor, [put(-1)], names.PART)
     cached, late = sorted(tmp_path.glob("wal/00000003-*.part"))
-    assert cached.name in known_files(opened(tmp_path))
+    assert cached.name in known_files(open_files(tmp_path))
     if is_appended:
         cached.write_bytes(cached.read_bytes() + late.read_bytes()[SEGMENT_HEADER_BYTES:])
         late.unlink()
+
+    # The conflict is reported, also after the cache has been renewed.
     for _ in range(2):
         with pytest.raises(WrongHistory):
-            path_to(tmp_path)
-        remember_log(opened(tmp_path))
+            recovery_path(tmp_path)
+        remember_log(open_files(tmp_path))
 
 
 def test_a_restore_falls_back_to_skipped_backups_and_checks_cached_parts(tmp_path):
     ends = write_starts(tmp_path, RUNS)
-    remember_log(opened(tmp_path))
-    for backup in opened(tmp_path).backups()[:5]:
+    remember_log(open_files(tmp_path))
+    for backup in open_files(tmp_path).backups()[:5]:
         Path(backup.published.path, names.MANIFEST).write_bytes(b"corrupt")
-    path = path_to(tmp_path)
+
+    path = recovery_path(tmp_path)
     assert path.snapshot.manifest.history == ends[-6].history
     assert path.cut.index == ends[-1].point.index
+
+    # Corrupt a part that this restore must replay, and whose header is cached.
     part = sorted(tmp_path.glob("wal/*.part"))[-3]
     data = part.read_bytes()
     part.write_bytes(data[:-1] + bytes([data[-1] ^ 0x55]))
     with pytest.raises(Corrupt):
-        path_to(tmp_path)
+        recovery_path(tmp_path)
 
 
 def test_the_memory_of_a_plan_is_linear_in_the_number_of_timelines(tmp_path):
@@ -137,24 +161,26 @@ def test_the_memory_of_a_plan_is_linear_in_the_number_of_timelines(tmp_path):
         write_starts(tmp_path / str(expired), 2, expired=expired)
         tracemalloc.start()
         try:
-            path_to(tmp_path / str(expired))
+            recovery_path(tmp_path / str(expired))
             peaks.append(tracemalloc.get_traced_memory()[1])
         finally:
             tracemalloc.stop()
+
+    # Four times the timelines would take 16 times the memory if the growth were quadratic.
     assert peaks[1] < 6 * peaks[0]
 
 
 def mistype_a_name(root: Path) -> None:
     with pytest.raises(BeyondArchive):
-        path_to(root, Target(TargetKind.NAME, "mistyped", name="mistyped"))
+        recovery_path(root, Target(TargetKind.NAME, "mistyped", name="mistyped"))
 
 
 def delete_a_backup(root: Path) -> None:
-    manage.delete(opened(root), "latest", time.time_ns())
+    manage.delete(open_files(root), "latest", time.time_ns())
 
 
 def check_quickly(root: Path) -> None:
-    assert verify.verify(opened(root), verify.QUICK).ok
+    assert verify.verify(open_files(root), verify.QUICK).ok
 
 
 @pytest.mark.parametrize("command", [mistype_a_name, delete_a_backup, check_quickly])
@@ -165,20 +191,26 @@ def test_the_work_of_a_command_is_linear_in_the_number_of_timelines(tmp_path, co
         with cProfile.Profile() as profile:
             command(tmp_path / str(expired))
         calls.append(sum(entry.callcount for entry in profile.getstats()))
+
+    # Four times the timelines would take 16 times the calls if the growth were quadratic.
     assert calls[1] < 5 * calls[0]
 
 
 def test_the_windows_of_all_timelines_are_those_of_each(tmp_path):
     ends = write_starts(tmp_path, 6)
     write_log(tmp_path, ends[2], [put(-1)], names.PART)
-    repository = opened(tmp_path)
+    repository = open_files(tmp_path)
     backups, _ = snapshots_in(repository.files, repository.snapshots)
+
+    # Remove each log file in turn, and compare with all backups, with every third, and with none.
     for path in sorted(tmp_path.glob("wal/*")):
         path.rename(tmp_path / "lost")
         catalog = open_log(repository)
         for kept in (backups, backups[::3], []):
             bases = kept + empty_snapshots(catalog, kept, 1)
-            expected = {one: windows(catalog, bases, history) for one, history in catalog.histories.items()}
+            expected = {
+                timeline: windows(catalog, bases, history) for timeline, history in catalog.histories.items()
+            }
             assert all_windows(catalog, bases) == expected, path
         (tmp_path / "lost").rename(path)
 
@@ -186,7 +218,7 @@ def test_the_windows_of_all_timelines_are_those_of_each(tmp_path):
 def test_verification_reads_the_history_files_that_a_restore_skips(tmp_path):
     write_starts(tmp_path, 3)
     min(tmp_path.glob("wal/*.history")).write_bytes(b"corrupt")
-    (problem,) = verify.verify(opened(tmp_path), verify.QUICK).problems
+    (problem,) = verify.verify(open_files(tmp_path), verify.QUICK).problems
     assert problem.detail["file_kind"] == "history"
 
 
@@ -195,7 +227,8 @@ def test_automatic_verification_and_expiry_read_few_backups(bucket):
     params = {"config": encode_config(Config()), "location": LOCATION, "timeline": timeline}
     helper_jobs.expire_backups.perform(file_env(), params)
     bucket.reset()
-    backup = {"backup": opened(bucket.root).find("latest").id}
+
+    backup = {"backup": open_files(bucket.root).find("latest").id}
     assert helper_jobs.verify_backup.perform(file_env(), params | backup) == {"problems": ""}
     assert helper_jobs.expire_backups.perform(file_env(), params)["confirmed"]
     assert len(bucket.downloads) <= 10, bucket.downloads
@@ -203,10 +236,11 @@ def test_automatic_verification_and_expiry_read_few_backups(bucket):
 
 def test_the_cache_does_not_change_what_expires_when_a_file_is_lost(tmp_path):
     keep = Keep(snapshot_days=2, full_days=3, least=2)
-    write_starts(tmp_path, RUNS, DAY_NS // 4)
-    repository = opened(tmp_path)
+    write_starts(tmp_path, RUNS, interval_ns=DAY_NS // 4)
+    repository = open_files(tmp_path)
     assert expire.expire(repository, keep, time.time_ns, confirm=True).marked
-    shutil.rmtree(tmp_path / "records/condemned")
+    shutil.rmtree(tmp_path / "records/condemned")  # the marks
+
     for path in [*tmp_path.glob("tables/*"), *tmp_path.glob("records/check/*")]:
         path.rename(tmp_path / "lost")
         cached = expire.expire(repository, keep, time.time_ns, confirm=False, use_cache=True)
@@ -215,11 +249,16 @@ def test_the_cache_does_not_change_what_expires_when_a_file_is_lost(tmp_path):
 
 
 def test_short_runs_expire_once_in_each_interval(tmp_path):
-    repository = opened(tmp_path)
-    assert expiry_schedule.is_due(repository, Keep(), "first", 100, 10)
+    repository = open_files(tmp_path)
+
+    def is_due(timeline, now_ns, **limits):
+        return expiry_schedule.is_due(repository, Keep(**limits), timeline, now_ns, interval_ns=10)
+
+    assert is_due("first", 100)
     expiry_schedule.note_done(repository, Keep(), "first", 100)
-    assert not expiry_schedule.is_due(repository, Keep(), "second", 109, 10)
-    assert expiry_schedule.is_due(repository, Keep(), "second", 110, 10)
-    assert expiry_schedule.is_due(repository, Keep(), "second", 99, 10)
-    assert expiry_schedule.is_due(repository, Keep(), "first", 101, 10)
-    assert expiry_schedule.is_due(repository, Keep(full_days=8), "second", 101, 10)
+
+    assert not is_due("second", 109), "another run has expired within the interval"
+    assert is_due("second", 110), "the interval has passed"
+    assert is_due("second", 99), "the clock was set back"
+    assert is_due("first", 101), "a run is not held back by its own record"
+    assert is_due("second", 101, full_days=8), "the limits have changed"

@@ -1,4 +1,9 @@
-"""The cost of a command follows its work, not the age of the repository."""
+"""The number of requests of a command follows its work, not the age of the repository.
+
+`write_aged` writes a repository of 200 log segments, with a backup after every 40. `time_of(n)` is the time
+of segment n. A local S3 server serves it, and counts the requests and downloads of each command. The cache is
+the record `log/headers.json`, which holds the headers of the older segments.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,7 @@ import pytest
 
 from neumann.backends.s3 import S3Backend
 from neumann.env.scratch import Spool
-from neumann.errors import ColdObject
+from neumann.errors import ColdObject, Corrupt
 from neumann.format.times import time_text
 from tests.support.aged_repository import LAST_POINT, TABLE, time_of, write_aged
 from tests.support.bucket import LOCATION, serving
@@ -17,10 +22,12 @@ from tests.support.cli import run_admin
 
 pytestmark = pytest.mark.integration
 
-SEGMENTS, RECENT = 200, 40
+SEGMENTS = 200
+RECENT = 40  # the segments after the newest backup
+# The requests for listings, records, manifests and table files. It is far below the number of old segments.
 OVERHEAD = 70
-"""Listings, records, manifests and table files. It is far below the number of old segments."""
-RECENTLY, LONG_AGO = time_text(time_of(SEGMENTS - 10)), time_text(time_of(5))
+RECENTLY = time_text(time_of(SEGMENTS - 10))
+LONG_AGO = time_text(time_of(5))
 RESTORE = ("wal-replay", "--node-id", "n1", "--to", "restored")
 COMMANDS = {
     "latest": (*RESTORE, "--until", "latest"),
@@ -42,12 +49,14 @@ def original(tmp_path_factory) -> Path:
 
 @pytest.fixture
 def bucket(original: Path, tmp_path: Path):
+    """An S3 server with a copy of the repository that the test may change."""
     with serving(shutil.copytree(original, tmp_path / "bucket")) as served:
         yield served
 
 
 @pytest.fixture
 def admin(bucket, tmp_path: Path, monkeypatch):
+    """Resets the counters of the bucket, and runs a `neumann-admin` command on it."""
     monkeypatch.chdir(tmp_path)
 
     def run(*words: object):
@@ -62,17 +71,20 @@ def segments(bucket) -> list[str]:
     return sorted(f"wal/{path.name}" for path in bucket.root.glob("wal/*.wal"))
 
 
-def result(name: str, ended) -> object:
-    """What must not depend on the cache."""
-    assert ended.code == 0, ended
+def outcome_of(name: str, result) -> object:
+    """Assert that the command has succeeded, and return the output that must not depend on the cache."""
+    assert result.code == 0, result
     if name in ("latest", "time", "name"):
-        return ended.json["plan"]["cut"], ended.json["restored"]["content_digest"]
-    return {key: ended.json[key] for key in ("windows", "restore_points")} if name == "list" else ended.out
+        return result.json["plan"]["cut"], result.json["restored"]["content_digest"]
+    if name == "list":
+        return {key: result.json[key] for key in ("windows", "restore_points")}
+    return result.out
 
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_only_recent_segments_are_downloaded_and_each_once(name: str, bucket, admin) -> None:
     assert admin(*COMMANDS[name]).code == 0
+
     assert bucket.requests <= RECENT + OVERHEAD
     downloads = {key: count for key, count in bucket.downloads.items() if key.endswith(".wal")}
     assert set(downloads) <= set(segments(bucket)[-RECENT:])
@@ -82,7 +94,9 @@ def test_only_recent_segments_are_downloaded_and_each_once(name: str, bucket, ad
 @pytest.mark.parametrize("name", ["name", "search", "list"])
 @pytest.mark.parametrize("cache", ["missing", "corrupt", "stale"])
 def test_the_cache_changes_no_result(name: str, cache: str, bucket, admin, tmp_path: Path) -> None:
-    expected, path = result(name, admin(*COMMANDS[name])), bucket.root / "records/log/headers.json"
+    expected = outcome_of(name, admin(*COMMANDS[name]))
+
+    path = bucket.root / "records/log/headers.json"
     if cache == "stale":
         write_aged(tmp_path / "earlier", 2 * RECENT, RECENT)
         shutil.copy(tmp_path / "earlier/records/log/headers.json", path)
@@ -90,7 +104,8 @@ def test_the_cache_changes_no_result(name: str, cache: str, bucket, admin, tmp_p
         path.write_bytes(path.read_bytes()[:-100])
     else:
         path.unlink()
-    assert result(name, admin(*COMMANDS[name])) == expected
+
+    assert outcome_of(name, admin(*COMMANDS[name])) == expected
 
 
 @pytest.mark.parametrize("name", ["latest", "time"])
@@ -111,22 +126,30 @@ def test_a_drill_reads_the_log_once_and_in_parallel(bucket, admin) -> None:
 
 @pytest.mark.parametrize("has_cache", [True, False])
 def test_cold_objects_are_not_read_unless_needed(has_cache: bool, bucket, admin) -> None:
-    expected = {name: result(name, admin(*COMMANDS[name])) for name in ("latest", "name", "search")}
+    """Cold objects are in an archive storage class, and cannot be read until they are thawed."""
+    expected = {name: outcome_of(name, admin(*COMMANDS[name])) for name in ("latest", "name", "search")}
     bucket.cold = set(segments(bucket)[: SEGMENTS - 2 * RECENT])
     if not has_cache:
         shutil.rmtree(bucket.root / "records/log")
+
+    # Restores, searches and checks work without the old segments.
     for name, before in expected.items():
-        assert result(name, admin(*COMMANDS[name])) == before
+        assert outcome_of(name, admin(*COMMANDS[name])) == before
         assert not bucket.cold & set(bucket.downloads)
     for words in (("backup-list",), ("wal-verify",)):
         checked = admin(*words)
-        assert checked.code == 0 and not bucket.cold & set(bucket.downloads), checked
-    assert any("cold storage" in what for what in checked.json["skipped"])
+        assert checked.code == 0, checked
+        assert not bucket.cold & set(bucket.downloads), checked
+    assert any("cold storage" in skipped for skipped in checked.json["skipped"])
+
+    # A restore to an old time names the six segments that it needs, and succeeds once they are thawed.
     refused = admin(*RESTORE, "--until", LONG_AGO)
-    assert refused.code == ColdObject.exit_code and '"code": "cold' in refused.err, refused
+    assert refused.code == ColdObject.exit_code, refused
+    assert '"code": "cold' in refused.err, refused
     assert all(key in refused.err for key in segments(bucket)[:6])
     bucket.cold.clear()
-    assert admin(*RESTORE, "--until", LONG_AGO).json["plan"]["cut"]["index"] == 6 * 21 - 1
+    entries_per_segment = 21  # 20 rows and the seal
+    assert admin(*RESTORE, "--until", LONG_AGO).json["plan"]["cut"]["index"] == 6 * entries_per_segment - 1
 
 
 def test_a_restore_does_not_trust_the_cache(bucket, admin) -> None:
@@ -134,17 +157,21 @@ def test_a_restore_does_not_trust_the_cache(bucket, admin) -> None:
     first, second = (bucket.root / key for key in segments(bucket)[2:4])
     assert first.stat().st_size == second.stat().st_size
     shutil.copy(first, second)
-    assert admin(*RESTORE, "--until", LONG_AGO).code == 5
+
+    assert admin(*RESTORE, "--until", LONG_AGO).code == Corrupt.exit_code
 
 
 @pytest.mark.parametrize("spills", [True, False])
 def test_downloads_beyond_the_memory_limit(spills: bool, tmp_path: Path, monkeypatch) -> None:
+    """A `Spool` keeps downloads. Beyond its memory limit, it spills them to a file or drops them."""
     monkeypatch.setattr("neumann.env.scratch._MEMORY_BYTES", 25)
     monkeypatch.setattr("neumann.env.scratch._SPILLING_MEMORY_BYTES", 12)
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    spool, files = Spool(spills=spills), {str(n): bytes([n]) * (10 + n) for n in range(5)}
+    spool = Spool(spills=spills)
+    files = {str(n): bytes([n]) * (10 + n) for n in range(5)}  # 10 to 14 bytes each
     for name, data in files.items():
         spool.put(name, data)
+
     kept = {name: spool.get(name) for name in files if name in spool}
     assert kept == (files if spills else {"4": files["4"]})
     assert not list(tmp_path.iterdir())
@@ -161,17 +188,18 @@ def test_encryption_adds_only_a_few_requests(original: Path, tmp_path: Path, mon
         ("expire", "--confirm", "--repo", "sealed", *key),  # it writes the cache of a copy
     ):
         assert run_admin(words, {}, monkeypatch).code == 0
+
     with serving(tmp_path / "sealed") as bucket:
         for name in ("latest", "search", "list"):
             bucket.reset()
-            assert (
-                run_admin([*COMMANDS[name], "--repo", LOCATION, *key], bucket.environ, monkeypatch).code == 0
-            )
+            result = run_admin([*COMMANDS[name], "--repo", LOCATION, *key], bucket.environ, monkeypatch)
+            assert result.code == 0
             assert bucket.requests <= RECENT + OVERHEAD, name
 
 
 def test_only_the_copy_of_a_restore_looks_for_a_table_file(admin, monkeypatch) -> None:
-    looked_for, stat = [], S3Backend.stat
+    looked_for = []
+    stat = S3Backend.stat
 
     def note_stat(backend: S3Backend, key: str):
         looked_for.append(key)

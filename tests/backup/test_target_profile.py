@@ -1,4 +1,8 @@
-"""`backup-copy --target-profile` between two S3 servers that check their different keys."""
+"""`backup-copy --target-profile` copies between two S3 providers with different credentials.
+
+Two local MinIO servers, which check their keys, play the providers. The environment has the credentials of
+the source, and an AWS profile those of the target. `Months` builds a repository with daily backups.
+"""
 
 import json
 
@@ -16,6 +20,7 @@ LOCATION = f"s3://{remotes.BUCKET}/app"
 
 
 def profile(name, server, secret):
+    """Return a section of the AWS configuration file for this server."""
     return (
         f"[profile {name}]\nendpoint_url = {server.environ['AWS_ENDPOINT_URL']}\nregion = us-east-1\n"
         f"aws_access_key_id = test\naws_secret_access_key = {secret}\n"
@@ -23,6 +28,7 @@ def profile(name, server, secret):
 
 
 def source_policy():
+    """Return an IAM policy that may read the source, and write only the records of its copies."""
     bucket = f"arn:aws:s3:::{remotes.BUCKET}"
     allowed = {"ListBucket": bucket, "GetObject": f"{bucket}/*", "PutObject": f"{bucket}/app/records/copy/*"}
     statements = [
@@ -50,16 +56,22 @@ def test_a_profile_reaches_a_bucket_of_the_same_name_at_another_provider(
         for name, value in (first.environ | {"AWS_CONFIG_FILE": str(config)}).items():
             monkeypatch.setenv(name, value)
         newest = Repository(months.path).copy_to(LOCATION).newest_backup
+
+        # A wrong key, the source itself, an unknown profile, and a target outside S3 are refused.
         for name, error in {"wrong-key": Unavailable, "same": BadInput, "unknown": ConfigError}.items():
             with pytest.raises(error):
                 Repository(LOCATION).copy_to(LOCATION, target_profile=name)
         with pytest.raises(BadInput):
             Repository(LOCATION).copy_to(tmp_path, target_profile="offsite")
-        words = "backup-copy", "--repo", LOCATION, LOCATION, "--backups-only", "--target-profile", "offsite"
-        copied = run_admin(words, first.limited_to(source_policy()), monkeypatch)
+
+        # The copy needs only minimal rights at the source, where it records its result.
+        command = "backup-copy", "--repo", LOCATION, LOCATION, "--backups-only", "--target-profile", "offsite"
+        copied = run_admin(command, first.limited_to(source_policy()), monkeypatch)
         assert copied.code == 0, copied.err
-        assert [one.newest_backup for one in Repository(LOCATION).list().copies] == [newest]
+        assert [item.newest_backup for item in Repository(LOCATION).list().copies] == [newest]
+
+        # The second provider has the backup.
         for name, value in second.environ.items():
             monkeypatch.setenv(name, value)
-        assert [one.id for one in Repository(LOCATION).list().backups] == [newest]
+        assert [item.id for item in Repository(LOCATION).list().backups] == [newest]
         assert Repository(LOCATION).verify("restore").ok

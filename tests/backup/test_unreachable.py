@@ -1,5 +1,10 @@
-"""A part of a repository that cannot be reached is not an empty one, and a copy does not ignore a corrupt
-target."""
+"""An unreachable part of a repository is not taken for empty, and a copy does not ignore a corrupt target.
+
+A part is unreachable if it is a dangling symbolic link, as to a volume that is not mounted.
+
+`Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
+and archives a row, and takes a verified backup.
+"""
 
 from __future__ import annotations
 
@@ -22,34 +27,42 @@ from tests.support.months import Months, files_in
 
 @pytest.fixture
 def months(tmp_path):
-    made = Months(tmp_path / "cluster")
-    made.pass_days(2)
-    Repository(made.path).pin("latest")
-    assert Repository(made.path).verify().ok
-    return made
+    """A verified repository with two daily backups, of which the newest is pinned."""
+    history = Months(tmp_path / "cluster")
+    history.pass_days(2)
+    Repository(history.path).pin("latest")
+    assert Repository(history.path).verify().ok
+    return history
 
 
 @pytest.fixture(params=["plain", "encrypted"])
-def second(request, months, tmp_path):
-    """A complete copy, and the directory that has its wal/."""
-    root, key = tmp_path / "second", None
+def second_site(request, months, tmp_path):
+    """A complete copy of the repository, and the directory that contains its wal/ and snapshots/."""
+    root = tmp_path / "second"
+    key = None
     root.mkdir()
     if request.param == "encrypted":
-        create_key_file(key := f"{tmp_path}/key")
+        key = f"{tmp_path}/key"
+        create_key_file(key)
     repo = Repository(root, encryption_key_file=key)
     assert Repository(months.path).copy_to(repo).ok
     return repo, root / "encrypted" if key else root
 
 
-def dangle(path):
-    shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
+def replace_with_dangling_link(path):
+    """Replace the file or directory with a link to a volume that is not mounted."""
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
     path.symlink_to("unmounted/volume")
 
 
 @pytest.mark.parametrize("part", ["wal", "snapshots"])
-def test_every_call_refuses_a_dangling_directory(months, second, tmp_path, part):
-    repo, root = second
-    dangle(root / part)
+def test_every_call_refuses_a_dangling_directory(months, second_site, tmp_path, part):
+    repo, root = second_site
+    replace_with_dangling_link(root / part)
+
     for call in (
         repo.list,
         repo.verify,
@@ -67,19 +80,21 @@ def test_every_call_refuses_a_dangling_directory(months, second, tmp_path, part)
     "location", ["directory", pytest.param("host", marks=pytest.mark.release)], indirect=True
 )
 def test_a_dangling_log_is_refused_on_every_file_system(location, tmp_path):
-    dangle(tmp_path / "repo/wal")
+    replace_with_dangling_link(tmp_path / "repo/wal")
     with pytest.raises(RefusedByState):
         Repository(location).expire()
 
 
 @pytest.mark.parametrize("pattern", ["records", "records/pin", "records/pin/*"])
-def test_dangling_records_stop_expiry_and_copies_but_no_restore(months, second, tmp_path, pattern):
-    repo, root = second
+def test_dangling_records_stop_expiry_and_copies_but_no_restore(months, second_site, tmp_path, pattern):
+    repo, root = second_site
     backup = repo.list().backups[0].id
-    dangle(next(root.glob(pattern)))
+    replace_with_dangling_link(next(root.glob(pattern)))
+
     for call in (repo.verify, repo.expire, lambda: repo.copy_to(Repository(months.path))):
         with pytest.raises(RefusedByState):
             call()
+
     assert repo.restore(tmp_path / "latest", until="latest").rows
     assert repo.restore(tmp_path / "backup", until_name=backup).rows
 
@@ -89,7 +104,8 @@ def test_a_copy_refuses_a_dangling_file(months, tmp_path, part):
     (tmp_path / "second").mkdir()
     segment = segment_files(f"{months.path}/wal")[-1]
     backup = next(months.path.glob("snapshots/*-*"))
-    dangle(backup if part == "backup" else segment.with_name(f"{segment.name}.part"))
+    replace_with_dangling_link(backup if part == "backup" else segment.with_name(f"{segment.name}.part"))
+
     with pytest.raises(RefusedByState):
         Repository(months.path).copy_to(tmp_path / "second")
 
@@ -101,27 +117,31 @@ def test_a_copy_of_an_empty_mount_point_fails(months, tmp_path, part, error):
     repository.write_record("backup", repository.find("latest").id, {"name": "nightly"})
     (months.path / part).rename(tmp_path / "unmounted")
     (months.path / part).mkdir()
-    done = copy(repository, months.repository(tmp_path / "second"), lambda: 0)
-    assert [type(problem) for problem in done.problems] == [error]
+
+    result = copy(repository, months.repository(tmp_path / "second"), lambda: 0)
+    assert [type(problem) for problem in result.problems] == [error]
 
 
 @pytest.mark.parametrize("pattern", ["wal/*.history", "snapshots/*/manifest"])
-def test_a_copy_replaces_a_corrupt_file_at_the_target(months, second, tmp_path, pattern):
-    repo, root = second
-    for path in (next(root.glob(pattern)), *root.glob("key.1")):
+def test_a_copy_replaces_a_corrupt_file_at_the_target(months, second_site, tmp_path, pattern):
+    repo, root = second_site
+    for path in (next(root.glob(pattern)), *root.glob("key.1")):  # Only an encrypted target has a key file.
         corrupt(path)
     months.pass_days(1)
+
     assert Repository(months.path).copy_to(repo).ok
     assert repo.verify().ok
     assert repo.restore(tmp_path / "restored", until="latest").rows
 
 
-def test_a_corrupt_history_file_that_the_source_cannot_replace_fails_the_copy(months, second):
-    repo, root = second
+def test_a_corrupt_history_file_that_the_source_cannot_replace_fails_the_copy(months, second_site):
+    repo, root = second_site
     corrupt(next(root.glob("wal/*.history")))
-    before, own = files_in(root), next(months.path.glob("wal/*.history"))
+
+    before = files_in(root)
+    source_history = next(months.path.glob("wal/*.history"))
     for harm in (corrupt, lambda path: path.unlink()):
-        harm(own)
+        harm(source_history)
         assert {type(error) for error in Repository(months.path).copy_to(repo).problems} == {Corrupt}
     assert files_in(root) == before
 
@@ -133,11 +153,14 @@ def test_no_backup_is_stored_beside_a_log_that_has_vanished(tmp_path):
     with neumann.sync.open(tmp_path / "data") as db:
         db.put("t", "k", 1)
         db.backup(tmp_path / "repo")
+
+        # Record a segment as archived, and then remove the log.
         with opened(f"{tmp_path}/repo") as (_, files):
             timeline = files.find("latest").manifest.history.timeline
             files.write(f"wal/{names.segment_name(timeline, 1)}", b"")
             note_log(files)
         shutil.rmtree(tmp_path / "repo/wal")
+
         before = files_in(tmp_path / "repo")
         db.put("t", "k", 2)
         with pytest.raises(RefusedByState):

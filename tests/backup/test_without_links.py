@@ -1,4 +1,11 @@
-"""A mount without hard links holds backups at their full size, and refuses the log."""
+"""A mount without hard links holds backups at their full size, and refuses the log.
+
+In a directory, backups normally share their table files as hard links. The fixture `mount` makes `os.link`
+fail below one directory, with the errno that `code` names.
+
+`Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
+and archives a row, and takes a verified backup.
+"""
 
 import errno
 import os
@@ -16,18 +23,21 @@ from neumann.errors import RefusedByState
 from tests.backup.conftest import problems_in
 from tests.support.months import Months, files_in
 
-ERRORS = pytest.mark.parametrize("code", ["EPERM", "ENOTSUP", "ENOSYS", "EIO"])
+for_each_link_error = pytest.mark.parametrize("code", ["EPERM", "ENOTSUP", "ENOSYS", "EIO"])
 
 
 @pytest.fixture
 def code():
+    """The error of link(2), unless a test is parametrized with others."""
     return "EPERM"
 
 
 @pytest.fixture
 def mount(tmp_path, monkeypatch, code):
     """A directory in which link(2) fails with this error."""
-    directory, real_link, number = tmp_path / "mount", os.link, getattr(errno, code)
+    directory = tmp_path / "mount"
+    real_link = os.link
+    number = getattr(errno, code)
 
     def link(source, target):
         if str(target).startswith(f"{directory}/"):
@@ -53,7 +63,7 @@ def back_up(months, location):
     return upload.create(months.repository(location), source, 0)
 
 
-@ERRORS
+@for_each_link_error
 def test_each_backup_copies_all_files_and_warns(months, mount, caplog):
     for run in (1, 2):
         copied = back_up(months, mount)
@@ -63,29 +73,35 @@ def test_each_backup_copies_all_files_and_warns(months, mount, caplog):
 
 
 def test_a_copy_of_several_backups_warns_once(months, mount, tmp_path, caplog):
-    (source := tmp_path / "source").mkdir()
+    source = tmp_path / "source"
+    source.mkdir()
     for _ in range(3):
         back_up(months, source)
     assert not caplog.records
+
     result = copy(months.repository(source), months.repository(mount), lambda: 0)
+
     assert result.ok
     assert files_in(mount) == files_in(source)
     # One warning is about the links, and the other about the log that the source lacks.
     assert [record.module for record in caplog.records] == ["upload", "copy"]
 
 
-@ERRORS
+@for_each_link_error
 def test_a_copy_of_the_log_is_refused_with_a_remedy_that_works(months, mount, code):
-    source, target = months.repository(), months.repository(mount)
+    source = months.repository()
+    target = months.repository(mount)
     with pytest.raises(OSError if code == "EIO" else RefusedByState, match=r"hard links.*--backups-only"):
         copy(source, target, lambda: 0)
     assert not [path for path in mount.rglob("*") if path.is_file()]
+
     assert copy(source, target, lambda: 0, backups_only=True).ok
     assert not problems_in(target)
 
 
 def test_a_new_encrypted_repository_is_refused(months, mount, tmp_path):
-    create_key_file(key_file := f"{tmp_path}/key")
+    key_file = f"{tmp_path}/key"
+    create_key_file(key_file)
     with pytest.raises(RefusedByState):
         Repository(months.path).copy_to(Repository(mount, encryption_key_file=key_file), backups_only=True)
 
@@ -93,21 +109,27 @@ def test_a_new_encrypted_repository_is_refused(months, mount, tmp_path):
 def test_a_repair_replaces_every_corrupt_copy(months, mount):
     for _ in range(2):
         back_up(months, mount)
-    repository, paths = months.repository(mount), sorted(mount.glob("snapshots/*/*.table"))
+    repository = months.repository(mount)
+    paths = sorted(mount.glob("snapshots/*/*.table"))
     intact = [path.read_bytes() for path in paths]
+
     for path in paths:
         path.write_bytes(b"corrupt")
     damage.record(repository, damage.examine(repository, list(map(str, paths))).corrupt, 0)
+
     assert len(back_up(months, mount).repaired) == 2
     assert [path.read_bytes() for path in paths] == intact
 
 
 def test_an_encrypted_repository_that_was_moved_there_warns_too(months, mount, tmp_path, caplog):
-    create_key_file(key_file := f"{tmp_path}/key")
-    (earlier := tmp_path / "earlier").mkdir()
+    key_file = f"{tmp_path}/key"
+    create_key_file(key_file)
+    earlier = tmp_path / "earlier"
+    earlier.mkdir()
     Backends(RealDisk()).repository(str(earlier), key_file).check_access()
     earlier.rename(mount)
     target = RepositoryFiles(Backends(RealDisk()), str(mount), b"x", key_file)
+
     with pytest.raises(RefusedByState):
         copy(months.repository(), target, lambda: 0)
     assert copy(months.repository(), target, lambda: 0, backups_only=True).ok
@@ -116,7 +138,8 @@ def test_an_encrypted_repository_that_was_moved_there_warns_too(months, mount, t
 
 def test_a_backup_needs_no_permission_for_the_test_of_links(months, tmp_path, monkeypatch):
     """The writer may own only the directories below records/."""
-    (target := tmp_path / "target").mkdir()
+    target = tmp_path / "target"
+    target.mkdir()
     real_open = os.open
 
     def open_unless_denied(path, *arguments, **options):

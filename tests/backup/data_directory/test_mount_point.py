@@ -1,4 +1,10 @@
-"""The data directory is a mount point. The swap happens inside it, because no rename can leave it."""
+"""A restore works if the data directory is a mount point.
+
+No rename can leave a file system, so the old state is swapped for the new one inside the directory.
+
+`Cluster` (tests/support/histories.py) writes the log and the snapshots of a cluster without running a node,
+and knows the rows at each index. Its `seal()` ends a log segment and archives it.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +24,13 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 def mounted(tmp_path: Path) -> Iterator[Path]:
-    """A file system of its own, as a data directory often is."""
+    """The mount point of an empty tmpfs."""
     directory = tmp_path / "mounted"
     directory.mkdir()
-    words = ["mount", "-t", "tmpfs", "-o", "size=64m", "neumann-test", str(directory)]
-    if os.geteuid() != 0 or subprocess.run(words, capture_output=True).returncode:
+    command = ["mount", "-t", "tmpfs", "-o", "size=64m", "neumann-test", str(directory)]
+    if os.geteuid() != 0 or subprocess.run(command, capture_output=True).returncode:
         pytest.skip("only root, with the right to mount, can make a file system")
+
     yield directory
     subprocess.run(["umount", str(directory)], check=True)
 
@@ -35,8 +42,12 @@ def test_a_restore_into_a_mount_point(mounted: Path, tmp_path: Path) -> None:
     cluster.seal()
     copy_tree(DISK, cluster.root, str(mounted))
     cluster.root = str(mounted)
+
     report = run_restore(request(parse_target(until_index=kept.last), cluster))
+
     assert rows_in(DISK, str(mounted)) == cluster.rows_at(kept.last)
     assert report.adopted is not None
     assert (mounted / "aside" / report.adopted.aside_id / "raft/vote").exists()
+
+    # A repetition finds that the restore is already done.
     assert run_restore(request(parse_target(until_index=kept.last), cluster)).already

@@ -1,6 +1,11 @@
-"""The swap at every crash point: the directory holds the complete old state or the complete new one.
+"""After a crash at any point of a swap, the data directory holds the complete old or the complete new state.
 
-What is in aside/ is listed, deleted only by its id, and taken back as a whole or not at all.
+A restore builds its state in a staging directory. `swap_in` then moves the old state to aside/, and the new
+one into place. It keeps a journal, with which `finish_or_undo` recovers at the next start. A state in aside/
+is listed, deleted only by its id, and returned as a whole or not at all.
+
+`SimDisk` is a disk in memory that raises SimCrash at operation number `crash_at`. Its `crash()` returns the
+disk after a loss of power, `kill()` after the death of the process, and `fork()` a copy.
 """
 
 from __future__ import annotations
@@ -30,7 +35,7 @@ OLD = {"raft/vote": b"old", "raft/wal/1.wal": b"old log", "store/1.table": b"old
 NEW = {"raft/vote": b"new", "raft/wal/9.wal": b"new log", "store/9.table": b"new rows", "store/x": b"x"}
 
 
-def put(disk: Disk, root: str, files: dict[str, bytes]) -> None:
+def write_files(disk: Disk, root: str, files: dict[str, bytes]) -> None:
     for name, data in files.items():
         path = f"{root}/{name}"
         directory = path.rpartition("/")[0]
@@ -39,41 +44,49 @@ def put(disk: Disk, root: str, files: dict[str, bytes]) -> None:
         disk.sync_dir(directory)
 
 
-def tree(disk: Disk, root: str) -> dict[str, bytes]:
+def read_tree(disk: Disk, root: str) -> dict[str, bytes]:
+    """Return the contents of all files below `root`, by their relative paths."""
     files: dict[str, bytes] = {}
     for name in disk.list(root):
         path = f"{root}/{name}"
         if disk.stat(path).is_directory:
-            files |= {f"{name}/{below}": data for below, data in tree(disk, path).items()}
+            files |= {f"{name}/{below}": data for below, data in read_tree(disk, path).items()}
         else:
             files[name] = read_file(disk, path)
     return files
 
 
 def state_of(disk: Disk, root: str) -> dict[str, bytes]:
-    return {k: v for k, v in tree(disk, root).items() if k.startswith(("raft/", "store/"))}
+    """Return the files of the active state, without aside/ and the staging directory."""
+    return {
+        path: data for path, data in read_tree(disk, root).items() if path.startswith(("raft/", "store/"))
+    }
 
 
-def prepared(with_old: bool = True) -> SimDisk:
+def staged_disk(with_old: bool = True) -> SimDisk:
+    """Return a disk that is ready for a swap: NEW is staged, and OLD is in place if `with_old`."""
     disk = SimDisk()
     disk.make_dirs(ROOT)
     if with_old:
-        put(disk, ROOT, OLD)
-    put(disk, swap.staging(Paths(ROOT)).root, NEW)
+        write_files(disk, ROOT, OLD)
+    write_files(disk, swap.staging(Paths(ROOT)).root, NEW)
     return disk
 
 
 @pytest.mark.parametrize("with_old", [True, False])
 def test_every_crash_point(with_old: bool) -> None:
-    count_disk = prepared(with_old)
-    begin = count_disk.operations
+    # Count the disk operations of an undisturbed swap.
+    count_disk = staged_disk(with_old)
+    operations_before = count_disk.operations
     swap.swap_in(count_disk, Paths(ROOT), "restore", NOW)
-    steps = count_disk.operations - begin
+    steps = count_disk.operations - operations_before
     assert steps > 8
+
+    # Crash at each of them. The seed decides which unsynced changes survive.
     outcomes = set()
     for step in range(steps):
         for seed in range(6):
-            disk = prepared(with_old)
+            disk = staged_disk(with_old)
             disk.crash_at = disk.operations + step
             with pytest.raises(SimCrash):
                 swap.swap_in(disk, Paths(ROOT), "restore", NOW)
@@ -82,7 +95,7 @@ def test_every_crash_point(with_old: bool) -> None:
 
 
 def finish_through_crashes(disk: SimDisk, with_old: bool, seed: int) -> str:
-    """Restart until one start finishes. The first few crash, each at another step."""
+    """Recover, although up to four attempts crash too, and check the result. Returns "old" or "new"."""
     for step in range(4):
         disk.crash_at = disk.operations + step + seed
         try:
@@ -93,6 +106,7 @@ def finish_through_crashes(disk: SimDisk, with_old: bool, seed: int) -> str:
         break
     disk.crash_at = None
     swap.finish_or_undo(disk, ROOT)
+
     old = OLD if with_old else {}
     state = state_of(disk, ROOT)
     assert state in (old, NEW)
@@ -100,24 +114,28 @@ def finish_through_crashes(disk: SimDisk, with_old: bool, seed: int) -> str:
     assert not disk.exists(swap.staging(Paths(ROOT)).root)
     if state == NEW and with_old:
         (kept,) = swap.list_aside(disk, ROOT)
-        assert tree(disk, kept.path) == OLD
+        assert read_tree(disk, kept.path) == OLD
+
     return "new" if state == NEW else "old"
 
 
 def test_what_was_set_aside_is_moved_back_when_the_new_state_is_gone() -> None:
-    disk = prepared()
-    begin = disk.operations
+    disk = staged_disk()
+    operations_before = disk.operations
     swap.swap_in(disk.fork(), Paths(ROOT), "restore", NOW)
+
     undone = 0
     for step in range(40):
-        disk = prepared()
-        disk.crash_at = begin + step
+        disk = staged_disk()
+        disk.crash_at = operations_before + step
         try:
             swap.swap_in(disk, Paths(ROOT), "restore", NOW)
         except SimCrash:
             disk = disk.kill()
-        if state_of(disk, ROOT).keys() & NEW.keys() - OLD.keys() or not disk.exists(Paths(ROOT).journal):
-            continue
+        has_new_files = bool(state_of(disk, ROOT).keys() & (NEW.keys() - OLD.keys()))
+        if has_new_files or not disk.exists(Paths(ROOT).journal):
+            continue  # Only a swap that has begun, but has moved nothing in, is of interest.
+
         disk.remove_tree(swap.staging(Paths(ROOT)).root)
         assert "undid" in swap.finish_or_undo(disk, ROOT)
         assert state_of(disk, ROOT) == OLD
@@ -146,62 +164,73 @@ def test_a_killed_process_leaves_a_swap_that_the_next_finishes(tmp_path: Path) -
         swap.swap_in(Killed(), Paths(sys.argv[1]), "restore", 1_700_000_000_000_000_000)
         """
     )
-    disk, seen = RealDisk(), set()
+
+    disk = RealDisk()
+    outcomes = set()  # pairs of the exit status and whether the new state is in place
     for renames in range(8):
         root = str(tmp_path / f"d{renames}")
-        put(disk, root, OLD)
-        put(disk, swap.staging(Paths(root)).root, NEW)
+        write_files(disk, root, OLD)
+        write_files(disk, swap.staging(Paths(root)).root, NEW)
         ended = subprocess.run(
             [sys.executable, "-c", program, root, str(renames)],
             env={**os.environ, "PYTHONPATH": os.getcwd()},
             check=False,
         )
         assert ended.returncode in (0, -signal.SIGKILL)
+
         swap.finish_or_undo(disk, root)
         state = state_of(disk, root)
         assert state in (OLD, NEW)
-        seen.add((ended.returncode, state == NEW))
-    assert seen == {(-signal.SIGKILL, False), (-signal.SIGKILL, True), (0, True)}
+        outcomes.add((ended.returncode, state == NEW))
+    assert outcomes == {(-signal.SIGKILL, False), (-signal.SIGKILL, True), (0, True)}
 
 
 def test_rejoin_sets_the_state_aside_and_nothing_is_lost() -> None:
-    disk = prepared()
+    disk = staged_disk()
     aside_id = swap.rejoin(disk, ROOT, NOW)
+
     assert state_of(disk, ROOT) == {}
     (kept,) = swap.list_aside(disk, ROOT)
     assert (kept.id, kept.holds) == (aside_id, ("raft", "store"))
-    assert tree(disk, kept.path) == OLD
+    assert read_tree(disk, kept.path) == OLD
     assert kept.bytes == sum(map(len, OLD.values()))
+
     with pytest.raises(NotFound):
         swap.rejoin(disk, ROOT, NOW)
 
 
 def test_rejoin_of_a_running_server_is_refused() -> None:
-    disk = prepared()
+    disk = staged_disk()
     lock = disk.lock(Paths(ROOT).lock)
+
     with pytest.raises(InUse):
         swap.rejoin(disk, ROOT, NOW)
     lock.release()
+
     assert state_of(disk, ROOT) == OLD
 
 
 def with_old_aside() -> tuple[SimDisk, str]:
-    """NEW is in place, and OLD is in aside/."""
-    disk = prepared()
+    """Return a disk on which NEW is in place and OLD is in aside/, and the id of OLD there."""
+    disk = staged_disk()
     return disk, swap.swap_in(disk, Paths(ROOT), "restore", NOW)
 
 
 def test_ids_of_one_second_differ_and_deleting_needs_the_right_one() -> None:
-    disk = prepared()
+    disk = staged_disk()
     first = swap.set_aside(disk, Paths(ROOT), "rejoin", NOW)
-    put(disk, ROOT, NEW)
+    write_files(disk, ROOT, NEW)
     second = swap.set_aside(disk, Paths(ROOT), "rejoin", NOW)
+
     assert first != second
     assert len(swap.list_aside(disk, ROOT)) == 2
+
+    # Neither an unknown id nor a path deletes anything.
     with pytest.raises(NotFound):
         swap.delete_aside(disk, ROOT, "2001-01-01T000000Z")
     with pytest.raises(BadInput):
         swap.delete_aside(disk, ROOT, "../store")
+
     assert swap.delete_aside(disk, ROOT, first) == sum(map(len, OLD.values()))
     assert [kept.id for kept in swap.list_aside(disk, ROOT)] == [second]
 
@@ -211,25 +240,30 @@ def test_a_return_undoes_a_restore_and_can_itself_be_undone() -> None:
     replaced = swap.return_aside(disk, ROOT, old_id, NOW)
     assert state_of(disk, ROOT) == OLD
     assert [kept.id for kept in swap.list_aside(disk, ROOT)] == [replaced]
+
     assert swap.return_aside(disk, ROOT, replaced, NOW)
     assert state_of(disk, ROOT) == NEW
 
 
 def test_a_return_to_an_empty_directory_sets_nothing_aside() -> None:
-    disk = prepared()
+    disk = staged_disk()
     old_id = swap.set_aside(disk, Paths(ROOT), "rejoin", NOW)
+
     assert swap.return_aside(disk, ROOT, old_id, NOW) == ""
+
     assert state_of(disk, ROOT) == OLD
     assert swap.list_aside(disk, ROOT) == []
 
 
-def test_a_running_server_and_what_is_no_state_are_refused() -> None:
+def test_a_return_is_refused_beside_a_running_server_or_without_a_state() -> None:
     disk, old_id = with_old_aside()
     lock = disk.lock(Paths(ROOT).lock)
     with pytest.raises(InUse):
         swap.return_aside(disk, ROOT, old_id, NOW)
     lock.release()
-    put(disk, f"{Paths(ROOT).aside}/segments", {"1.wal.torn": b"torn"})
+
+    # This entry of aside/ holds only a piece of log.
+    write_files(disk, f"{Paths(ROOT).aside}/segments", {"1.wal.torn": b"torn"})
     with pytest.raises(RefusedByState, match="no state"):
         swap.return_aside(disk, ROOT, "segments", NOW)
     assert state_of(disk, ROOT) == NEW
@@ -238,31 +272,34 @@ def test_a_running_server_and_what_is_no_state_are_refused() -> None:
 @pytest.mark.integration
 def test_every_crash_point_of_a_return() -> None:
     disk, old_id = with_old_aside()
-    begin = disk.operations
+    operations_before = disk.operations
     swap.return_aside(disk.fork(), ROOT, old_id, NOW)
+
     outcomes = set()
     for step in range(40):
         for seed in range(4):
             disk, old_id = with_old_aside()
-            disk.crash_at = begin + step
+            disk.crash_at = operations_before + step
             try:
                 swap.return_aside(disk, ROOT, old_id, NOW)
             except SimCrash:
                 disk = disk.crash(random.Random(seed))
             disk.crash_at = None
             swap.finish_or_undo(disk, ROOT)
+
             state = state_of(disk, ROOT)
             assert state in (OLD, NEW)
             (kept,) = swap.list_aside(disk, ROOT)
-            assert tree(disk, kept.path) == (NEW if state == OLD else OLD)
+            assert read_tree(disk, kept.path) == (NEW if state == OLD else OLD)
             outcomes.add(state == OLD)
     assert outcomes == {True, False}
 
 
 @pytest.mark.parametrize("unmovable", ["raft", "store", "scratch/restore/raft", "scratch/restore/store"])
 def test_a_refused_rename_leaves_the_old_state_even_after_a_crash(unmovable: str) -> None:
+    # Crash one step later each time, until the swap runs to its refusal.
     for step in itertools.count():
-        disk = prepared()
+        disk = staged_disk()
         disk.unmovable = {f"{ROOT}/{unmovable}"}
         disk.crash_at = disk.operations + step
         with pytest.raises((SimCrash, RefusedByState)) as ended:
@@ -270,7 +307,9 @@ def test_a_refused_rename_leaves_the_old_state_even_after_a_crash(unmovable: str
         if ended.type is RefusedByState:
             break
         for seed in range(4):
-            assert finish_through_crashes(disk.fork().crash(random.Random(seed)), True, seed) == "old"
+            crashed = disk.fork().crash(random.Random(seed))
+            assert finish_through_crashes(crashed, with_old=True, seed=seed) == "old"
+
     assert state_of(disk, ROOT) == OLD
     assert not disk.exists(Paths(ROOT).journal)
     assert not disk.list(Paths(ROOT).aside)

@@ -1,4 +1,4 @@
-"""The fixtures that several test files here share."""
+"""Makes the fixture `months` of loss_faults.py available to all tests in this directory."""
 
 from tests.backup.files.loss_faults import months
 

@@ -1,4 +1,12 @@
-"""An aged repository, and the faults that become known losses in it."""
+"""A repository with three days of history, and faults that harm it without harming a restore of `latest`.
+
+The tests of known losses use both. A known loss is corrupt or missing data that an earlier check has
+recorded. Later checks list it, but pass.
+
+`Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
+and archives a row, and takes a verified backup. The row of day 3 has the key "k3", and is written before the
+newest backup.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +20,23 @@ from tests.support.months import Months
 
 @pytest.fixture
 def months(tmp_path, monkeypatch):
-    """Three backups, with log between and after them but not before the first."""
-    monkeypatch.setattr("neumann.backup.verify._RECHECK_S", 0.0)
-    made = Months(tmp_path)
-    made.pass_days(3)
-    made.cluster.put("after", 1)
-    made.cluster.seal()
-    segment_files(f"{made.path}/wal")[0].unlink()
-    assert Repository(made.path).verify("restore").ok
-    return made
+    """A `Months` with three backups, and log between and after them but not before the first.
+
+    The row "after" is only in the log after the newest backup.
+    """
+    monkeypatch.setattr("neumann.backup.verify._RECHECK_S", 0.0)  # no pause before a check looks again
+    history = Months(tmp_path)
+    history.pass_days(3)
+    history.cluster.put("after", 1)
+    history.cluster.seal()
+    segment_files(f"{history.path}/wal")[0].unlink()
+
+    assert Repository(history.path).verify("restore").ok
+    return history
 
 
 def segment_with(months, key):
+    """Return the first archived segment that contains these bytes."""
     return next(path for path in segment_files(f"{months.path}/wal") if key in path.read_bytes())
 
 
@@ -33,6 +46,7 @@ def corrupt_entry(months, key):
 
 
 def oldest(months):
+    """Return the directory of the oldest backup."""
     return months.path / "snapshots" / months.repository().backups()[-1].id
 
 

@@ -1,4 +1,8 @@
-"""The names of check records suit every file system, and the leaders of earlier releases."""
+"""The names of check records suit every file system, and the leaders of earlier releases.
+
+Each verification of a backup leaves a record named `<time>-<backup id>`. Earlier releases wrote the time with
+colons, which some file systems refuse. The two forms do not sort by time within one hour.
+"""
 
 import pytest
 
@@ -15,23 +19,30 @@ def files(tmp_path):
 
 
 def check_at(time):
+    """Return a passed check of the backup 7-1 that ended at this time of day."""
     return Check("7-1", READ, parse_time(f"2026-01-15T{time}Z"), "", "", 7, 0)
 
 
 def write_with_colons(files, time):
+    """Write a check record as an earlier release did."""
     files.write_record(CHECK, f"2026-01-15T{time}.000Z-7-1", check_at(time)._asdict())
 
 
 def test_only_an_hour_that_has_a_name_with_colons_gets_more_of_them(repository):
     write_with_colons(repository, "10:10:00")
+
     for time in ("09:30:00", "10:30:00", "11:30:00"):
         write_check(repository, check_at(time))
+
     times = "093000", "10:10:00", "10:30:00", "113000"
     assert repository.record_names(CHECK) == [f"2026-01-15T{time}.000Z-7-1" for time in times]
 
 
 def test_both_forms_are_ordered_by_time(files):
-    write_check(files, newest := check_at("10:30:00"))
+    newest = check_at("10:30:00")
+    write_check(files, newest)
     write_with_colons(files, "10:10:00")
+
     assert check_names(files)[0] == ("2026-01-15T103000.000Z-7-1", "7-1")
-    assert time_of_next_check(files, "7-1", 0) == newest.ended_ns + 1_000_000
+    millisecond_ns = 1_000_000
+    assert time_of_next_check(files, "7-1", 0) == newest.ended_ns + millisecond_ns

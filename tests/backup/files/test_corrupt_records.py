@@ -1,4 +1,12 @@
-"""A corrupt record stops no backup, and is read conservatively."""
+"""A corrupt record stops no backup, and is read conservatively.
+
+Records are the JSON files in `records/<kind>/` of a repository. A PIN keeps a backup from expiring, a CHECK
+is the result of a verification, and LOG records describe the archived log. Two kinds make deletion safe:
+BEGUN announces a backup in progress, and MARKED lists the files that expiry will delete.
+
+`Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
+and archives a row, and takes a verified backup.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +24,18 @@ from neumann.backup.retention.policy import Keep
 from tests.support.histories import T0
 from tests.support.months import DAY, Months, files_in
 
-KEEP = Keep(1, 1, 1)
+KEEP = Keep(snapshot_days=1, full_days=1, weekly_days=1)
 
 
 @pytest.fixture
 def months(tmp_path: Path) -> Months:
-    made = Months(tmp_path)
-    made.pass_days(5)
-    return made
+    """A repository with five daily backups."""
+    history = Months(tmp_path)
+    history.pass_days(5)
+    return history
 
 
-def corrupt(months, kind, name):
+def corrupt_record(months, kind, name):
     path = months.path / "records" / kind / f"{name}.json"
     path.parent.mkdir(exist_ok=True)
     path.write_bytes(b"{garbage")
@@ -34,7 +43,9 @@ def corrupt(months, kind, name):
 
 
 def expire_twice(months):
-    return [expire(months.repository(), KEEP, lambda at=at: at, confirm=True) for at in (T0, T0 + 2 * DAY)][1]
+    """Mark the expired files, and delete them two days later. Returns the result of the second run."""
+    expire(months.repository(), KEEP, lambda: T0, confirm=True)
+    return expire(months.repository(), KEEP, lambda: T0 + 2 * DAY, confirm=True)
 
 
 @pytest.mark.integration
@@ -42,11 +53,15 @@ def expire_twice(months):
 def test_backups_listings_and_copies_continue(months, tmp_path, kind):
     repository = months.repository()
     newest = repository.backups()[0].id
-    path = corrupt(months, kind, "extent" if kind == LOG else newest)
-    made = upload.create(repository, months.same_rows(newest), T0)
+    path = corrupt_record(months, kind, "extent" if kind == LOG else newest)
+
+    # A sixth backup succeeds. The listing has it, and reports the record as its only problem.
+    created = upload.create(repository, months.same_rows(newest), T0)
     listing = list_repository(repository, KEEP, T0)
-    assert listing.backups[0].id == made.manifest.snapshot_id
+    assert listing.backups[0].id == created.manifest.snapshot_id
     assert [str(path) in problem.message for problem in listing.problems] == [True]
+
+    # A copy takes all six backups. Expiry continues unless it needs the record.
     (tmp_path / "offsite").mkdir()
     assert len(copy(repository, months.repository(tmp_path / "offsite"), lambda: T0).backups) == 6
     assert bool(expire_twice(months).deleted) == (kind not in (BEGUN, MARKED))
@@ -54,9 +69,11 @@ def test_backups_listings_and_copies_continue(months, tmp_path, kind):
 
 def test_a_corrupt_pin_holds_forever(months):
     oldest = months.repository().backups()[-1].id
-    corrupt(months, PIN, oldest)
+    corrupt_record(months, PIN, oldest)
+
     assert expire_twice(months).deleted
     assert months.repository().backups()[-1].id == oldest
+
     manage.unpin(months.repository(), oldest)
     assert expire_twice(months).deleted == (f"snapshots/{oldest}",)
 
@@ -64,31 +81,39 @@ def test_a_corrupt_pin_holds_forever(months):
 def test_a_corrupt_check_has_failed_until_a_later_one_passes(months):
     repository = months.repository()
     name = repository.record_names(CHECK)[-1]
-    corrupt(months, CHECK, name)
+    corrupt_record(months, CHECK, name)
+
     newest, before, *_ = list_repository(repository, KEEP, T0).backups
     assert not newest.verified
     assert newest.problem
     assert before.verified
+
     months.verify(repository, later_ns=DAY)
     assert list_repository(repository, KEEP, T0).backups[0].verified
 
 
 @pytest.mark.parametrize("kind", [BEGUN, MARKED])
 def test_a_corrupt_record_of_the_deletion_protocol_suspends_deletion_and_reuse(months, kind):
-    repository, before = months.repository(), files_in(months.path)
+    repository = months.repository()
+    before = files_in(months.path)
     expire(repository, KEEP, lambda: T0 - DAY, confirm=True)
-    path = corrupt(months, kind, "1-1.00")
+    path = corrupt_record(months, kind, "1-1.00")
+
     assert str(path) in expire_twice(months).held
     assert files_in(months.path) == before
-    made = upload.create(repository, months.same_rows(repository.backups()[0].id), T0)
-    assert made.moved_bytes == made.bytes
+
+    # A new backup reuses no table file, because any of them might be marked.
+    created = upload.create(repository, months.same_rows(repository.backups()[0].id), T0)
+    assert created.moved_bytes == created.bytes
+
     path.unlink()
     assert expire(repository, KEEP, lambda: T0, confirm=True).deleted
 
 
 def test_caches_are_rebuilt(months):
     for name in ("headers", "extent"):
-        corrupt(months, LOG, name)
+        corrupt_record(months, LOG, name)
+
     assert expire_twice(months).deleted
     note_log(months.repository())
     assert not any(months.repository().records(kind).corrupt for kind in KINDS)
@@ -101,8 +126,10 @@ def test_a_corrupt_table_file_stays_marked_until_it_is_replaced(months):
     intact = repository.read(path)
     repository.write(path, bytes([intact[0] ^ 1]) + intact[1:])
     mark(repository, [path], T0 - 9 * DAY, corrupt=True)
+
     expire_twice(months)
     assert path in repository.marked().paths
+
     repository.write(path, intact)
     expire_twice(months)
     assert path not in repository.marked().paths

@@ -1,4 +1,8 @@
-"""The probe's cache keeps the stored form that other releases read and write."""
+"""The probe's cache keeps the stored form that other releases read and write.
+
+The probe is the leader's periodic check of its repository. It stores what it has read in the record
+`log/seals-<timeline>`, for the next leader. A `Stamp` is the size and the version of a file.
+"""
 
 import pytest
 
@@ -14,15 +18,17 @@ pytestmark = pytest.mark.integration
 
 def test_a_stored_cache_is_decoded_and_written_back_unchanged(tmp_path):
     timeline = new_history(1).timeline
-    intact, corrupt = names.segment_name(timeline, 1), names.segment_name(timeline, 8)
+    intact = names.segment_name(timeline, 1)
+    corrupt = names.segment_name(timeline, 8)
     backup = names.snapshot_name(7, 1)
     files = {
-        intact: [100, "a", 7, 1, 42, 5000],
-        corrupt: [200, "b"],
+        intact: [100, "a", 7, 1, 42, 5000],  # size, version, and the index, term, chain and time of its end
+        corrupt: [200, "b"],  # a corrupt segment has only size and version
         f"reported {corrupt}": [],
-        f"{backup} ": [[300, "c"]],
+        f"{backup} ": [[300, "c"]],  # the key is "<backup> <check>"; size and version of each table file
         f"{backup} check": [],
     }
+
     with opened(str(tmp_path)) as (_, repository):
         repository.write_record(LOG, f"seals-{timeline}", {"files": files})
         cache = ProbeCache.read(repository, timeline)
@@ -34,6 +40,7 @@ def test_a_stored_cache_is_decoded_and_written_back_unchanged(tmp_path):
             tables={(backup, ""): [Stamp(300, "c")], (backup, "check"): []},
             reported={corrupt},
         )
+
         repository.remove_record(LOG, f"seals-{timeline}")
         cache.write(repository, timeline)
         assert repository.read_cache(LOG, f"seals-{timeline}")["files"] == files

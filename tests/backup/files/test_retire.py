@@ -1,4 +1,9 @@
-"""`timeline-retire` discards only the writes of the timelines that it names."""
+"""`timeline-retire` discards only the writes of the timelines that it names.
+
+Each restore starts a new timeline, which is a branch of the history. Two timelines conflict if one has writes
+that the newest lacks, and `latest` is then refused. An operator ends the conflict by retiring one side, which
+writes a `*.retired` marker. The refusal prints the commands for that, and `admin` runs them.
+"""
 
 import re
 import shlex
@@ -21,7 +26,11 @@ pytestmark = pytest.mark.integration
 
 
 class Runs:
-    """Runs of one application, each of which restores `latest` and writes one row with its name."""
+    """Runs of one application that share a repository. Each run has a name and its own timeline.
+
+    The run "first" exists from the start. Each later one restores `latest`, and writes a row whose key is its
+    name. A run is a `Cluster`, which writes log and snapshots without running a node.
+    """
 
     def __init__(self, root, *, is_first_killed=False):
         self.root = root
@@ -29,7 +38,8 @@ class Runs:
         self.wal = root / "repo/wal"
         self.clusters = {"first": Cluster.fresh(RealDisk(), str(root), archive=str(self.wal))}
         self.write("first", "first")
-        if is_first_killed:  # it got no further than its claim and its history file
+
+        if is_first_killed:  # It left only its claim of the repository and its history file.
             history = self.clusters["first"].manifest.history
             with opened(self.repo.location, "") as (_, files):
                 files.write("records/claim/owner", claim.encode(claim.Claim(history, is_first_start=True)))
@@ -42,6 +52,7 @@ class Runs:
         self.clusters[name].snapshot(f"{self.repo.location}/snapshots")
 
     def start(self, name, *, writes=True, is_automatic=False):
+        """Restore `latest` into a new run, by hand or as a node does at its start, and archive its log."""
         if is_automatic:
             config = Config(
                 node=NodeConfig(id="n1", data_dir=str(self.root / name)),
@@ -51,6 +62,7 @@ class Runs:
                 restore_latest(env, config)
         else:
             self.repo.restore(self.root / name, node_id="n1", until="latest")
+
         cluster = self.clusters[name] = Cluster.restored(self.clusters["first"], str(self.root / name), {})
         cluster.wall_ns = cluster.manifest.history.records[-1].time_ns
         if writes:
@@ -58,6 +70,7 @@ class Runs:
         cluster.seal()
 
     def write(self, name, key):
+        """Let the run `name` write and archive a row with this key."""
         self.clusters[name].put(key, 1)
         self.clusters[name].seal()
 
@@ -71,18 +84,21 @@ class Runs:
     def markers(self):
         return sorted(self.wal.glob("*.retired"))
 
-    def latest(self):
+    def latest_keys(self):
+        """Return the keys that a restore of `latest` gives."""
         with self.repo.open_at("latest") as past:
             return {row.key for row in past.scan("t")}
 
-    def printed(self):
+    def printed_commands(self):
+        """Assert that `latest` is refused as a conflict, and return the commands that the error prints."""
         with pytest.raises(WrongHistory) as conflict:
-            self.latest()
+            self.latest_keys()
         return commands_in(conflict.value.remedy)
 
 
 def commands_in(remedy):
-    return [shlex.split(one) for one in re.findall(r"neumann-admin (timeline-retire [^;]+)", remedy)]
+    """Return the arguments of each `timeline-retire` command in the remedy of an error."""
+    return [shlex.split(command) for command in re.findall(r"neumann-admin (timeline-retire [^;]+)", remedy)]
 
 
 @pytest.fixture
@@ -92,6 +108,7 @@ def runs(tmp_path):
 
 @pytest.fixture
 def overlap(runs):
+    """Runs in conflict: "old" wrote the row "late" after "new" had been restored from it."""
     runs.start("old")
     runs.start("new")
     runs.write("old", "late")
@@ -100,9 +117,13 @@ def overlap(runs):
 
 @pytest.mark.parametrize(("keeps_old", "row"), [(True, "late"), (False, "new")])
 def test_the_second_of_two_printed_commands_is_refused(overlap, keeps_old, row):
-    first, second = overlap.printed()[:: 1 if keeps_old else -1]
-    assert [admin(*command).code for command in (first, second, first)] == [0, 9, 0]
-    assert overlap.latest() == {"first", "old", row}
+    keep_old, keep_new = overlap.printed_commands()
+    first, second = (keep_old, keep_new) if keeps_old else (keep_new, keep_old)
+
+    assert admin(*first).code == 0
+    assert admin(*second).code == RefusedByState.exit_code
+    assert admin(*first).code == 0
+    assert overlap.latest_keys() == {"first", "old", row}
 
 
 def test_the_refusal_offers_to_change_sides_and_then_to_discard_both(overlap):
@@ -110,24 +131,28 @@ def test_the_refusal_offers_to_change_sides_and_then_to_discard_both(overlap):
     with pytest.raises(RefusedByState) as refused:
         overlap.retire("old")
     undo, both = commands_in(refused.value.remedy)
+
+    # The first command reinstates "new", so that "old" can be retired.
     assert admin(*undo).code == 0
     overlap.retire("old")
-    assert overlap.latest() == {"first", "old", "new"}
+    assert overlap.latest_keys() == {"first", "old", "new"}
+
     assert admin(*both).code == 0
-    assert overlap.latest() == {"first"}
+    assert overlap.latest_keys() == {"first"}
 
 
 def test_two_stray_runs_are_retired_together(overlap):
     overlap.retire("old", "new")
-    assert overlap.latest() == {"first"}
+    assert overlap.latest_keys() == {"first"}
 
 
 def test_runs_that_share_no_write_are_retired_one_by_one(runs):
     runs.start("idle", writes=False)
     runs.start("stray")
+
     runs.retire("stray")
     runs.retire("idle")
-    assert runs.latest() == {"first"}
+    assert runs.latest_keys() == {"first"}
 
 
 @pytest.mark.parametrize(("retired", "rows"), [(["new"], {"old", "late"}), (["old", "new"], set())])
@@ -137,8 +162,9 @@ def test_latest_needs_no_backup_of_its_own_after_a_killed_first_start(tmp_path, 
     runs.start("new")
     runs.write("old", "late")
     runs.back_up("new")
+
     runs.retire(*retired)
-    assert runs.latest() == rows
+    assert runs.latest_keys() == rows
 
 
 def test_a_retired_first_timeline_without_log_is_not_taken_for_empty(tmp_path):
@@ -146,15 +172,19 @@ def test_a_retired_first_timeline_without_log_is_not_taken_for_empty(tmp_path):
     runs.start("next", is_automatic=True)
     runs.back_up("next")
     runs.retire("first")
+
     first = str(runs.timeline("first"))
     with pytest.raises(BeyondArchive):
         runs.repo.restore(tmp_path / "past", node_id="n1", until="latest", timeline=first)
 
 
-@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"garbage")])
+@pytest.mark.parametrize(
+    "damage", [Path.unlink, lambda path: path.write_bytes(b"garbage")], ids=["missing", "corrupt"]
+)
 def test_log_that_cannot_be_read_may_hold_shared_writes(overlap, damage):
     overlap.retire("new")
     damage(min(overlap.wal.glob(f"{overlap.timeline('old').counter:08}-*.wal")))
+
     with pytest.raises(RefusedByState):
         overlap.retire("old")
     assert len(overlap.markers()) == 1
@@ -163,19 +193,28 @@ def test_log_that_cannot_be_read_may_hold_shared_writes(overlap, damage):
 def test_a_printed_command_names_the_retired_timelines_whose_writes_it_drops(overlap):
     overlap.retire("new")
     overlap.write("first", "forgotten")
-    keep_first, _ = overlap.printed()
+
+    keep_first, _ = overlap.printed_commands()
     assert admin(*keep_first).code == 0
-    assert overlap.latest() == {"first", "forgotten"}
+    assert overlap.latest_keys() == {"first", "forgotten"}
 
 
 def test_a_command_that_is_refused_in_part_changes_nothing(overlap):
     with pytest.raises(RefusedByState):
         overlap.retire("new", "old", "first")
+
+    # There is no timeline "99-", so the valid one is neither retired nor reinstated.
     new = str(overlap.timeline("new"))
-    assert admin("timeline-retire", "--repo", overlap.repo.location, new, "99-").code == 6
+    assert (
+        admin("timeline-retire", "--repo", overlap.repo.location, new, "99-").code == WrongHistory.exit_code
+    )
     assert not overlap.markers()
+
     overlap.retire("new")
-    assert admin("timeline-retire", "--repo", overlap.repo.location, "--undo", new, "99-").code == 6
+    assert (
+        admin("timeline-retire", "--repo", overlap.repo.location, "--undo", new, "99-").code
+        == WrongHistory.exit_code
+    )
     assert overlap.markers()
 
 
@@ -190,24 +229,29 @@ def test_a_command_takes_its_marker_back_if_a_concurrent_one_retired_the_other_s
         monkeypatch.setattr(files, "write", write_after_the_other_command)
         with pytest.raises(RefusedByState):
             retire.retire(files, [str(overlap.timeline("old"))], 0)
-    assert overlap.latest() == {"first", "old", "late"}
+
+    assert overlap.latest_keys() == {"first", "old", "late"}
 
 
 def test_a_copy_does_not_retire_both_sides_after_a_change_of_sides(overlap, tmp_path):
     target = neumann.Repository(tmp_path / "offsite")
     (tmp_path / "offsite").mkdir()
 
-    def latest_there():
+    def latest_keys_at_target():
         with target.open_at("latest") as past:
             return {row.key for row in past.scan("t")}
 
     overlap.retire("new")
     assert overlap.repo.copy_to(target).ok
+
+    # The operator changes sides at the source. The copy reports that, and the target keeps its side.
     overlap.markers()[0].unlink()
     overlap.retire("old")
     [problem] = overlap.repo.copy_to(target).problems
-    assert latest_there() == {"first", "old", "late"}
+    assert latest_keys_at_target() == {"first", "old", "late"}
+
+    # The printed command lets the target follow.
     [undo] = commands_in(problem.remedy)
     assert admin(*undo).code == 0
     assert overlap.repo.copy_to(target).ok
-    assert latest_there() == {"first", "old", "new"}
+    assert latest_keys_at_target() == {"first", "old", "new"}

@@ -1,4 +1,8 @@
-"""Known losses are stored as fields, and the messages that 0.3.0 stored are still understood."""
+"""Known losses are stored as fields, and the messages that release 0.3.0 stored are still understood.
+
+A known loss is corrupt or missing data that an earlier check has recorded. Later checks list it, but pass.
+The fixture `months` (three daily backups) and most faults come from loss_faults.py.
+"""
 
 from __future__ import annotations
 
@@ -19,24 +23,33 @@ pytestmark = pytest.mark.integration
 RELEASED = Path(__file__).parents[2] / "released/losses-v3.json"
 """For each fault, the record that a verification by 0.3.0 wrote. `months` has the same files in each run."""
 FAULTS = CURRENT_FAULTS | {
-    "first segment": lambda made: segment_files(f"{made.path}/wal")[0].unlink(),
-    "corrupt manifest": lambda made: flip(oldest(made) / "manifest"),
+    "first segment": lambda months: segment_files(f"{months.path}/wal")[0].unlink(),
+    "corrupt manifest": lambda months: flip(oldest(months) / "manifest"),
 }
 
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_loss_is_known_from_the_record_of_0_3_0_and_from_fields(months, fault):
-    repo, files, path = Repository(months.path), months.repository(), months.path / "records/log/losses.json"
+    repo = Repository(months.path)
+    files = months.repository()
     FAULTS[fault](months)
+
+    # The first check records each problem as fields, and as a message in `errors`, which 0.3.0 reads.
     reported = len(repo.verify().problems)
-    record, segments = files.read_record("log", "losses"), read_losses(files).segments
-    assert len(record["losses"]) == len(record["errors"]) == reported > 0  # 0.3.0 reads `errors`
+    record = files.read_record("log", "losses")
+    segments = read_losses(files).segments
+    assert len(record["losses"]) == len(record["errors"]) == reported > 0
 
-    def is_known():
+    def assert_losses_are_known():
         report = repo.verify(record=False)
-        return report.ok and len(report.known_losses) == reported and read_losses(files).segments == segments
+        assert report.ok
+        assert len(report.known_losses) == reported
+        assert read_losses(files).segments == segments
 
+    # The fields suffice, whatever the messages say.
     files.write_record("log", "losses", record | {"errors": ["reworded"] * reported})
-    assert is_known()
-    path.write_text(json.loads(RELEASED.read_text())[fault])
-    assert is_known()
+    assert_losses_are_known()
+
+    # So do the messages of 0.3.0, without fields.
+    (months.path / "records/log/losses.json").write_text(json.loads(RELEASED.read_text())[fault])
+    assert_losses_are_known()

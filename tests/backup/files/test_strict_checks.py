@@ -1,4 +1,8 @@
-"""`verify --strict` and `drill --strict` fail for as long as they list a known loss."""
+"""`verify --strict` and `drill --strict` fail for as long as they list a known loss.
+
+A known loss is corrupt or missing data that an earlier check has recorded. Later checks list it, but pass.
+The fixture `months` (three daily backups) and the FAULTS come from loss_faults.py.
+"""
 
 import shutil
 import time
@@ -37,6 +41,8 @@ def expire_the_first_days(months):
 def test_a_known_loss_fails_until_it_is_gone(months, admin, tmp_path, fault, error, ending):
     intact = shutil.copytree(months.path, tmp_path / "intact", ignore=shutil.ignore_patterns("records"))
     FAULTS[fault](months)
+
+    # Without --strict, only the first check fails.
     assert admin("verify").code == error.exit_code
     assert admin("verify").code == 0
 

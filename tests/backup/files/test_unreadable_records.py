@@ -1,4 +1,11 @@
-"""A record that stays unreadable is neither absent nor corrupt: it is kept, and what needs it fails."""
+"""A record that stays unreadable is neither absent nor corrupt: it is kept, and what needs it fails.
+
+Records are the JSON files in `records/` of a repository. `log/extent` names the first and the last segment of
+the log, so that the loss of an end is noticed. `log/losses` lists the corruption that checks have found.
+
+`Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
+and archives a row, and takes a verified backup.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +32,17 @@ from tests.support.months import Months
 
 @pytest.fixture
 def months(tmp_path):
-    made = Months(tmp_path / "cluster")
-    made.pass_days(2)
-    assert Repository(made.path).verify().ok
+    """A verified repository with two daily backups. The empty directory "second" is the target of copies."""
+    history = Months(tmp_path / "cluster")
+    history.pass_days(2)
+    assert Repository(history.path).verify().ok
     (tmp_path / "second").mkdir()
-    return made
+    return history
 
 
 @pytest.fixture(params=[errno.EIO, errno.EACCES])
 def unreadable(request, monkeypatch):
-    """File modes would not stop root."""
+    """A context manager in which reads fail for a path prefix. File modes would not stop root."""
     read = RepositoryFiles.read
 
     @contextlib.contextmanager
@@ -51,41 +59,51 @@ def unreadable(request, monkeypatch):
     return during
 
 
-def copy_of(months, tmp_path):
+def copy_to_second(months, tmp_path):
     return copy(months.repository(), months.repository(tmp_path / "second"), lambda: T0)
 
 
 def test_an_unreadable_extent_hides_no_lost_end(months, tmp_path, unreadable):
     repository = months.repository()
     timeline = repository.find("latest").manifest.history.timeline
+
     with unreadable(months.path / "records/log/extent"):
+        # A check of the log and a copy fail, but the backup is not blamed.
         for scope in (verify.LOG, verify.QUICK):
-            assert [type(one) for one in verify.verify(repository, scope).problems] == [Corrupt]
+            assert [type(problem) for problem in verify.verify(repository, scope).problems] == [Corrupt]
         assert not verify.verify(repository, verify.QUICK._replace(backup="latest")).failures
-        assert not copy_of(months, tmp_path).ok
+        assert not copy_to_second(months, tmp_path).ok
+
+        # The last segment is lost. Nothing may overwrite the record that shows this.
         segment_files(f"{months.path}/wal")[-1].unlink()
         extent.note_log(repository)
-        for call in (
-            lambda: extent.had_log(repository, timeline),
-            lambda: extent.forget_log(repository, [], []),
-        ):
-            with pytest.raises(Corrupt):
-                call()
+        with pytest.raises(Corrupt):
+            extent.had_log(repository, timeline)
+        with pytest.raises(Corrupt):
+            extent.forget_log(repository, [], [])
+
+    # Once the record is readable, it reveals the loss. No check was recorded as failed.
     assert extent.missing_log(repository, repository.files.list(f"{months.path}/wal"))
     assert not [check for check in read_checks(repository) if check.error]
 
 
 @pytest.mark.parametrize("records", ["source backup", "source pin", "target pin"])
 def test_a_copy_fails_until_it_can_read_names_and_pins(months, tmp_path, unreadable, records):
-    source, target = months.repository(), months.repository(tmp_path / "second")
+    source = months.repository()
+    target = months.repository(tmp_path / "second")
     backup = manage.pin(source, "latest", T0 + DAY_NS).id
-    assert copy_of(months, tmp_path).ok
+    assert copy_to_second(months, tmp_path).ok
+
+    # The source gets a longer pin and a name, which the next copy should transfer.
     manage.pin(source, backup, T0 + 9 * DAY_NS)
     source.write_record(BACKUP, backup, {"name": "nightly"})
+
     side, kind = records.split()
-    with unreadable(f"{(source if side == 'source' else target).location}/records/{kind}/{backup}"):
-        assert [type(one) for one in copy_of(months, tmp_path).problems] == [Corrupt]
-    assert copy_of(months, tmp_path).ok
+    location = source.location if side == "source" else target.location
+    with unreadable(f"{location}/records/{kind}/{backup}"):
+        assert [type(problem) for problem in copy_to_second(months, tmp_path).problems] == [Corrupt]
+
+    assert copy_to_second(months, tmp_path).ok
     assert target.find("nightly").id == backup
     assert inventory.read_pins(target) == inventory.read_pins(source)
 
@@ -93,6 +111,7 @@ def test_a_copy_fails_until_it_can_read_names_and_pins(months, tmp_path, unreada
 def test_a_name_in_an_unreadable_record_is_not_missing(months, tmp_path, unreadable):
     repository = months.repository()
     repository.write_record(BACKUP, repository.find("latest").id, {"name": "nightly"})
+
     with unreadable(months.path / "records/backup"):
         with pytest.raises(Corrupt):
             Repository(months.path).pin("nightly")
@@ -104,20 +123,25 @@ def test_a_name_in_an_unreadable_record_is_not_missing(months, tmp_path, unreada
 def test_expiry_does_not_rely_on_a_backup_whose_loss_is_in_an_unreadable_record(months, unreadable):
     repository = months.repository()
     losses.record_losses(repository, [], [repository.find("latest").id], replace=True)
+
     with unreadable(months.path / "records/log/losses"), pytest.raises(Corrupt):
         Repository(months.path).expire(confirm=True)
 
 
 def test_defaults_do_not_replace_unreadable_retention_limits(months, unreadable):
-    def lead(**keys):
+    def record_as_leader(**keys):
         cluster_id = months.cluster.manifest.history.cluster_id.hex()
         limits.record_as_leader(months.repository(), cluster_id, Config(backup=BackupConfig(**keys)), {})
 
     record = months.path / "records/cluster/config"
-    lead(keep_full_days=180)
+    record_as_leader(keep_full_days=180)
+
+    # A leader that sets only some limits needs the record for the others.
     with unreadable(record), pytest.raises(Corrupt):
-        lead(keep_min=2)
+        record_as_leader(keep_min=2)
     assert limits.for_listing(months.repository(), {}).full_days == 180
+
+    # A leader that sets all limits does not.
     with unreadable(record):
-        lead(keep_snapshot_days=8, keep_full_days=60, keep_weekly_days=400, keep_min=2)
+        record_as_leader(keep_snapshot_days=8, keep_full_days=60, keep_weekly_days=400, keep_min=2)
     assert limits.for_listing(months.repository(), {}).full_days == 60

@@ -1,4 +1,10 @@
-"""The state of a backup for each combination of records, and the agreement of the commands that show it."""
+"""The state of a backup for each combination of records, and the agreement of the commands that show it.
+
+`verdict_of` derives the state from the checks of a backup and from what else the repository has recorded. A
+known loss is corrupt or missing data that an earlier check has recorded. Later checks list it, but pass.
+
+The fixture `months` (loss_faults.py) is a repository with three daily backups.
+"""
 
 from pathlib import Path
 
@@ -9,20 +15,26 @@ from neumann.backup.files.check_records import DRILL, READ, Check, blamed_tables
 from neumann.backup.files.verdict import State, verdict_of
 from neumann.backup.restorable.losses import record_losses
 from neumann.backup.verify import ONE_BACKUP, verify
-from neumann.errors import Corrupt
+from neumann.errors import ArchiveGap, Corrupt
 from neumann.format import names
 from neumann.format.checksum import digest
 from tests.backup.corrupting import corrupt
 from tests.support.cli import run_admin
 
+# The backup has the table files A and B. OTHER is a file that no repair has touched.
 A, B, OTHER = (names.table_name(digest(word)) for word in (b"a", b"b", b"other"))
+
+# The checks that a backup may have had.
 PASSED = Check("5-1", READ, 1, "", "", 5, 1)
 BAD_A, BAD_B, BAD_OTHER = (PASSED._replace(error=f"/repo/tables/{name}: bad block") for name in (A, B, OTHER))
 WRONG_ROWS = PASSED._replace(kind=DRILL, error="the log leads to other rows")
+
+# Keyword arguments of `verdict_of`: the backup is a recorded loss, and then both files are repaired.
 LOST = {"is_lost": True}
 REPAIRED = {"is_lost": True, "repaired_tables": {A, B}}
 
-TABLE = {
+# Each case has the backup's checks (newest first), its other records, and the expected state.
+CASES = {
     "no record": ([], {}, State.UNCHECKED),
     "passed": ([PASSED], {}, State.VERIFIED),
     "passed after a failure": ([PASSED, BAD_A], {}, State.VERIFIED),
@@ -46,8 +58,8 @@ TABLE = {
 }
 
 
-@pytest.mark.parametrize(("checks", "records", "state"), TABLE.values(), ids=TABLE)
-def test_the_state(checks, records, state):
+@pytest.mark.parametrize(("checks", "records", "state"), CASES.values(), ids=CASES)
+def test_the_records_decide_the_state(checks, records, state):
     verdict = verdict_of(checks, **records)
     assert verdict.state is state
     assert bool(verdict.problem) != verdict.is_usable
@@ -61,7 +73,9 @@ def test_the_blamed_file_does_not_depend_on_the_wording(message):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("bad", "code"), [([0, 1, 2], 5), ([0], 5), ([2], 0)], ids=["all", "newest", "oldest"]
+    ("bad", "code"),  # the positions of the corrupt backups, newest first, and the exit code of `verify`
+    [([0, 1, 2], Corrupt.exit_code), ([0], Corrupt.exit_code), ([2], 0)],
+    ids=["all", "newest", "oldest"],
 )
 @pytest.mark.parametrize("has_only_marks", [False, True])
 def test_the_listing_counts_bad_backups_as_known_losses(months, monkeypatch, bad, code, has_only_marks):
@@ -71,23 +85,30 @@ def test_the_listing_counts_bad_backups_as_known_losses(months, monkeypatch, bad
         corrupt(Path(backup.published.path, min(backup.tables)))
         assert not verify(repository, ONE_BACKUP._replace(backup=backup.id)).ok
     assert run_admin(["verify", "--repo", months.path], {}, monkeypatch).code == code
-    if has_only_marks:
+    if has_only_marks:  # Only the marks on the corrupt table files remain.
         for record in [months.path / "records/log/losses.json", *months.path.glob("records/check/*")]:
             record.unlink()
+
     listed = run_admin(["backup-list", "--repo", months.path, "--format", "json"], {}, monkeypatch)
-    assert [number for number, one in enumerate(listed.json["backups"]) if one["damage"]] == bad
+
+    assert [number for number, entry in enumerate(listed.json["backups"]) if entry["damage"]] == bad
     assert len(listed.json["known_losses"]) == len(bad)
-    assert listed.code == (4 if len(bad) == 3 else 0)  # without any backup, `latest` needs the expired log
+    # Without any usable backup, `latest` needs the start of the log, which has expired.
+    assert listed.code == (ArchiveGap.exit_code if len(bad) == 3 else 0)
 
 
 def test_a_backup_that_is_recorded_as_corrupt_is_the_last_choice_of_a_restore(months, monkeypatch):
-    def base():
+    def planned_base():
+        """Return the id of the backup from which a restore to the state of the newest one would start."""
         words = ["restore", newest.id, "--repo", months.path, "--dry-run", "--format", "json"]
         return run_admin(words, {}, monkeypatch).json["plan"]["snapshot"]["id"]
 
     newest, older, _ = Repository(months.path).list().backups
     record_losses(months.repository(), [], [newest.id])
-    assert base() == older.id
+
+    assert planned_base() == older.id
+
+    # Without the log, the older backup cannot reach that state.
     for segment in months.path.glob("wal/*.wal"):
         segment.unlink()
-    assert base() == newest.id
+    assert planned_base() == newest.id

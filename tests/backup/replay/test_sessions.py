@@ -1,7 +1,10 @@
-"""Client sessions in a replay: a repeated command changes nothing there either, and a new timeline has no
-sessions.
+"""A replay does not apply a repeated command, and the restored timeline has no client sessions.
 
-tests/support/histories.py also puts commands with sessions, and repeats of them, into every archive.
+A session lets the store recognize a command that a client has sent again.
+
+`Cluster` (tests/support/histories.py) writes the log and the snapshots of a cluster without running a node,
+and knows the rows at each index. Its `seal()` ends a log segment and archives it. It also puts commands with
+sessions, and repeats of them, into every archive. `sent` lists those commands.
 """
 
 from __future__ import annotations
@@ -23,14 +26,18 @@ def test_a_restore_replays_sessions_and_begins_without_them(tmp_path: Path) -> N
     while len(cluster.sent) < 5:
         cluster.data()
     snapshot = cluster.snapshot(f"{cluster.archive}-snapshots")
+
+    # After the snapshot, five earlier commands arrive again. The rows are expected to stay as they are.
     cluster.put("k", "after")
     index = cluster.log.last.index + 1
     repeats = cluster.write(Kind.DATA, cluster.sent[-5:], [dict(cluster.rows)] * 5)
     cluster.seal()
     assert snapshot.sessions
     assert repeats.first == index
+
     rows = recover(parse_target(until_index=repeats.last), cluster, f"{tmp_path}/to")
     assert rows == cluster.rows
+
     restored = load_newest(DISK, Paths(f"{tmp_path}/to").store)
     assert restored is not None
     assert restored.sessions == ()

@@ -1,4 +1,11 @@
-"""Leaders' clocks differ or are set back. A time still names one state, and a plan shows its edges."""
+"""A time names exactly one state, even if the clocks of leaders differ or are set back.
+
+A frame is a group of log entries with one timestamp. The plan of a restore has a cut: the last entry that it
+includes, and the frames on both sides. `make_env(DISK, now_ns)` sets the clock of the restoring machine.
+
+`Cluster` (tests/support/histories.py) writes the log and the snapshots of a cluster without running a node,
+and knows the rows at each index. Its `seal()` ends a log segment and archives it.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +30,7 @@ HOUR = 3600 * SECOND
 
 
 def fail_over(cluster: Cluster, skew_ns: int) -> None:
-    """Another leader, whose clock differs by `skew_ns` from the true time."""
+    """Switch to a new leader, whose clock differs by `skew_ns` from the true time."""
     cluster.term += 1
     cluster.skew_ns = skew_ns
     cluster.write_special(Noop())
@@ -31,25 +38,25 @@ def fail_over(cluster: Cluster, skew_ns: int) -> None:
 
 @pytest.fixture(params=["an hour ahead, then failover", "set back by half an hour", "ahead, and ahead again"])
 def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Cluster:
-    """Three rows from each of three leaders."""
+    """A cluster with three rows from each of three leaders, whose clocks have these skews."""
     skews = {
         "an hour ahead, then failover": (HOUR, 0, 0),
         "set back by half an hour": (0, -HOUR // 2, -HOUR // 2),
         "ahead, and ahead again": (0, HOUR, 2 * HOUR),
     }
-    made = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     for number, skew_ns in enumerate(skews[request.param]):
-        fail_over(made, skew_ns)
+        fail_over(cluster, skew_ns)
         for row in range(3):
-            made.put(f"{number}-{row}", row)
-        made.seal()
-    return made
+            cluster.put(f"{number}-{row}", row)
+        cluster.seal()
+    return cluster
 
 
 def plan(cluster: Cluster, time_ns: int, *, exclusive: bool = False) -> RestorePlan:
-    return plan_restore(
-        make_env(DISK), request(by_time(time_ns, exclusive), cluster, f"{cluster.archive}-to")
-    )
+    """Plan a restore to this time. With `exclusive`, a frame of exactly that time is left out."""
+    options = request(by_time(time_ns, exclusive), cluster, f"{cluster.archive}-to")
+    return plan_restore(make_env(DISK), options)
 
 
 def test_every_time_names_one_state_and_the_plan_shows_its_edges(cluster: Cluster) -> None:
@@ -57,15 +64,19 @@ def test_every_time_names_one_state_and_the_plan_shows_its_edges(cluster: Cluste
     frames: list[Frame | None] = [None, *cluster.frames]
     for before, frame in zip(frames, cluster.frames, strict=False):
         assert before is None or before.time_ns < frame.time_ns
-        here = plan(cluster, frame.time_ns).path.cut
-        assert (here.index, here.time_ns) == (frame.last, frame.time_ns)
-        assert here.last_frame is not None
-        assert here.last_frame[1].time_ns == frame.time_ns
+
+        # The time of a frame includes that frame.
+        cut_at_frame = plan(cluster, frame.time_ns).path.cut
+        assert (cut_at_frame.index, cut_at_frame.time_ns) == (frame.last, frame.time_ns)
+        assert cut_at_frame.last_frame is not None
+        assert cut_at_frame.last_frame[1].time_ns == frame.time_ns
+
+        # A nanosecond earlier, or exclusively, the restore ends with the previous frame.
         if before is not None:
-            for cut in (plan(cluster, frame.time_ns - 1), plan(cluster, frame.time_ns, exclusive=True)):
-                assert cut.path.cut.index == before.last
-                assert cut.path.cut.next_frame is not None
-                assert cut.path.cut.next_frame[1].time_ns == frame.time_ns
+            for earlier in (plan(cluster, frame.time_ns - 1), plan(cluster, frame.time_ns, exclusive=True)):
+                assert earlier.path.cut.index == before.last
+                assert earlier.path.cut.next_frame is not None
+                assert earlier.path.cut.next_frame[1].time_ns == frame.time_ns
 
 
 def test_what_is_shown_as_recoverable_is_the_end_and_nothing_less(cluster: Cluster) -> None:
@@ -73,14 +84,16 @@ def test_what_is_shown_as_recoverable_is_the_end_and_nothing_less(cluster: Clust
     writes."""
     end = cluster.archived_end
     (windows,) = survey(DISK, Source(cluster.archive, "")).recoverable.values()
-    printed = str(windows[-1]).partition(" .. ")[2].partition(" (")[0]
-    wanted = request(parse_target(until=printed), cluster, f"{cluster.archive}-to")
-    assert plan_restore(make_env(DISK), wanted).path.cut.index == end.last
+    printed = str(windows[-1]).partition(" .. ")[2].partition(" (")[0]  # "<start> .. <end> (...)"
+
+    options = request(parse_target(until=printed), cluster, f"{cluster.archive}-to")
+    assert plan_restore(make_env(DISK), options).path.cut.index == end.last
     with pytest.raises(BeyondArchive):
         plan(cluster, end.time_ns + 1)
 
 
 def set_members(cluster: Cluster, count: int) -> Frame:
+    """Write a configuration with this many voters, and return its frame."""
     members = (Member(f"n{n}", bytes([n]) * 16, f"h{n}:7878", VOTER) for n in range(1, count + 1))
     return cluster.write_special(Configuration(tuple(members)))
 
@@ -94,8 +107,9 @@ def test_the_clock_matters_only_if_the_restored_membership_has_peers(tmp_path: P
     cluster.copy_archive()
 
     def restored_index(frame: Frame) -> int:
-        wanted = request(parse_target(until_index=frame.last), cluster, f"{cluster.archive}-to")
-        return plan_restore(make_env(DISK, alone.time_ns - HOUR), wanted).path.cut.index
+        """Plan a restore to this frame on a machine whose clock is an hour behind the log."""
+        options = request(parse_target(until_index=frame.last), cluster, f"{cluster.archive}-to")
+        return plan_restore(make_env(DISK, alone.time_ns - HOUR), options).path.cut.index
 
     assert restored_index(alone) == alone.last
     assert restored_index(shrunk) == shrunk.last
@@ -104,19 +118,20 @@ def test_the_clock_matters_only_if_the_restored_membership_has_peers(tmp_path: P
 
 
 def test_a_machine_whose_clock_is_behind_the_archive_restores_nothing(tmp_path: Path) -> None:
-    """The new timeline would seem older than writes that it leaves out, and the old nodes would not give way
-    to it."""
+    """The new timeline would seem older than writes that it leaves out, and would not fence the old nodes."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     set_members(cluster, 3)
     end = cluster.put("a", 1)
     clock_ns = end.time_ns + SECOND
     cluster.write_special(Marker(seal=True, clock_ns=clock_ns, clocks=3))
     cluster.copy_archive()
-    wanted = request(by_time(end.time_ns), cluster, f"{cluster.archive}-to")
+
+    options = request(by_time(end.time_ns), cluster, f"{cluster.archive}-to")
     with pytest.raises(RefusedByState) as refused:
-        plan_restore(make_env(DISK, clock_ns - 3 * SECOND), wanted)
+        plan_restore(make_env(DISK, clock_ns - 3 * SECOND), options)
     assert refused.value.detail["reason"] == "slow_clock"
-    assert plan_restore(make_env(DISK, clock_ns), wanted).path.cut.index == end.last
+
+    assert plan_restore(make_env(DISK, clock_ns), options).path.cut.index == end.last
 
 
 def test_the_clock_is_compared_with_all_timelines(tmp_path: Path) -> None:
@@ -126,12 +141,16 @@ def test_the_clock_is_compared_with_all_timelines(tmp_path: Path) -> None:
     set_members(cluster, 3)
     index = cluster.put("a", 1).last
     cluster.seal()
+
+    # The first restore creates a timeline, which runs for an hour.
     run_restore(request(parse_target(until_index=index), cluster))
     child = Cluster.restored(cluster, cluster.root, cluster.rows)
     clock_ns = child.manifest.history.records[-1].time_ns + HOUR
     child.wall_ns = clock_ns - SECOND
     child.write_special(Marker(seal=True, clock_ns=clock_ns, clocks=3))
     child.copy_archive()
+
+    # A second restore of the original timeline is refused while its clock shows a time within that hour.
     again = request(parse_target(until_index=index), cluster, timeline=own(cluster))
     with pytest.raises(RefusedByState) as refused:
         plan_restore(make_env(DISK, clock_ns - HOUR // 2), again)
@@ -141,18 +160,22 @@ def test_the_clock_is_compared_with_all_timelines(tmp_path: Path) -> None:
 
 def test_a_time_at_which_the_clock_was_wrong_is_refused_unless_it_was_printed(tmp_path: Path) -> None:
     """Bug: the restore to the present left out every write since the clock was ahead, and exited with 0."""
-    made = Cluster.fresh(DISK, str(tmp_path), 1)
-    made.seal()
-    fail_over(made, 8 * HOUR)
-    made.put("while ahead", 1)
-    fail_over(made, 0)
-    late = made.put("since", 1)
-    made.write_special(Marker(seal=True, clock_ns=made.wall_ns, clocks=1))
-    made.copy_archive()
-    index = made.frames[-1].last
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster.seal()
+    fail_over(cluster, 8 * HOUR)
+    cluster.put("while ahead", 1)
+    fail_over(cluster, 0)
+    late = cluster.put("since", 1)
+    cluster.write_special(Marker(seal=True, clock_ns=cluster.wall_ns, clocks=1))
+    cluster.copy_archive()
+    index = cluster.frames[-1].last
+
+    # The true present is in the range for which log time was wrong.
     with pytest.raises(BeyondArchive) as refused:
-        plan(made, made.wall_ns)
+        plan(cluster, cluster.wall_ns)
     assert refused.value.detail["reason"] == "clock_skew"
     assert f"--until-index {index}, when the clocks showed" in refused.value.remedy
-    assert plan(made, late.time_ns).path.cut.index == late.last
-    assert plan(made, late.time_ns, exclusive=True).path.cut.index == late.first - 1
+
+    # The exact timestamp of a frame, as a command prints it, is accepted.
+    assert plan(cluster, late.time_ns).path.cut.index == late.last
+    assert plan(cluster, late.time_ns, exclusive=True).path.cut.index == late.first - 1

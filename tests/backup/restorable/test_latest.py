@@ -1,4 +1,11 @@
-"""`latest` is the end of the whole log, or a refusal. It is never a part of the log without a note."""
+"""A restore to `latest` reaches the end of the whole log, or is refused. It never stops early without a note.
+
+`plan.path.cut.index` is the last entry that a planned restore includes. The option `include_tail` names a
+data directory whose own log continues the archive.
+
+`Cluster` (tests/support/histories.py) writes the log and the snapshots of a cluster without running a node,
+and knows the rows at each index. Its `seal()` ends a log segment and archives it.
+"""
 
 from __future__ import annotations
 
@@ -19,68 +26,76 @@ DISK = RealDisk()
 LATEST = parse_target(until="latest")
 
 
-def repository(tmp_path: Path) -> tuple[Cluster, Path, RestoreOptions]:
-    """A cluster, `wal/` and `snapshots/` of its repository, and the request for its latest state."""
+def build_repository(tmp_path: Path) -> tuple[Cluster, Path, RestoreOptions]:
+    """Archive a write, a backup and another write. Returns the cluster, its repository and the options."""
     repo = tmp_path / "repo"
     cluster = Cluster.fresh(DISK, str(tmp_path), 1, archive=f"{repo}/wal")
     cluster.put("a", 1)
     cluster.snapshot(f"{repo}/snapshots")
     cluster.put("b", 2)
     cluster.seal()
-    wanted = request(LATEST, cluster, f"{tmp_path}/r").replace(repo=str(repo), wal_dir="", snapshot_dir="")
-    return cluster, repo, wanted
+    options = request(LATEST, cluster, f"{tmp_path}/r").replace(repo=str(repo), wal_dir="", snapshot_dir="")
+    return cluster, repo, options
 
 
 @pytest.mark.parametrize("left", ["an empty directory", "no directory", "something else"])
 def test_a_log_that_is_not_mounted_is_not_the_end_of_the_log(tmp_path: Path, left: str) -> None:
     """Bug: if wal/ was an empty mount point, or was not copied, `latest` was the snapshot alone."""
-    cluster, repo, wanted = repository(tmp_path)
-    assert plan_restore(make_env(DISK), wanted).path.cut.index == cluster.archived_end.last
+    cluster, repo, options = build_repository(tmp_path)
+    assert plan_restore(make_env(DISK), options).path.cut.index == cluster.archived_end.last
+
     shutil.rmtree(repo / "wal")
     if left != "no directory":
         (repo / "wal").mkdir()
     if left == "something else":
         (repo / "wal" / "lost+found").mkdir()
-    at = cluster.manifest.point.index
+
+    snapshot_index = cluster.manifest.point.index
     with pytest.raises(NotFound, match=f"{repo}/wal holds no log") as refused:
-        plan_restore(make_env(DISK), wanted)
+        plan_restore(make_env(DISK), options)
     assert "mounted" in refused.value.remedy
-    assert f"--until-index {at}" in refused.value.remedy
-    for target in (parse_target(until_index=at), by_time(cluster.manifest.time_ns)):
-        assert plan_restore(make_env(DISK), wanted.replace(target=target)).path.cut.index == at
+    assert f"--until-index {snapshot_index}" in refused.value.remedy
+
+    # The backup alone can still be restored, by its index or its time.
+    for target in (parse_target(until_index=snapshot_index), by_time(cluster.manifest.time_ns)):
+        assert plan_restore(make_env(DISK), options.replace(target=target)).path.cut.index == snapshot_index
 
 
 def test_a_log_that_is_not_mounted_beside_the_log_of_a_node(tmp_path: Path) -> None:
     """With a node's own log the restore works, and a note says what may be missing. A log that ends before
     the snapshot does not count."""
-    cluster, repo, wanted = repository(tmp_path)
+    cluster, repo, options = build_repository(tmp_path)
     shutil.rmtree(repo / "wal")
     cluster.log.close()
-    plan = plan_restore(make_env(DISK), wanted.replace(include_tail=cluster.root))
+
+    plan = plan_restore(make_env(DISK), options.replace(include_tail=cluster.root))
     assert plan.path.cut.index == cluster.log.last.index
     assert any("holds no log" in note for note in plan.notes)
+
+    # Now the node's own log ends before the snapshot.
     segment_files(cluster.paths.wal)[-1].unlink()
     segment_files(cluster.paths.wal)[-1].unlink()
     with pytest.raises(NotFound) as refused:
-        plan_restore(make_env(DISK), wanted.replace(include_tail=cluster.root))
+        plan_restore(make_env(DISK), options.replace(include_tail=cluster.root))
     assert "snapshot_index" in refused.value.detail
 
 
 def test_a_tail_without_segments_is_refused(tmp_path: Path) -> None:
     """Bug: a wrong directory counted as an empty log, and the restore left out the node's writes."""
-    cluster, _, wanted = repository(tmp_path)
+    cluster, _, options = build_repository(tmp_path)
     with pytest.raises(NotFound):
-        plan_restore(make_env(DISK), wanted.replace(include_tail=cluster.paths.raft))
+        plan_restore(make_env(DISK), options.replace(include_tail=cluster.paths.raft))
 
 
 def test_a_cluster_that_did_not_archive_has_no_log(tmp_path: Path) -> None:
-    """Its snapshot is the latest state."""
-    cluster, repo, wanted = repository(tmp_path)
+    """Its snapshot is the latest state, so the missing log needs no note."""
+    cluster, repo, options = build_repository(tmp_path)
     cluster.manifest = cluster.manifest._replace(archiving=cluster.manifest.archiving._replace(on=False))
     shutil.rmtree(repo / "snapshots")
     manifest = cluster.snapshot(f"{repo}/snapshots")
     shutil.rmtree(repo / "wal")
-    plan = plan_restore(make_env(DISK), wanted)
+
+    plan = plan_restore(make_env(DISK), options)
     assert plan.path.cut.index == manifest.point.index
     assert not plan.notes
 
@@ -90,15 +105,18 @@ def test_an_empty_source_is_not_replaced_by_the_data_directory(tmp_path: Path) -
     was the node's own last snapshot."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     cluster.manifest = cluster.manifest._replace(archiving=cluster.manifest.archiving._replace(on=False))
-    at = cluster.snapshot().point.index
+    snapshot_index = cluster.snapshot().point.index
     cluster.put("a", 1)
     (tmp_path / "unmounted").mkdir()
-    wanted = request(LATEST, cluster).replace(wal_dir=f"{tmp_path}/unmounted")
+
+    options = request(LATEST, cluster).replace(wal_dir=f"{tmp_path}/unmounted")
     with pytest.raises(NotFound):
-        plan_restore(make_env(DISK), wanted)
-    by_index = wanted.replace(target=parse_target(until_index=at))
-    assert plan_restore(make_env(DISK), by_index).path.cut.index == at
-    with_tail = wanted.replace(include_tail=cluster.root)
+        plan_restore(make_env(DISK), options)
+
+    # An explicit index works, and so does the node's own log if the operator asks for it.
+    by_index = options.replace(target=parse_target(until_index=snapshot_index))
+    assert plan_restore(make_env(DISK), by_index).path.cut.index == snapshot_index
+    with_tail = options.replace(include_tail=cluster.root)
     assert plan_restore(make_env(DISK), with_tail).path.cut.index == cluster.log.last.index
 
 
@@ -109,17 +127,22 @@ def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
     cluster.put("a", 1)
     archived = cluster.seal()
     cluster.write_special(Noop())
-    wanted = request(LATEST, cluster)
-    assert not plan_restore(make_env(DISK), wanted).notes, "no data are left out"
+
+    options = request(LATEST, cluster)
+    assert not plan_restore(make_env(DISK), options).notes, "no data are left out"
+
+    # A write that only the node's own log has gets a note, unless the target is an earlier one.
     last = cluster.put("b", 2)
     cluster.log.close()
-    plan = plan_restore(make_env(DISK), wanted)
+    plan = plan_restore(make_env(DISK), options)
     (note,) = plan.notes
     assert plan.path.cut.index == archived.last
     assert f"continues to index {last.last}" in note
     assert f"--include-tail {cluster.root}" in note
-    assert not plan_restore(make_env(DISK), wanted.replace(target=parse_target(until_index=1))).notes
-    run_restore(wanted.replace(include_tail=cluster.root))
+    assert not plan_restore(make_env(DISK), options.replace(target=parse_target(until_index=1))).notes
+
+    # The option in the note brings it back.
+    run_restore(options.replace(include_tail=cluster.root))
     assert rows_in(DISK, cluster.root) == cluster.rows
 
 
@@ -132,7 +155,10 @@ def test_a_corrupt_local_log_hinders_no_restore(tmp_path: Path) -> None:
     cluster.log.close()
     for path in segment_files(cluster.paths.wal):
         path.write_bytes(bytes(100))
+
     assert not plan_restore(make_env(DISK), request(LATEST, cluster)).notes
+
+    # A log that cannot even be listed gets a note.
     shutil.rmtree(cluster.paths.wal)
     Path(cluster.paths.wal).write_text("no directory")
     (note,) = plan_restore(make_env(DISK), request(LATEST, cluster)).notes

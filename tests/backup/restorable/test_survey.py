@@ -1,4 +1,10 @@
-"""wal-verify and verify-checksums --repo report what a restore to the end of a repository would report."""
+"""`survey` reports the errors that a restore to the end of a repository would report.
+
+It is the check behind `wal-verify` and `verify-checksums --repo`.
+
+`Cluster` (tests/support/histories.py) writes the log and the snapshots of a cluster without running a node,
+and knows the rows at each index. Its `seal()` ends a log segment and archives it.
+"""
 
 from __future__ import annotations
 
@@ -23,21 +29,22 @@ LATEST = parse_target(until="latest")
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Cluster:
-    """A published snapshot at index 2, then eight segments."""
-    made = Cluster.fresh(DISK, str(tmp_path), 1)
-    made.put("a", 1)
-    made.manifest = made.manifest._replace(archiving=Archiving(True, 0))
-    made.snapshot(f"{made.archive}-snapshots")
+    """A cluster that has archived a snapshot at index 2, and then eight segments."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster.put("a", 1)
+    cluster.manifest = cluster.manifest._replace(archiving=Archiving(True, 0))
+    cluster.snapshot(f"{cluster.archive}-snapshots")
     for number in range(8):
-        made.put(f"k{number}", number)
-        made.seal()
-    return made
+        cluster.put(f"k{number}", number)
+        cluster.seal()
+    return cluster
 
 
-def wrong_in(cluster: Cluster, *, restored_to: str) -> list[NeumannError]:
-    """The errors in this repository. A restore to its end finds them too, or succeeds."""
+def surveyed_problems(cluster: Cluster, *, restored_to: str) -> list[NeumannError]:
+    """Return the problems of the survey, and assert that planning a restore has the same exit code."""
     archive = survey(DISK, Source(cluster.archive, f"{cluster.archive}-snapshots"), bodies=True)
     problems = archive.check.problems + archive.unreachable
+
     code = 0
     try:
         plan_restore(make_env(DISK), request(LATEST, cluster, restored_to))
@@ -48,7 +55,7 @@ def wrong_in(cluster: Cluster, *, restored_to: str) -> list[NeumannError]:
 
 
 def test_an_intact_repository_has_no_problems(cluster: Cluster, tmp_path: Path) -> None:
-    assert wrong_in(cluster, restored_to=f"{tmp_path}/r") == []
+    assert surveyed_problems(cluster, restored_to=f"{tmp_path}/r") == []
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
@@ -58,85 +65,96 @@ def test_a_gap_between_the_newest_snapshot_and_the_log(cluster: Cluster, tmp_pat
     before the snapshot is no gap: retention deletes it."""
     for path in segment_files(cluster.archive)[: count + 1]:
         path.unlink()
-    (gap,) = wrong_in(cluster, restored_to=f"{tmp_path}/r")
+
+    (gap,) = surveyed_problems(cluster, restored_to=f"{tmp_path}/r")
     assert isinstance(gap, ArchiveGap)
     assert "entries 3.." in gap.message
 
 
-def test_what_runs_names_is_named_once(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_gap_between_two_segments_is_reported_once(cluster: Cluster, tmp_path: Path) -> None:
     segment_files(cluster.archive)[4].unlink()
-    (gap,) = wrong_in(cluster, restored_to=f"{tmp_path}/r")
+    (gap,) = surveyed_problems(cluster, restored_to=f"{tmp_path}/r")
     assert isinstance(gap, ArchiveGap)
 
 
 def test_a_parents_log_that_ends_before_the_fork(cluster: Cluster, tmp_path: Path) -> None:
-    """The child's log is whole, but the parent's log before it is missing. With a snapshot of the child, that
-    is no loss."""
+    """The child timeline's log is complete, but the end of the parent's log before it is missing."""
     run_restore(request(LATEST, cluster))
-    ends = segment_files(cluster.archive)[-2:]
+    last_segments = segment_files(cluster.archive)[-2:]
     child = Cluster.restored(cluster, cluster.root, cluster.rows)
     child.wall_ns += 60 * SECOND
     child.put("child", 1)
     child.seal()
-    for path in ends:
+
+    for path in last_segments:
         path.unlink()
-    (gap,) = wrong_in(child, restored_to=f"{tmp_path}/r")
+
+    (gap,) = surveyed_problems(child, restored_to=f"{tmp_path}/r")
     assert isinstance(gap, ArchiveGap)
     assert str(cluster.manifest.history.timeline) in gap.message
+
+    # With a snapshot of the child, that is no loss.
     child.snapshot(f"{cluster.archive}-snapshots")
-    assert wrong_in(child, restored_to=f"{tmp_path}/s") == []
+    assert surveyed_problems(child, restored_to=f"{tmp_path}/s") == []
 
 
-def test_nothing_to_begin_with(cluster: Cluster, tmp_path: Path) -> None:
-    """A log that begins later, without a snapshot. None of it can be used."""
+def test_a_log_that_begins_late_without_a_snapshot_is_a_gap(cluster: Cluster, tmp_path: Path) -> None:
     shutil.rmtree(f"{cluster.archive}-snapshots")
     segment_files(cluster.archive)[0].unlink()
-    (gap,) = wrong_in(cluster, restored_to=f"{tmp_path}/r")
+    (gap,) = surveyed_problems(cluster, restored_to=f"{tmp_path}/r")
     assert isinstance(gap, ArchiveGap)
     assert "entries 1.." in gap.message
 
 
 def test_a_clone_has_no_empty_beginning(cluster: Cluster, tmp_path: Path) -> None:
+    """A clone starts with restored rows, so its log alone cannot be replayed from an empty state."""
     run_restore(request(LATEST, cluster, f"{tmp_path}/clone", as_new_cluster=True))
     cluster.archive = f"{tmp_path}/other"
     DISK.make_dirs(cluster.archive)
     clone = Cluster.restored(cluster, f"{tmp_path}/clone", cluster.rows)
     clone.put("b", 1)
     clone.seal()
-    (beyond,) = wrong_in(clone, restored_to=f"{tmp_path}/r")
+
+    (beyond,) = surveyed_problems(clone, restored_to=f"{tmp_path}/r")
     assert isinstance(beyond, BeyondArchive)
 
 
 def test_a_log_that_is_not_there_though_it_was_archived(cluster: Cluster, tmp_path: Path) -> None:
     shutil.rmtree(cluster.archive)
     DISK.make_dirs(cluster.archive)
-    (lost,) = wrong_in(cluster, restored_to=f"{tmp_path}/r")
+    (lost,) = surveyed_problems(cluster, restored_to=f"{tmp_path}/r")
     assert isinstance(lost, NotFound)
     assert "is it mounted" in lost.remedy
+
+    # If the snapshot says that archiving was off, no log is expected.
     snapshots = f"{cluster.archive}-snapshots"
     shutil.rmtree(snapshots)
     cluster.manifest = cluster.manifest._replace(archiving=Archiving())
     cluster.snapshot(snapshots)
     for path in segment_files(cluster.archive):
         path.unlink()
-    assert wrong_in(cluster, restored_to=f"{tmp_path}/s") == [], "it never archived"
+    assert surveyed_problems(cluster, restored_to=f"{tmp_path}/s") == [], "it never archived"
 
 
 def test_a_timeline_that_was_given_up_and_whose_log_has_gone_is_no_loss(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """Retention keeps its history file for ever. If that were a gap, the alarm would never end."""
+    """Retention keeps its history file forever. If that were a gap, the alarm would never end."""
+    # A first restore creates a timeline, which a second restore abandons.
     run_restore(request(parse_target(until_index=4), cluster, f"{tmp_path}/first"))
     Cluster.restored(cluster, f"{tmp_path}/first", cluster.rows_at(4))
-    wanted = request(LATEST, cluster, f"{tmp_path}/second", timeline=str(cluster.manifest.history.timeline))
+    options = request(LATEST, cluster, f"{tmp_path}/second", timeline=str(cluster.manifest.history.timeline))
     env = make_env(DISK, now_ns=T0 + 7200 * SECOND)
-    asyncio.run(restore(env, plan_restore(env, wanted)))
+    asyncio.run(restore(env, plan_restore(env, options)))
     second = Cluster.restored(cluster, f"{tmp_path}/second", cluster.rows)
     second.put("second", 1)
+
+    # Retention leaves only a backup of the second one, and deletes the log around the first fork.
     snapshots = f"{cluster.archive}-snapshots"
     shutil.rmtree(snapshots)
     second.snapshot(snapshots)
     for path in segment_files(cluster.archive)[:6]:
         path.unlink()
+
     archive = survey(DISK, Source(cluster.archive, snapshots))
     assert archive.check.problems + archive.unreachable == []

@@ -1,4 +1,9 @@
-"""A restore to a point in time gives what clients saw then, or refuses, however wrong the clocks were."""
+"""A restore to a point in time gives what clients saw then, or is refused, however wrong the clocks were.
+
+`run_clocks(seed, kind)` simulates nodes that write while their clocks are set ahead and back, and then
+restores to several times ("moments"). It raises WrongResult for wrong rows, and returns a Counter of the
+moments that were reached and refused. The kind says which clocks are wrong.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +22,11 @@ pytestmark = pytest.mark.integration
         for kind in KINDS
     ],
 )
-def test_fixed_seeds(kind: str) -> None:
-    counted = run_clocks(2, kind) + run_clocks(16, kind)
-    assert counted["moments"] == counted["moments reached"] + counted["moments refused"]
-    assert counted["moments reached"]
+def test_each_moment_is_restored_correctly_or_refused(kind: str) -> None:
+    counts = run_clocks(2, kind) + run_clocks(16, kind)
+
+    assert counts["moments"] == counts["moments reached"] + counts["moments refused"]
+    assert counts["moments reached"]
 
 
 @pytest.mark.parametrize("seed", [189, 231])
@@ -35,8 +41,9 @@ def test_an_election_with_the_vote_of_a_wrong_clock_spoils_no_time(seed: int) ->
     assert not run_clocks(seed, "one clock of three")["moments refused"]
 
 
-def test_it_bites(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_simulation_fails_if_unreliable_times_are_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: a restore to the present left out all writes since a clock was ahead, and ended with 0."""
     monkeypatch.setattr(plan, "refuse_unreliable_time", lambda *_: None)
+
     with pytest.raises(WrongResult, match=r"is missing|is there"):
         run_clocks(2, "one node")

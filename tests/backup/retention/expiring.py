@@ -1,4 +1,8 @@
-"""Runs `expire`, and checks what can still be restored."""
+"""Helpers of the retention tests: run `expire` on a `Months`, and check what can still be restored.
+
+`Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
+and archives a row, and takes a verified backup.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +18,11 @@ from tests.support.months import DAY, Months
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
 HOUR = 3600 * SECOND
-KEEP = Keep(2, 4, 20)
+KEEP = Keep(snapshot_days=2, full_days=4, weekly_days=20)
 
 
 def run_expire(months: Months, at_ns: int, keep: Keep = KEEP) -> list[str]:
-    """`expire --confirm` at this time."""
+    """Run `expire --confirm` at this time, and return the deleted paths. Asserts that a preview agrees."""
     repository = months.repository()
     planned = expire.expire(repository, keep, lambda: at_ns, confirm=False)
     done = expire.expire(repository, keep, lambda: at_ns, confirm=True)
@@ -27,11 +31,13 @@ def run_expire(months: Months, at_ns: int, keep: Keep = KEEP) -> list[str]:
 
 
 def check_restores(months: Months, index: int, truth: Cluster | None = None) -> None:
-    """A real restore to this index brings the rows that the cluster had. `truth` is the cluster on a timeline
-    that a restore has left."""
+    """Assert that a real restore to this index gives the rows that the cluster had.
+
+    For an index on an abandoned timeline, pass the cluster of that timeline as `truth`.
+    """
     truth = truth or months.cluster
     root = months.root / f"restored-{random.random()}"
-    wanted = RestoreOptions(
+    options = RestoreOptions(
         parse_target(until_index=index),
         str(root),
         "n1",
@@ -40,6 +46,8 @@ def check_restores(months: Months, index: int, truth: Cluster | None = None) -> 
         segment_bytes=SEGMENT_BYTES,
         timeline=str(truth.manifest.history.timeline),
     )
+
     env = make_env(RealDisk(), months.cluster.wall_ns + DAY)
-    asyncio.run(restore(env, plan_restore(env, wanted)))
+    asyncio.run(restore(env, plan_restore(env, options)))
+
     assert rows_in(RealDisk(), str(root)) == truth.rows_at(index)
