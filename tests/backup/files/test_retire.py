@@ -205,16 +205,12 @@ def test_a_command_that_is_refused_in_part_changes_nothing(overlap):
 
     # There is no timeline "99-", so the valid one is neither retired nor reinstated.
     new = str(overlap.timeline("new"))
-    assert (
-        admin("timeline-retire", "--repo", overlap.repo.location, new, "99-").code == WrongHistory.exit_code
-    )
+    command = ("timeline-retire", "--repo", overlap.repo.location)
+    assert admin(*command, new, "99-").code == WrongHistory.exit_code
     assert not overlap.markers()
 
     overlap.retire("new")
-    assert (
-        admin("timeline-retire", "--repo", overlap.repo.location, "--undo", new, "99-").code
-        == WrongHistory.exit_code
-    )
+    assert admin(*command, "--undo", new, "99-").code == WrongHistory.exit_code
     assert overlap.markers()
 
 
