@@ -1,4 +1,8 @@
-"""An empty backend of each kind."""
+"""Fixtures for the tests of backends, the classes that store a repository's objects.
+
+A test that takes `backend` runs once for each kind in KINDS and ENCRYPTED. Kinds that need a server (sshd,
+moto's S3 or MinIO) are integration tests. `store` and `front` are the scripted S3 servers of quirks.py.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +28,14 @@ SSH_HOSTS = {"ssh": "host", "ssh with uutils": "uutils_host", "ssh with BusyBox"
 KINDS = ["directory", *SSH_HOSTS, "s3", "minio", "memory", "memory with links"]
 ENCRYPTED = ["directory, encrypted", "minio, encrypted", "memory, encrypted"]
 SERVERS = {**SSH_HOSTS, "s3": "bucket", "minio": "minio"}
+"""The name of the fixture that runs the server of each kind."""
 UUTILS = Path("/usr/lib/cargo/bin/coreutils")
 """The programs of Debian's package rust-coreutils."""
 
 
 @pytest.fixture(scope="session")
 def uutils_host(integration, tmp_path_factory):
+    """An SSH host whose programs are those of uutils, the Rust rewrite of coreutils."""
     programs.require(str(UUTILS / "sync"))
     with remotes.ssh_host(tmp_path_factory.mktemp("sshd"), UUTILS) as host:
         assert host.run(f'[ "$(command -v ls)" = "{UUTILS}/ls" ]')
@@ -38,7 +44,7 @@ def uutils_host(integration, tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def busybox_host(integration, tmp_path_factory):
-    """Its shell is that of BusyBox too."""
+    """An SSH host whose programs, including the shell, are those of BusyBox."""
     programs.require("busybox")
     with programs.directory() as links:
         subprocess.run([shutil.which("busybox"), "--install", "-s", links], check=True)
@@ -55,23 +61,27 @@ def minio(integration, tmp_path_factory):
 
 @pytest.fixture
 def key_file(tmp_path):
+    """The path of a file with a new encryption key."""
     create_key_file(str(tmp_path / "key"))
     return str(tmp_path / "key")
 
 
 @pytest.fixture
 def backends():
-    with contextlib.closing(Backends(RealDisk())) as made:
-        yield made
+    """The router that returns a backend for each location."""
+    with contextlib.closing(Backends(RealDisk())) as router:
+        yield router
 
 
 def with_tier(kind):
-    return pytest.param(kind, marks=pytest.mark.integration if kind.partition(",")[0] in SERVERS else ())
+    """Return the kind as a parameter, which is marked as an integration test if it needs a server."""
+    needs_server = kind.partition(",")[0] in SERVERS
+    return pytest.param(kind, marks=pytest.mark.integration if needs_server else ())
 
 
 @pytest.fixture(scope="module", params=[with_tier(kind) for kind in KINDS + ENCRYPTED])
 def connected(request):
-    """A kind, and connections that its tests share."""
+    """The name of a kind, and the `Backends` whose connections all its tests in a module share."""
     server = SERVERS.get(request.param.partition(",")[0])
     environ = request.getfixturevalue(server).environ if server else {}
     with environment(environ), contextlib.closing(Backends(RealDisk())) as backends:
@@ -80,10 +90,12 @@ def connected(request):
 
 @pytest.fixture
 def backend(connected, key_file, tmp_path):
+    """An empty backend of each kind."""
     name, backends = connected
     kind, _, encrypted = name.partition(", ")
     location = str(tmp_path / "repo")
     (tmp_path / "repo").mkdir()
+
     if kind in SSH_HOSTS:
         location = f"{remotes.ALIAS}:{location}"
     elif kind in ("s3", "minio"):
@@ -94,4 +106,5 @@ def backend(connected, key_file, tmp_path):
         backends.mount(MemoryBackend(location, capabilities=FILE_SYSTEM))
     elif kind != "directory":
         pytest.fail(f"the fixture `backend` has no location for the kind {kind!r}; add one")
+
     return backends.repository(location, key_file if encrypted else "")

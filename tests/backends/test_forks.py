@@ -1,4 +1,8 @@
-"""A forked process shares no connection, lock or file offset with its parent."""
+"""A forked process shares no connection, lock or file offset with its parent.
+
+`store` is a scripted S3 server (scripted_s3.py) whose object wal/a contains OLD. The function given to
+`store.reset` sees each request. `host` is an SSH server on loopback.
+"""
 
 import contextlib
 import multiprocessing

@@ -1,4 +1,8 @@
-"""Prefetched files: they come in order, within the limits, and each error comes with its file."""
+"""`Prefetcher` downloads files ahead of their reader, within limits, and raises each error with its file.
+
+`Prefetcher(disk, jobs)` uses that many threads. `announce` tells it which files will be read, and in which
+order.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +41,14 @@ class SlowDisk(RealDisk):
         return super().open(path, write=write, create=create)
 
 
-def ended(fetching: Prefetcher) -> None:
-    """Wait for everything that was begun."""
-    wait([fetched for fetched, _ in fetching._downloads.values()])
+def wait_for_downloads(prefetcher: Prefetcher) -> None:
+    """Wait for all downloads that have started."""
+    wait([fetched for fetched, _ in prefetcher._downloads.values()])
 
 
 @pytest.fixture
-def wanted(tmp_path: Path) -> list[tuple[str, int]]:
-    """Ten files with different bytes."""
+def ten_files(tmp_path: Path) -> list[tuple[str, int]]:
+    """The path and size of ten files. File number 7 consists of 100 times the digit 7, and so on."""
     paths = [tmp_path / f"{number}" for number in range(10)]
     for path in paths:
         path.write_bytes(path.name.encode() * 100)
@@ -52,94 +56,111 @@ def wanted(tmp_path: Path) -> list[tuple[str, int]]:
 
 
 @pytest.mark.parametrize("jobs", [1, 2, 4])
-def test_each_file_comes_when_it_is_requested(wanted: list[tuple[str, int]], jobs: int) -> None:
+def test_each_file_comes_when_it_is_requested(ten_files: list[tuple[str, int]], jobs: int) -> None:
     disk = SlowDisk()
-    fetching = Prefetcher(disk, jobs)
-    fetching.announce(wanted)
-    for path, _ in wanted:
-        assert fetching.read(path) == Path(path).read_bytes()
-    fetching.close()
-    assert sorted(disk.opened) == sorted(path for path, _ in wanted)
+    prefetcher = Prefetcher(disk, jobs)
+
+    prefetcher.announce(ten_files)
+    for path, _ in ten_files:
+        assert prefetcher.read(path) == Path(path).read_bytes()
+    prefetcher.close()
+
+    assert sorted(disk.opened) == sorted(path for path, _ in ten_files)
     assert disk.most_at_once == jobs
 
 
-def test_no_more_is_fetched_than_may_be_held(wanted: list[tuple[str, int]]) -> None:
+def test_no_more_is_fetched_than_may_be_held(ten_files: list[tuple[str, int]]) -> None:
     disk = SlowDisk()
-    fetching = Prefetcher(disk, 3)
-    fetching.announce(wanted)
-    fetching.read(wanted[0][0])
-    ended(fetching)
-    assert len(disk.opened) == 4
-    fetching.close()
+    prefetcher = Prefetcher(disk, 3)
+    prefetcher.announce(ten_files)
+
+    prefetcher.read(ten_files[0][0])
+    wait_for_downloads(prefetcher)
+    assert len(disk.opened) == 1 + 3  # the file that was read, and one for each job
+
+    prefetcher.close()
     assert len(disk.opened) == 4
 
 
 def test_large_files_are_held_one_at_a_time(
-    wanted: list[tuple[str, int]], monkeypatch: pytest.MonkeyPatch
+    ten_files: list[tuple[str, int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(prefetch, "BYTES_MAX", 150)
+    monkeypatch.setattr(prefetch, "BYTES_MAX", 150)  # enough for one file, but not for two
     disk = SlowDisk()
-    fetching = Prefetcher(disk, 4)
-    fetching.announce(wanted)
-    ended(fetching)
-    assert disk.opened == [wanted[0][0]]
-    assert [fetching.read(path)[:1] for path, _ in wanted] == [b"%d" % number for number in range(10)]
+    prefetcher = Prefetcher(disk, 4)
+
+    prefetcher.announce(ten_files)
+    wait_for_downloads(prefetcher)
+    assert disk.opened == [ten_files[0][0]]
+
+    assert [prefetcher.read(path)[:1] for path, _ in ten_files] == [b"%d" % number for number in range(10)]
     assert disk.most_at_once == 1
-    fetching.close()
+    prefetcher.close()
 
 
 @pytest.mark.integration
-def test_files_that_are_larger_than_announced_stay_within_the_limit(wanted: list[tuple[str, int]]) -> None:
+def test_files_that_are_larger_than_announced_stay_within_the_limit(ten_files: list[tuple[str, int]]) -> None:
     size = prefetch.BYTES_MAX // 4
-    for path, _ in wanted:
+    for path, _ in ten_files:
         os.truncate(path, size)
-    fetching = Prefetcher(RealDisk(), 16)
+
+    prefetcher = Prefetcher(RealDisk(), 16)
     tracemalloc.start()
     try:
-        fetching.announce(wanted)
-        ended(fetching)
-        assert [fetching.read(path)[:1] for path, _ in wanted] == [b"%d" % number for number in range(10)]
-        assert tracemalloc.get_traced_memory()[1] < prefetch.BYTES_MAX + 2 * size
+        prefetcher.announce(ten_files)
+        wait_for_downloads(prefetcher)
+        assert [prefetcher.read(path)[:1] for path, _ in ten_files] == [
+            b"%d" % number for number in range(10)
+        ]
+        _, peak_bytes = tracemalloc.get_traced_memory()
+        assert peak_bytes < prefetch.BYTES_MAX + 2 * size
     finally:
         tracemalloc.stop()
-        fetching.close()
+        prefetcher.close()
 
 
-def test_a_failure_comes_with_its_file(wanted: list[tuple[str, int]]) -> None:
-    Path(wanted[1][0]).unlink()
-    fetching = Prefetcher(RealDisk(), 4)
-    fetching.announce(wanted)
-    assert fetching.read(wanted[0][0])
+def test_a_failure_comes_with_its_file(ten_files: list[tuple[str, int]]) -> None:
+    Path(ten_files[1][0]).unlink()
+    prefetcher = Prefetcher(RealDisk(), 4)
+    prefetcher.announce(ten_files)
+
+    assert prefetcher.read(ten_files[0][0])
     with pytest.raises(FileNotFoundError):
-        fetching.read(wanted[1][0])
-    assert fetching.read(wanted[2][0])
-    fetching.close()
+        prefetcher.read(ten_files[1][0])
+    assert prefetcher.read(ten_files[2][0])
+    prefetcher.close()
 
 
-def test_skipped_and_unannounced_files(wanted: list[tuple[str, int]], tmp_path: Path) -> None:
-    fetching = Prefetcher(RealDisk(), 2)
+def test_skipped_and_unannounced_files(ten_files: list[tuple[str, int]], tmp_path: Path) -> None:
+    prefetcher = Prefetcher(RealDisk(), 2)
     (tmp_path / "other").write_bytes(b"other")
-    fetching.announce(wanted)
-    assert fetching.read(wanted[7][0]) == b"7" * 100
-    assert fetching.read(str(tmp_path / "other")) == b"other"
-    assert fetching.read(wanted[0][0]) == b"0" * 100
-    assert fetching.read(wanted[8][0]) == b"8" * 100
-    fetching.announce(wanted[:2])
-    assert fetching.read(wanted[1][0]) == b"1" * 100
-    fetching.close()
-    fetching.announce(wanted)
-    assert fetching.read(wanted[0][0]) == b"0" * 100
-    fetching.close()
+    prefetcher.announce(ten_files)
+
+    # Skip ahead, read an unannounced file, go back, and continue.
+    assert prefetcher.read(ten_files[7][0]) == b"7" * 100
+    assert prefetcher.read(str(tmp_path / "other")) == b"other"
+    assert prefetcher.read(ten_files[0][0]) == b"0" * 100
+    assert prefetcher.read(ten_files[8][0]) == b"8" * 100
+
+    # Announce again, before and after `close`.
+    prefetcher.announce(ten_files[:2])
+    assert prefetcher.read(ten_files[1][0]) == b"1" * 100
+    prefetcher.close()
+    prefetcher.announce(ten_files)
+    assert prefetcher.read(ten_files[0][0]) == b"0" * 100
+    prefetcher.close()
 
 
-def test_small_work_keeps_its_order_and_its_failures(wanted: list[tuple[str, int]]) -> None:
+def test_small_work_keeps_its_order_and_its_failures(ten_files: list[tuple[str, int]]) -> None:
     disk = SlowDisk()
-    fetching = Prefetcher(disk, 4)
-    paths = [path for path, _ in wanted]
-    assert list(fetching.each(lambda files, path: files.open(path).size(), paths)) == [100] * 10
+    prefetcher = Prefetcher(disk, 4)
+    paths = [path for path, _ in ten_files]
+
+    assert list(prefetcher.each(lambda files, path: files.open(path).size(), paths)) == [100] * 10
     assert disk.most_at_once == 4
-    results = fetching.each(lambda files, path: files.open(path).size(), [paths[0], "/nowhere", paths[1]])
+
+    results = prefetcher.each(lambda files, path: files.open(path).size(), [paths[0], "/nowhere", paths[1]])
     assert next(results) == 100
     with pytest.raises(FileNotFoundError):
         next(results)
-    fetching.close()
+    prefetcher.close()

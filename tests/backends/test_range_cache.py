@@ -1,4 +1,8 @@
-"""`RangeCache` returns the bytes of its file, downloads none twice, and needs few round trips for many."""
+"""`RangeCache` reads a remote file correctly, downloads no byte twice, and needs few round trips.
+
+`bucket` is a local S3 server that counts requests and bytes. `file` is a `RangeCache` of its only object,
+which contains `data`.
+"""
 
 import random
 from contextlib import closing
@@ -41,11 +45,13 @@ def file(bucket):
 def test_reading_everything_twice(order, file, bucket, data):
     offsets = list(range(0, SIZE + READ_BYTES, READ_BYTES))
     order(offsets)
+
     reads_that_waited = 0
     for offset in offsets * 2:
-        requests = bucket.requests
+        requests_before = bucket.requests
         assert file.pread(READ_BYTES, offset) == data[offset : offset + READ_BYTES]
-        reads_that_waited += bucket.requests > requests
+        reads_that_waited += bucket.requests > requests_before
+
     assert bucket.sent_bytes == SIZE
     assert reads_that_waited < 50
 
@@ -54,19 +60,22 @@ def test_a_scan_has_several_ranges_in_flight(file, bucket):
     for offset in range(0, SIZE, READ_BYTES):
         bucket.latency_s = 0.3 if offset > SIZE / 4 else 0
         file.pread(READ_BYTES, offset)
-    assert bucket.peak > 1
+
+    assert bucket.peak > 1  # concurrent requests
 
 
 def test_a_few_scattered_reads_download_little(file, bucket):
     for offset in range(0, SIZE, SIZE // 10):
         file.pread(READ_BYTES, offset)
+
     assert bucket.sent_bytes < SIZE / 20
 
 
 def test_a_failed_download_is_repeated(file, bucket, data):
-    bucket.cold.add("file")
+    bucket.cold.add("file")  # An object in cold storage cannot be downloaded.
     with pytest.raises(ColdObject):
         file.pread(10, 5)
+
     bucket.cold.clear()
     assert file.pread(10, 5) == data[5:15]
     assert bucket.sent_bytes < 100_000

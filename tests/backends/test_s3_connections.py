@@ -1,4 +1,4 @@
-"""An S3 backend ends its connections itself. The garbage collector would, but perhaps much later."""
+"""An S3 backend closes its connections itself. The garbage collector would too, but perhaps much later."""
 
 from pathlib import Path
 
@@ -13,6 +13,7 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 def bucket(tmp_path, monkeypatch):
+    """A local S3 server with the object `a`."""
     (tmp_path / "a").write_bytes(b"data")
     with serving(tmp_path) as served:
         for name, value in served.environ.items():
@@ -20,19 +21,26 @@ def bucket(tmp_path, monkeypatch):
         yield served
 
 
-def connections(bucket):
-    """The established connections to its port."""
-    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
-    return len({row[1] for row in rows if row[2].endswith(f":{bucket.server_port:04X}") and row[3] == "01"})
+def count_connections(bucket):
+    """Return the number of established connections to the server's port."""
+    established = "01"
+    local_addresses = set()
+    for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
+        _, local, remote, state, *_ = line.split()
+        if remote.endswith(f":{bucket.server_port:04X}") and state == established:
+            local_addresses.add(local)
+    return len(local_addresses)
 
 
 def test_close_ends_the_connections_and_the_backend_stays_usable(bucket):
     backends = Backends(RealDisk())
     backend = backends.backend(LOCATION)
     backends.close()  # before the first request
+
     for _ in range(2):
         assert backend.read("a").data == b"data"
         assert backend.read("missing") is None
-        assert connections(bucket) == 1
+        assert count_connections(bucket) == 1
+
         backends.close()
-        assert connections(bucket) == 0
+        assert count_connections(bucket) == 0

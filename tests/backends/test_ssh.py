@@ -1,4 +1,7 @@
-"""Reading over ssh: with the host's sftp-server, and without one."""
+"""Files are read over SSH through the host's sftp-server, or through its shell if it has none.
+
+`host` is an SSH server on loopback, which the name `backup` reaches.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,15 @@ pytestmark = pytest.mark.integration
 @pytest.fixture
 def commands(host, monkeypatch):
     """The commands that are sent to the host's shell. Each starts processes there."""
-    sent, run = [], ssh_connections.Shell.run
+    sent = []
+    run = ssh_connections.Shell.run
+
+    def record_and_run(shell, script):
+        sent.append(script)
+        return run(shell, script)
+
     monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
-    monkeypatch.setattr(
-        ssh_connections.Shell, "run", lambda shell, script: sent.append(script) or run(shell, script)
-    )
+    monkeypatch.setattr(ssh_connections.Shell, "run", record_and_run)
     return sent
 
 
@@ -29,12 +36,15 @@ def test_reading_starts_no_process_for_each_file(backends, commands, tmp_path):
         (tmp_path / data[:3].decode()).write_bytes(data)
     directory = f"backup:{tmp_path}"
     wanted = [(f"{directory}/{name}", entry.size) for name, entry in backends.entries(directory).items()]
-    prefetcher = Prefetcher(backends, 4)
+
+    jobs = 4
+    prefetcher = Prefetcher(backends, jobs)
     prefetcher.announce(wanted)
     assert [prefetcher.read(path) for path, _ in wanted] == contents
     assert all(backends.exists(path) for path, _ in wanted)
     prefetcher.close()
-    assert len(commands) <= 2 + 2 * 4, "the listing, and two commands to start each connection"
+
+    assert len(commands) <= 2 + 2 * jobs, "the listing, and two commands to start each connection"
 
 
 def test_a_host_without_an_sftp_server_is_read_through_its_shell(backends, commands, tmp_path, monkeypatch):
@@ -42,6 +52,7 @@ def test_a_host_without_an_sftp_server_is_read_through_its_shell(backends, comma
     data = random.Random(1).randbytes(100_000)
     (tmp_path / "file").write_bytes(data)
     backend = backends.backend(f"backup:{tmp_path}")
+
     assert backend.read("file").data == data
     assert backend.read_range("file", 99_990, 20) == data[-10:]
     assert backend.read("missing") is None

@@ -1,4 +1,7 @@
-"""The programs of an ssh host differ from GNU's. Here the host is a local shell, without a network."""
+"""The SSH backend works with hosts whose programs differ from GNU's: BusyBox, and uutils (in Rust).
+
+The host is a local shell, without a network. Tests replace its programs by scripts.
+"""
 
 import contextlib
 import errno
@@ -46,12 +49,14 @@ def backend(install, login, program_dir, tmp_path, monkeypatch):
 
 def test_an_unknown_refusal_of_ln_is_a_taken_name_only_if_the_target_exists(backend, install):
     install("ln", "echo 'ln: refused' >&2; exit 1")
-    for key, number in (("a", errno.EEXIST), ("free", errno.EIO)):
+
+    for key, expected_errno in (("a", errno.EEXIST), ("free", errno.EIO)):
         with pytest.raises(OSError) as created:
             backend.create(key, b"new")
         with pytest.raises(OSError) as linked:
             backend.link("b", key)
-        assert created.value.errno == linked.value.errno == number
+        assert created.value.errno == linked.value.errno == expected_errno
+
     assert [*backend.list()] == ["a", "b"]
     assert backend.read("a").data == b"a"
 
@@ -88,6 +93,7 @@ def test_question_marks_in_a_name_do_not_fail_a_listing(backend, tmp_path):
 def test_only_the_file_and_its_directory_are_synced(backend, install, tmp_path, command, call):
     programs.require("strace", command[0])
     install("sync", f'strace -y -A -o {tmp_path}/calls -e trace=/sync {shlex.join(command)} "$@"')
+
     assert backend.sync("a")
     calls = re.findall(r"^(\w+)\(\d*(.*)\) += 0", (tmp_path / "calls").read_text(), re.MULTILINE)
     assert calls == [(call, f"<{tmp_path}/repo/a>"), (call, f"<{tmp_path}/repo>")]
@@ -95,9 +101,9 @@ def test_only_the_file_and_its_directory_are_synced(backend, install, tmp_path, 
 
 @pytest.mark.parametrize("usage", ["sync [FILE...]", "sync"])
 def test_a_plain_sync_gets_only_the_arguments_that_it_knows(backend, install, tmp_path, usage):
-    install(
-        "sync", f'if [ "$1" = --help ]; then echo "usage: {usage}"; else echo "$@" >> {tmp_path}/calls; fi'
-    )
+    script = f'if [ "$1" = --help ]; then echo "usage: {usage}"; else echo "$@" >> {tmp_path}/calls; fi'
+    install("sync", script)
+
     assert backend.sync("a")
     expected = [f"-- {tmp_path}/repo/a", f"-- {tmp_path}/repo"] if "FILE" in usage else ["", ""]
     assert (tmp_path / "calls").read_text().splitlines() == expected
@@ -108,17 +114,23 @@ def test_uutils_syncs_the_whole_host_unless_it_runs_on_linux(backend, install, t
     programs.require(str(UUTILS / "sync"))
     install("uname", "echo FreeBSD")
     install("sync", f'if [ "$1" = --help ]; then {UUTILS}/sync "$1"; else echo "$@" >> {tmp_path}/calls; fi')
+
     assert backend.sync("a")
-    assert (tmp_path / "calls").read_text().splitlines() == ["", ""]
+    assert (tmp_path / "calls").read_text().splitlines() == ["", ""]  # two calls without arguments
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
 def test_a_refused_login_does_not_block_the_next_one(backend, install, login, tmp_path):
     """Backing off would avoid OpenSSH's penalties, but a closing store would lose its last upload."""
+    # Creating the directory `refuse` makes the next login fail.
     refusal = "echo 'Permission denied (publickey).' >&2; exit 255"
     install("ssh", f"if rmdir {tmp_path}/refuse 2>/dev/null; then {refusal}; fi; {login}")
+
+    # A read retries the login.
     (tmp_path / "refuse").mkdir()
     assert backend.read("a").data == b"a"
+
+    # An append fails, but can be repeated immediately.
     (tmp_path / "refuse").mkdir()
     with pytest.raises(Unavailable):
         backend.append("a", b"more", 1)
