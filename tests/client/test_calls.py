@@ -1,4 +1,8 @@
-"""Calls that overlap with `close`, that come in bursts, or that get a function of the wrong kind."""
+"""Calls of a store that overlap with `close`, come in bursts, or get a function of the wrong kind.
+
+All tests use one shared store, whose node runs in a separate process. `client` is an async connection to it,
+and `handle` is a sync one.
+"""
 
 import asyncio
 from dataclasses import dataclass
@@ -18,6 +22,7 @@ class User:
 
 @pytest.fixture(scope="module")
 def path(tmp_path_factory):
+    """The data directory of a shared store that stays open for this module."""
     path = tmp_path_factory.mktemp("calls")
     with neumann.sync.open(path, shared=True, timeout_s=60):
         yield path
@@ -40,7 +45,7 @@ async def test_a_transaction_does_not_commit_after_its_client_was_closed_and_reo
     async def write(tx):
         tx.put("t", "closed", 1)
         await client.close()
-        await client.index()
+        await client.index()  # Any call reconnects.
 
     with pytest.raises(Unavailable):
         await client.transact(write)
@@ -58,20 +63,21 @@ def test_a_transaction_does_not_commit_after_its_handle_was_closed_and_reopened(
     assert handle.get("t", "closed") is None
 
 
-@pytest.mark.parametrize("kind", [KeyboardInterrupt, StopIteration])
-def test_an_exception_leaves_a_sync_transaction_unchanged(handle, kind):
+@pytest.mark.parametrize("error_class", [KeyboardInterrupt, StopIteration])
+def test_an_exception_leaves_a_sync_transaction_unchanged(handle, error_class):
     def write(tx):
         tx.put("t", "raised", tx.get("t", "raised") or 1)
-        raise kind
+        raise error_class
 
-    with pytest.raises(kind):
+    with pytest.raises(error_class):
         handle.transact(write)
     assert handle.get("t", "raised") is None
 
 
 @pytest.mark.integration
 def test_both_sides_of_a_fork_inside_a_transaction_commit(path):
-    before = """
+    # `App` runs this code in another process, with the store as `db`, and evaluates expressions there.
+    program = """
 import os
 children = []
 def count(tx):
@@ -84,7 +90,8 @@ def count_in_both():
     db.transact(count)
     return os.waitpid(children[0], 0)[1] if children[0] else os._exit(0)
 """
-    with App(path, before=before, shared=True, timeout_s=60) as app:
+
+    with App(path, before=program, shared=True, timeout_s=60) as app:
         assert app.opened()("count_in_both()") == 0
         assert app("db.get('t', 'forked').value") == 2
         app("db.close()")
@@ -93,18 +100,24 @@ def count_in_both():
 async def test_close_tells_each_queued_write_whether_it_was_sent(client):
     await client.put("t", "session", 0)
     writes = {str(number): asyncio.create_task(client.put("queued", str(number), 0)) for number in range(500)}
+
     await client.close()
     await asyncio.wait(writes.values())
+
+    # Unavailable means that the write was not sent, so no stored row may have that outcome.
     outcomes = {key: type(write.exception()) for key, write in writes.items()}
     assert {Unavailable, OutcomeUnknown} <= set(outcomes.values())
-    assert Unavailable not in [outcomes[row.key] async for row in client.scan("queued")]
+    outcomes_of_stored_rows = [outcomes[row.key] async for row in client.scan("queued")]
+    assert Unavailable not in outcomes_of_stored_rows
 
 
 async def test_a_cancellation_beside_close_stays_a_cancellation(client):
     waiting = asyncio.ensure_future(anext(client.watch("idle")))
     await client.index()
+
     waiting.cancel()
     await client.close()
+
     assert waiting.cancelled()
 
 
@@ -135,6 +148,7 @@ def test_the_sync_store_refuses_a_function_of_the_wrong_kind(handle, function):
     ):
         with pytest.raises(BadInput):
             call()
+
     assert not {"kind", "locks"} & set(handle.tables())
 
 
@@ -147,6 +161,7 @@ async def test_the_async_store_refuses_a_function_of_the_wrong_kind(client, func
     ):
         with pytest.raises(BadInput):
             await call
+
     assert not {"kind", "locks"} & set(await client.tables())
 
 

@@ -1,4 +1,4 @@
-"""The typed tables of a store object."""
+"""Typed tables, whose values are instances of a class, work however their store or table object was made."""
 
 from dataclasses import dataclass
 
@@ -16,11 +16,14 @@ class User:
     name: str
 
 
-def test_sql_knows_them_after_a_failed_block(tmp_path):
+def test_sql_knows_a_typed_table_after_a_failed_opening(tmp_path):
     db = neumann.sync.open(tmp_path)
     db.table("users", User)
+
+    # Entering `db` fails, because the directory is already open with other settings.
     with neumann.sync.open(tmp_path, batch_rows_max=3), pytest.raises(InUse), db:
         pass
+
     try:
         assert db.query("SELECT name FROM users").rows == []
     finally:

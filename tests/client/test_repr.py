@@ -1,4 +1,4 @@
-"""A failed assertion or a log line shows which store, table or queue it is about, and no secret."""
+"""The `repr` of a store, table or queue identifies it in a failed assertion or a log, and shows no secret."""
 
 from dataclasses import dataclass
 
@@ -16,6 +16,7 @@ class User:
 @pytest.mark.parametrize("module", [neumann, neumann.sync])
 def test_a_client_shows_its_addresses_but_not_its_token(module):
     db = module.connect("127.0.0.1:1,127.0.0.1:2", token="hunter2")
+
     assert repr(db) == f"<{type(db).__name__} '127.0.0.1:1,127.0.0.1:2'>"
     assert repr(db.table("users", User)).endswith("Table 'users' of User>")
     assert repr(db.queue("mail")).endswith("Queue 'mail'>")
@@ -30,6 +31,7 @@ def test_a_store_shows_its_path_before_it_is_open(tmp_path, shared):
 def test_a_closed_store_and_the_parts_of_a_transaction(tmp_path):
     with neumann.sync.open(tmp_path) as db:
         table, queue = db.transact(lambda tx: (tx.table("users", User), tx.queue("mail")))
+
     assert repr(db) == f"<Store '{tmp_path}'>"
     assert repr(table) == "<SyncTransactionTable 'users' of User>"
     assert repr(queue) == "<TransactionQueue 'mail'>"

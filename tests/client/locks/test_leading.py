@@ -1,4 +1,9 @@
-"""`lead`, `held.is_lost`, and closing a sync watch from another thread."""
+"""`db.lead(name, work)` runs `work(held)` while it holds a lock, and runs it again if the lock was lost.
+
+A lock is a row in the table "locks", so a test takes it away by deleting that row. `held.number` grows with
+each acquisition, and `held.check` makes a batch fail once the lock is lost. The last test closes a sync watch
+from another thread.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,8 @@ def db(request, tmp_path_factory):
 
 
 async def test_another_instance_leads_when_the_leader_fails(tmp_path):
-    started, failing = asyncio.Queue(), asyncio.Event()
+    started = asyncio.Queue()
+    failing = asyncio.Event()
 
     async def first(held):
         started.put_nowait(held)
@@ -33,6 +39,7 @@ async def test_another_instance_leads_when_the_leader_fails(tmp_path):
         return held
 
     async with neumann.open(tmp_path) as db:
+        # The first instance leads, and the second waits in the lock's queue.
         leader = asyncio.create_task(db.lead("boss", first))
         held = await started.get()
         follower = asyncio.create_task(db.lead("boss", second))
@@ -40,6 +47,7 @@ async def test_another_instance_leads_when_the_leader_fails(tmp_path):
             await asyncio.sleep(0.01)
         assert not follower.done()
         assert not held.is_lost
+
         failing.set()
         with pytest.raises(KeyError):
             await leader
@@ -48,6 +56,7 @@ async def test_another_instance_leads_when_the_leader_fails(tmp_path):
 
 
 async def test_a_leader_is_cancelled_or_fenced_and_leads_again(tmp_path):
+    """The first turn loses the lock while it waits, and the second while it writes. A later one succeeds."""
     turns = []
 
     async def work(held):
@@ -60,6 +69,7 @@ async def test_a_leader_is_cancelled_or_fenced_and_leads_again(tmp_path):
 
     async with neumann.open(tmp_path) as db:
         await db.lead("boss", work, ttl=3)
+
         assert len(turns) >= 3
         assert (await db.get("t", "turn")).value == turns[-1]
         assert not asyncio.current_task().cancelling()
@@ -97,14 +107,26 @@ async def test_a_lease_is_lost_while_the_event_loop_is_blocked(tmp_path):
 
 
 def test_another_thread_closes_a_waiting_watch(db):
-    changes, seen = db.watch("watched"), threading.Semaphore(0)
+    changes = db.watch("watched")
+    seen = threading.Semaphore(0)
+
+    def collect_keys():
+        keys = []
+        for change in changes:
+            seen.release()
+            keys.append(change.key)
+        return keys
+
     with ThreadPoolExecutor(1) as thread:
-        keys = thread.submit(lambda: [seen.release() or change.key for change in changes])
+        collecting = thread.submit(collect_keys)
         db.put("watched", "a", 1)
+
         seen.acquire()
         db.index()
         changes.close()
-        assert keys.result(30) == ["a"]
+        assert collecting.result(timeout=30) == ["a"]
+
+    # A closed watch yields nothing more, and can be closed again.
     db.put("watched", "b", 1)
     changes.close()
     assert list(changes) == []

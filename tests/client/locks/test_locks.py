@@ -1,4 +1,8 @@
-"""Locks with real nodes, sockets, threads and forks. test_simulated.py has the races and the leases."""
+"""Locks with real nodes, sockets, threads and forks. test_locks_simulated.py has the races and the leases.
+
+`db.lock(name, ttl)` holds a row in the table "locks", and renews its lease of `ttl` seconds. Waiters queue
+with a ticket row. Leaving the block raises LockLost if the lease has ended or the row was deleted.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ from tests.support.nodes import config_of, one_node
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
+    """A cluster of three server processes."""
     with Cluster(tmp_path_factory.mktemp("cluster")) as running:
         running.start("--bootstrap")
         running.wait_voters(3)
@@ -37,10 +42,11 @@ async def test_a_burst_of_waiters_is_served_in_order_with_few_entries(tmp_path):
             async with db.lock("job", ttl=600):
                 served.append(number)
 
-        before = await db.index()
+        index_before = await db.index()
         await asyncio.gather(*map(work, range(100)))
+
         assert served == list(range(100))
-        assert await db.index() - before <= 4 * 100 + 10
+        assert await db.index() - index_before <= 4 * 100 + 10  # at most four log entries for each waiter
         assert await db.tables() == []
 
 
@@ -53,13 +59,16 @@ async def test_a_lease_that_ends_during_a_blocking_call_is_lost(tmp_path):
 
 async def test_a_pause_does_not_replace_a_cancellation_and_close_completes_the_release(tmp_path):
     async with neumann.open(str(tmp_path)) as db:
+        # The block is cancelled while writes are paused, so its release cannot be committed yet.
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(None) as limit, db.lock("job", ttl=600):
                 await db.node.pause_writes(600)
                 limit.reschedule(0)
                 await asyncio.Event().wait()
+
         assert await db.get("locks", "job")
         await db.node.resume_writes(10)
+
     async with neumann.open(str(tmp_path)) as db:
         assert await db.get("locks", "job") is None
 
@@ -70,9 +79,12 @@ async def test_a_client_renews_and_releases_while_its_own_writes_are_stuck(tmp_p
             transport = (await db.transport._here().link()).transport
             transport.pause_reading()  # no response arrives, so the window of the session stays full
             writes = asyncio.gather(*(db.put("t", "k", number) for number in range(500)))
-            record = command.EXPIRY_TABLE, command.expiry_key("locks", "job")
-            while (await node.get(*record))[1] == held.number:
+
+            # Wait for a renewal, which rewrites the lock's expiry record and so changes its revision.
+            expiry_record = command.EXPIRY_TABLE, command.expiry_key("locks", "job")
+            while (await node.get(*expiry_record))[1] == held.number:
                 await asyncio.sleep(0.01)
+
         assert await node.get("locks", "job") is None
         transport.resume_reading()
         await writes
@@ -85,7 +97,9 @@ async def test_an_embedded_store_releases_ahead_of_its_own_writes(tmp_path):
         async with db.lock("job"):
             writes = asyncio.gather(*(db.put("t", "k", bytes(500_000)) for _ in range(20)))
             await asyncio.sleep(0)
-        _, release = await anext(changes), await anext(changes)
+
+        await anext(changes)  # the acquisition
+        release = await anext(changes)
         assert release.is_delete
         assert release.revision < max(await writes)
 
@@ -97,13 +111,14 @@ async def test_a_holder_outlives_a_frozen_leader_that_was_its_only_address(clust
         try:
             async with db.lock("frozen", ttl=5):
                 leader.process.send(signal.SIGSTOP)
-                await asyncio.sleep(5.5)
+                await asyncio.sleep(5.5)  # longer than the lease
         finally:
             leader.process.send(signal.SIGCONT)
         assert await db.get("locks", "frozen") is None
 
 
-FORKS = """
+# The child leaves the lock's block by exiting. The parent then checks that it still has the lock.
+FORK_INSIDE_A_LOCK = """
 import asyncio, os, sys
 import neumann, neumann.sync
 
@@ -135,7 +150,7 @@ else:
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_a_forked_child_leaves_the_lock_to_its_parent(cluster, kind):
-    subprocess.run([sys.executable, "-c", FORKS, cluster.contact, kind], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", FORK_INSIDE_A_LOCK, cluster.contact, kind], check=True, timeout=60)
 
 
 def test_the_sync_store_keeps_the_same_rules(tmp_path):
@@ -143,6 +158,8 @@ def test_the_sync_store_keeps_the_same_rules(tmp_path):
         with db.lock("job"), pytest.raises(LockTimeout) as raised, db.lock("job", wait_s=0.1):
             pytest.fail("two holders")
         assert isinstance(raised.value, TimeoutError)
+
+        # A lost lock raises LockLost, unless the block raises its own exception.
         with pytest.raises(LockLost), db.lock("job"):
             db.delete("locks", "job")
         with pytest.raises(ZeroDivisionError), db.lock("job"):
@@ -155,11 +172,13 @@ def test_an_interrupted_sync_wait_leaves_the_queue(tmp_path):
         tickets = db.watch(command.LOCK_QUEUE_TABLE)
 
         def interrupt():
+            # Act like Ctrl-C as soon as the waiter has its ticket.
             next(tickets)
             signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
-        before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+        previous_handler = signal.signal(signal.SIGUSR1, signal.default_int_handler)
         thread = threading.Thread(target=interrupt)
+
         try:
             with db.lock("job", ttl=600):
                 thread.start()
@@ -167,18 +186,19 @@ def test_an_interrupted_sync_wait_leaves_the_queue(tmp_path):
                     pytest.fail("two holders")
         finally:
             thread.join()
-            signal.signal(signal.SIGUSR1, before)
+            signal.signal(signal.SIGUSR1, previous_handler)
+
         with db.lock("job", wait_s=60):
             assert not list(db.scan(command.LOCK_QUEUE_TABLE))
 
 
 @pytest.mark.parametrize(
-    "given", [{"name": ""}, {"name": None}, {"name": "a\0"}, {"wait_s": -1}, {"wait_s": "1"}]
+    "arguments", [{"name": ""}, {"name": None}, {"name": "a\0"}, {"wait_s": -1}, {"wait_s": "1"}]
 )
-async def test_invalid_arguments_write_nothing(tmp_path, given):
+async def test_invalid_arguments_write_nothing(tmp_path, arguments):
     async with neumann.open(str(tmp_path)) as db:
         with pytest.raises(BadInput):
-            async with db.lock(**{"name": "job", **given}):
+            async with db.lock(**{"name": "job", **arguments}):
                 pytest.fail("the block ran")
         assert await db.tables() == []
 
@@ -193,6 +213,8 @@ async def test_waiters_poll_when_the_node_refuses_more_watchers(tmp_path):
             async with db.lock("job", ttl=3):
                 served.append(number)
 
+        # Occupy the node's only slot for a watcher.
         with node.watching.calls.take():
             await asyncio.gather(*map(work, range(3)))
+
         assert served == [0, 1, 2]

@@ -1,9 +1,10 @@
-"""Takes all jobs of a queue."""
+"""Empties a job queue, so that a test can see which jobs were due."""
 
 from __future__ import annotations
 
 
 async def drain(queue):
+    """Take and complete each job that is due now, and return their values in order."""
     values = []
     while True:
         try:

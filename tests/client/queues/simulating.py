@@ -7,8 +7,13 @@ from tests.sim.keeping import form
 from tests.sim.world import World
 
 
-class Faulty(SimClient):
-    """Its requests can be refused, or take effect without a response."""
+class FaultyClient(SimClient):
+    """A client whose requests can be made to fail.
+
+    Attributes:
+        refusal: An error that each request raises without being sent.
+        loses_responses: Whether requests take effect, but raise OutcomeUnknown.
+    """
 
     refusal = None
     loses_responses = False
@@ -23,12 +28,13 @@ class Faulty(SimClient):
 
 
 def simulate(script):
+    """Run `script(db, queue)` on a new simulated cluster, with a `FaultyClient` and its queue "q"."""
     world = World("work", configure=configure)
 
     async def run():
         await form(world)
         world.calm()
-        db = Faulty(world, "client")
+        db = FaultyClient(world, "client")
         await script(db, db.queue("q"))
 
     with world:

@@ -1,4 +1,10 @@
-"""Job queues through the public interface."""
+"""Job queues through the public interface, on real nodes.
+
+`async with queue.take() as job` claims the oldest due job and renews a lease on it. The job is completed when
+the block ends, and delivered again after an exception. Jobs are rows in the tables DUE, TAKEN, LEASES and
+FAILED, so an empty `db.tables()` shows that nothing is left. `drain(queue)` takes all due jobs, and returns
+their values.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +49,7 @@ async def db(tmp_path):
 
 @asynccontextmanager
 async def opened(kind, root):
+    """Yield an in-process store, a shared one, or a client of a three-node cluster."""
     if kind == "cluster":
         async with (
             nodes.cluster(root) as running,
@@ -57,7 +64,8 @@ async def opened(kind, root):
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", ["in_process", "shared", "cluster"])
 async def test_a_transaction_writes_typed_rows_and_wakes_a_worker(kind, tmp_path):
-    user, user_id = ADA, "u1"
+    user = ADA
+    user_id = "u1"
 
     async def sign_up(tx):
         if await tx.get("emails", user.email):
@@ -70,7 +78,7 @@ async def test_a_transaction_writes_typed_rows_and_wakes_a_worker(kind, tmp_path
         async with db.queue("mail").take(lease_s=30) as job:
             return job.value
 
-    async def users(tx):
+    async def read_users(tx):
         table = tx.table("users", User)
         return [row.value async for row in table.scan(limit=5)], (await table.get(user_id)).value
 
@@ -79,11 +87,14 @@ async def test_a_transaction_writes_typed_rows_and_wakes_a_worker(kind, tmp_path
         with pytest.raises(TimeoutError):
             async with db.queue("mail").take(wait_s=0.05):
                 pass
+
+        # The second sign-up fails, so it must not queue a second mail.
         await db.transact(sign_up)
         with pytest.raises(ValueError, match="taken"):
             await db.transact(sign_up)
+
         assert (await db.table("users", User).get(user_id)).value == user
-        assert await db.transact(users) == ([user], user)
+        assert await db.transact(read_users) == ([user], user)
         assert await worker == {"welcome": user_id}
         assert set(await db.tables()) == {"emails", "users"}
 
@@ -99,32 +110,40 @@ async def test_jobs_come_oldest_due_first_and_never_early(db):
 
     await db.transact(add)
     assert await drain(queue) == list(range(20))
-    before = db.transport.context.wall_ns()
+
+    put_at_ns = db.transport.context.wall_ns()
     await queue.put(None, delay_s=0.2)
     async with queue.take() as job:
         assert job.value is None
-        assert db.transport.context.wall_ns() - before >= 0.2e9
+        assert db.transport.context.wall_ns() - put_at_ns >= 0.2e9
 
 
 async def test_a_failing_job_backs_off_and_is_kept(db):
-    queue, times = db.queue("q"), []
+    queue = db.queue("q")
+    attempt_times_ns = []
     job_id = await queue.put([1])
 
     async def fail(attempt):
         async with queue.take(attempts_max=3, backoff_s=0.05) as job:
             assert (job.id, job.value, job.attempts) == (job_id, [1], attempt)
-            job.value.clear()
-            times.append(db.transport.context.wall_ns())
+            job.value.clear()  # The next attempt must not see this change.
+            attempt_times_ns.append(db.transport.context.wall_ns())
             raise KeyError("boom")
 
     for attempt in (1, 2, 3):
         with pytest.raises(KeyError):
             await fail(attempt)
-    assert times[1] - times[0] >= 0.05e9
-    assert times[2] - times[1] >= 0.1e9
+
+    # The backoff doubles.
+    assert attempt_times_ns[1] - attempt_times_ns[0] >= 0.05e9
+    assert attempt_times_ns[2] - attempt_times_ns[1] >= 0.1e9
+
+    # After its last attempt, the job is listed as failed.
     assert await drain(queue) == []
     (failed,) = [job async for job in queue.failed()]
     assert (failed.id, failed.attempts, failed.error) == (job_id, 3, "KeyError('boom')")
+
+    # It can be retried, but only once.
     await queue.retry(job_id)
     with pytest.raises(ConditionFailed):
         await queue.retry(job_id)
@@ -135,8 +154,10 @@ async def test_a_failing_job_backs_off_and_is_kept(db):
 async def test_a_lease_is_renewed_and_a_dead_workers_job_returns(db):
     queue = db.queue("q")
     await queue.put("job")
-    delivery = Delivery(db.transport, "q", 2, None, 5, 0)
+    delivery = Delivery(db.transport, "q", lease_s=2, wait_s=None, attempts_max=5, backoff_s=0)
     first = await delivery.begin()
+
+    # While the first worker renews its lease, nobody else gets the job. Then that worker dies.
     with pytest.raises(TimeoutError):
         async with queue.take(wait_s=3):
             pass
@@ -147,7 +168,11 @@ async def test_a_lease_is_renewed_and_a_dead_workers_job_returns(db):
         tx.complete(job)
 
     async with queue.take() as second:
-        assert (second.id, second.attempts, first.is_lost, second.is_lost) == (first.id, 2, True, False)
+        assert (second.id, second.attempts) == (first.id, 2)
+        assert first.is_lost
+        assert not second.is_lost
+
+        # Only the second delivery can complete the job, and only once.
         with pytest.raises(LockLost):
             await db.transact(lambda tx: finish(tx, first))
         with pytest.raises(LockLost):
@@ -155,12 +180,14 @@ async def test_a_lease_is_renewed_and_a_dead_workers_job_returns(db):
         await db.transact(lambda tx: finish(tx, second))
         with pytest.raises(LockLost):
             await db.transact(lambda tx: finish(tx, second))
+
     assert [row.key async for row in db.scan("done")] == ["2"]
     assert not {DUE, TAKEN, LEASES} & set(await db.tables())
 
 
 async def test_a_cancelled_worker_returns_its_job(db):
-    queue, began = db.queue("q"), asyncio.Event()
+    queue = db.queue("q")
+    began = asyncio.Event()
 
     async def work():
         async with queue.take(lease_s=600, backoff_s=0):
@@ -171,15 +198,17 @@ async def test_a_cancelled_worker_returns_its_job(db):
     worker = asyncio.create_task(work())
     await began.wait()
     worker.cancel()
+
     async with queue.take(wait_s=60) as job:
         assert job.attempts == 2
 
 
 async def test_a_take_that_is_cancelled_during_its_claim_costs_no_attempt(db, monkeypatch):
-    queue, commit = db.queue("q"), db.transport.commit
+    queue = db.queue("q")
+    commit = db.transport.commit
     await queue.put(1)
 
-    async def cancelling(plain):
+    async def commit_and_cancel_worker(plain):
         monkeypatch.undo()
         index = await commit(plain)
         worker.cancel()
@@ -190,28 +219,35 @@ async def test_a_take_that_is_cancelled_during_its_claim_costs_no_attempt(db, mo
         async with queue.take(lease_s=600, attempts_max=1):
             pytest.fail("the block of a cancelled take ran")
 
-    monkeypatch.setattr(db.transport, "commit", cancelling)
+    monkeypatch.setattr(db.transport, "commit", commit_and_cancel_worker)
     worker = asyncio.create_task(work())
     await asyncio.wait([worker])
     assert worker.cancelled()
+
     async with queue.take(wait_s=30) as job:
         assert (job.value, job.attempts) == (1, 1)
     assert await db.tables() == []
 
 
 async def test_a_clock_that_was_wrong_once_leaves_no_trace(db):
-    queue, wall_ns = db.queue("q"), db.transport.context.wall_ns
+    queue = db.queue("q")
+    wall_ns = db.transport.context.wall_ns
+
+    # The client's clock is a day ahead during one take.
     db.transport.context.wall_ns = lambda: wall_ns() + 86_400 * 10**9
     assert await drain(queue) == []
     db.transport.context.wall_ns = wall_ns
+
     await queue.put(1, delay_s=0.01)
     async with asyncio.timeout(30), queue.take() as job:
         assert job.value == 1
 
 
 async def test_wait_s_does_not_depend_on_the_wall_clock(db):
+    # Each reading of the wall clock is an hour earlier than the previous one.
     times = iter(range(db.transport.context.wall_ns(), 0, -3600 * 10**9))
     db.transport.context.wall_ns = lambda: next(times)
+
     with pytest.raises(QueueTimeout):
         async with asyncio.timeout(30), db.queue("q").take(wait_s=0.1):
             pass
@@ -220,13 +256,16 @@ async def test_wait_s_does_not_depend_on_the_wall_clock(db):
 async def test_the_timeouts_of_waiting_workers_and_counters_do_not_add_up():
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
-        db, counts = neumann.connect(f"127.0.0.1:{unused.getsockname()[1]}", timeout_s=0.2), Counter()
+        db = neumann.connect(f"127.0.0.1:{unused.getsockname()[1]}", timeout_s=0.2)  # Nothing listens there.
+        counts = Counter()
         db.transport.known_level = EXPIRY_LEVEL  # as if it had been connected before the outage
         for name in ("offer", "read"):
             count_calls(db, name, counts)
+
         calls = [call for _ in range(10) for call in (drain(db.queue("q")), db.increment("t", "k"))]
         errors = await asyncio.gather(*calls, return_exceptions=True)
         await db.close()
+
     assert {type(error) for error in errors} == {Unavailable}
     assert counts == {"offer": 10, "read": 2}  # The first requests of workers run concurrently.
 
@@ -234,30 +273,36 @@ async def test_the_timeouts_of_waiting_workers_and_counters_do_not_add_up():
 async def test_workers_of_one_store_do_not_collide(db):
     queue = db.queue("q")
     await asyncio.gather(*map(queue.put, range(100)))
-    before = await db.index()
+
+    index_before = await db.index()
     taken = await asyncio.gather(*(drain(queue) for _ in range(16)))
+
     assert sorted(value for values in taken for value in values) == list(range(100))
-    assert await db.index() - before <= 2 * 100 + 5  # a claim and an end each, and the leader's markers
+    assert await db.index() - index_before <= 2 * 100 + 5  # a claim and an end each, and the leader's markers
 
 
 @pytest.mark.parametrize(
-    "bad", [{"lease_s": 0.1}, {"lease_s": "1"}, {"wait_s": -1}, {"attempts_max": 0}, {"backoff_s": -1}]
+    "bad_options",
+    [{"lease_s": 0.1}, {"lease_s": "1"}, {"wait_s": -1}, {"attempts_max": 0}, {"backoff_s": -1}],
 )
-async def test_bad_arguments_change_nothing(db, bad):
+async def test_bad_arguments_change_nothing(db, bad_options):
     await db.queue("q").put(1)
     with pytest.raises(BadInput):
-        async with db.queue("q").take(**bad):
+        async with db.queue("q").take(**bad_options):
             pass
     with pytest.raises(BadInput):
         await db.queue("q").put(2, delay_s=float("inf"))
+
     assert await drain(db.queue("q")) == [1]
 
 
 async def test_a_job_that_was_accepted_is_never_too_large_later(db):
     queue = db.queue("q")
+    # A value may have 1 MiB. A job must leave room for the error text that a failure adds to it.
     with pytest.raises(TooLarge):
         await queue.put(bytes(2**20 - 40))
     await queue.put(bytes(2**20 - 660))
+
     for _ in range(2):
         with pytest.raises(KeyError):
             async with queue.take(wait_s=0, attempts_max=2, backoff_s=0):
@@ -266,6 +311,8 @@ async def test_a_job_that_was_accepted_is_never_too_large_later(db):
 
 
 def count_calls(db, name, counts):
+    """Count the store's requests of this name in `counts[name]`."""
+
     def counting(real, *args, **keywords):
         counts[name] += 1
         return real(*args, **keywords)
@@ -273,20 +320,22 @@ def count_calls(db, name, counts):
     intercept(db, name, counting)
 
 
-def counted(monkeypatch, owner, name, counts, size=lambda *_: 1):
-    real = getattr(owner, name)
+def count_scanned_rows(monkeypatch, counts):
+    """Count the rows and tombstones that the node's scans pass over in `counts["scanned rows"]`."""
+    without_tombstones = view.without_tombstones
 
-    def counting(*args):
-        counts[name] += size(*args)
-        return real(*args)
+    def counting(run):
+        counts["scanned rows"] += len(run.keys)
+        return without_tombstones(run)
 
-    monkeypatch.setattr(owner, name, counting)
+    monkeypatch.setattr(view, "without_tombstones", counting)
 
 
 async def test_an_idle_worker_does_not_poll(db):
     counts = Counter()
     for name in ("offer", "scan", "watch"):
         count_calls(db, name, counts)
+
     with pytest.raises(TimeoutError):
         async with db.queue("q").take(wait_s=0.5):
             pass
@@ -296,32 +345,39 @@ async def test_an_idle_worker_does_not_poll(db):
 @pytest.mark.integration
 @pytest.mark.parametrize("size", [3000, pytest.param(40_000, marks=pytest.mark.release)])
 async def test_the_cost_of_a_job_grows_with_neither_age_nor_length(db, monkeypatch, size):
-    """With `size` finished and as many waiting jobs, it counts requests, and the rows and tombstones that
-    scans pass over. Those are read in blocks of some 300."""
-    queue, counts = db.queue("q"), Counter()
+    """The cost is the number of requests, and of rows that scans pass over in blocks of about 300."""
+    queue = db.queue("q")
+    counts = Counter()
     for name in ("offer", "withdraw", "scan", "read", "commit", "watch"):
         count_calls(db, name, counts)
-    counted(monkeypatch, view, "without_tombstones", counts, lambda run: len(run.keys))
+    count_scanned_rows(monkeypatch, counts)
+
+    # The queue has the tombstones of `size` finished jobs, followed by as many waiting jobs.
     puts = [new_job(db.transport.context, "q", n, 0)[1] for n in range(2 * size)]
     operations = puts + [neumann.Delete(DUE, put.key) for put in puts[:size]]
     for at in range(0, len(operations), 1000):
         await db.batch(operations[at : at + 1000])
     await db.snapshot()
+
     for number in range(size, size + 20):
         counts.clear()
         async with queue.take(wait_s=0) as job:
             assert job.value == number
-        passed = counts.pop("without_tombstones", 0)
+        scanned_rows = counts.pop("scanned rows", 0)
         assert counts == {"offer": 1, "commit": 2}
-        assert passed >= size if number == size else passed < 1000  # the first scan finds the tombstones
+        if number == size:  # Only the first take passes over the tombstones.
+            assert scanned_rows >= size
+        else:
+            assert scanned_rows < 1000
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("jobs", "kills"), [(120, 1), pytest.param(10_000, 8, marks=pytest.mark.release)])
 async def test_each_job_takes_effect_once_while_leaders_are_killed(tmp_path, jobs, kills):
+    """Sixteen workers count each job in "effects", in the transaction that completes it."""
     done = []
 
-    async def add(first, tx):
+    async def add_twenty_jobs(first, tx):
         for number in range(first, first + 20):
             tx.queue("q").put(str(number))
 
@@ -333,7 +389,8 @@ async def test_each_job_takes_effect_once_while_leaders_are_killed(tmp_path, job
     async def work(db):
         while len(done) < jobs:
             with suppress(QueueTimeout, LockLost, InterruptedError):
-                async with db.queue("q").take(2, 0.2, attempts_max=100, backoff_s=0) as job:
+                async with db.queue("q").take(lease_s=2, wait_s=0.2, attempts_max=100, backoff_s=0) as job:
+                    # Every tenth job fails at its first attempt.
                     if job.attempts == 1 and job.value.endswith("7"):
                         raise InterruptedError
                     await db.transact(partial(apply, job))
@@ -345,18 +402,20 @@ async def test_each_job_takes_effect_once_while_leaders_are_killed(tmp_path, job
         connect = partial(neumann.connect, cluster.contact, timeout_s=120, **cluster.access)
         async with connect() as db, connect() as other:
             for first in range(0, jobs, 20):
-                await db.transact(partial(add, first))
+                await db.transact(partial(add_twenty_jobs, first))
+
             async with asyncio.TaskGroup() as group:
                 for store in (db, other) * 8:
                     group.create_task(work(store))
+                # Spread the kills evenly over the workers' progress.
                 for kill in range(1, kills + 1):
                     while len(done) < kill * jobs // (kills + 2):
                         await asyncio.sleep(0.01)
                     await asyncio.to_thread(lambda: cluster.leader().kill())
                     if kill < kills:
                         await asyncio.to_thread(cluster.start)
-            assert {row.key: row.value async for row in db.scan("effects")} == {
-                str(n): 1 for n in range(jobs)
-            }
+
+            effects = {row.key: row.value async for row in db.scan("effects")}
+            assert effects == {str(n): 1 for n in range(jobs)}
             assert await drain(db.queue("q")) == []
             assert not {TAKEN, LEASES, FAILED} & set(await db.tables())

@@ -1,4 +1,9 @@
-"""The shutdown of `work`, outages and lapsed leases. Most tests run on the simulation's clock."""
+"""`queue.work(handler)` and `queue.take()` during shutdowns, outages and lapsed leases.
+
+A worker renews a lease on its job, which is delivered again if the lease lapses. Jobs are rows, so an empty
+`db.tables()` shows that all are completed. `simulate(script)` runs `script(db, queue)` on a simulated cluster
+with a virtual clock, where the client can be made to lose responses.
+"""
 
 import asyncio
 import logging
@@ -15,20 +20,31 @@ from neumann.errors import Forbidden, LockLost, QueueTimeout, Unavailable
 from tests.client.queues.simulating import simulate
 
 
+def cut_off_client(db):
+    """Separate the simulated client from all nodes, until `db.world.network.heal()`."""
+    db.world.network.isolate(db.name, [machine.name for machine in db.world.machines])
+
+
 @pytest.mark.parametrize("ending", ["stop", "cancel", "cancel twice"])
-@pytest.mark.parametrize("suppressed", [(), (asyncio.CancelledError,)])
+@pytest.mark.parametrize(
+    "suppressed", [(), (asyncio.CancelledError,)], ids=["cancellable", "ignores cancellation"]
+)
 def test_a_job_that_outlasts_the_grace_period_keeps_its_attempts_and_goes_last(ending, suppressed):
     async def sleep(job):
         with suppress(*suppressed):
             await asyncio.sleep(job.value)
 
     async def script(db, queue):
+        # Each job's value is its duration. The worker starts the first two, and the third waits.
         for seconds in (1, 600, 0):
             await queue.put(seconds)
         stop = asyncio.Event()
         grace_s = 600 if ending == "cancel twice" else 1
-        worker = asyncio.create_task(queue.work(sleep, 2, grace_s, stop, attempts_max=1))
+        worker = asyncio.create_task(
+            queue.work(sleep, concurrency=2, grace_s=grace_s, stop=stop, attempts_max=1)
+        )
         await asyncio.sleep(0.5)
+
         if ending == "stop":
             stop.set()
         else:
@@ -37,7 +53,12 @@ def test_a_job_that_outlasts_the_grace_period_keeps_its_attempts_and_goes_last(e
             await asyncio.sleep(1)
             worker.cancel()
         await asyncio.wait([worker])
-        assert worker.result() is None if ending == "stop" else worker.cancelled()
+        if ending == "stop":
+            assert worker.result() is None
+        else:
+            assert worker.cancelled()
+
+        # The short job was completed. The long one is now last, and has not used its only attempt.
         for seconds in (0, 600):
             async with queue.take(wait_s=0) as job:
                 assert (job.value, job.attempts) == (seconds, 1)
@@ -51,11 +72,13 @@ def test_work_outlasts_an_outage_and_ends_on_a_permanent_error():
     async def script(db, queue):
         handled = asyncio.Queue()
         job_id = await queue.put(1)
-        db.world.network.isolate(db.name, [machine.name for machine in db.world.machines])
+
+        cut_off_client(db)
         worker = asyncio.create_task(queue.work(handled.put))
         await asyncio.sleep(12)
         db.world.network.heal()
         assert (await handled.get()).id == job_id
+
         db.refusal = Forbidden("the token was revoked")
         with pytest.raises(Forbidden):
             await worker
@@ -71,8 +94,10 @@ def test_a_lapsed_lease_completes_no_job_although_its_row_exists(in_transaction)
             tx.complete(job)
 
         job_id = await queue.put(1)
+
         with pytest.raises(LockLost):
             async with queue.take(lease_s=3, backoff_s=0) as job:
+                # The renewals take effect, but the client does not learn that before its lease ends.
                 db.loses_responses = True
                 await asyncio.sleep(3.1)
                 db.loses_responses = False
@@ -80,6 +105,7 @@ def test_a_lapsed_lease_completes_no_job_although_its_row_exists(in_transaction)
                 assert await db.count("neumann_jobs_leases") == 1
                 if in_transaction:
                     await db.transact(complete)
+
         async with queue.take(wait_s=10) as again:
             assert (again.id, again.attempts) == (job_id, 2)
 
@@ -106,6 +132,7 @@ def test_a_job_whose_handler_returns_during_an_outage_is_completed_afterwards():
 
         await queue.put(1)
         stop = asyncio.Event()
+
         worker = asyncio.create_task(queue.work(handle, stop=stop))
         await asyncio.sleep(8)
         db.world.network.heal()
@@ -125,11 +152,13 @@ def test_until_empty_keeps_its_concurrency_and_takes_no_outage_for_an_empty_queu
                 await asyncio.sleep(1)  # The other slots have found the queue empty by then.
                 await queue.put("child")
                 await queue.put("child")
+            # This passes only if the parent and both children run at the same time.
             await together.wait()
 
         together = asyncio.Barrier(3)
         await queue.put("parent")
-        db.world.network.isolate(db.name, [machine.name for machine in db.world.machines])
+
+        cut_off_client(db)
         db.world.loop.call_later(8, db.world.network.heal)
         await queue.work(handle, concurrency=3, until_empty=True)
         assert await db.tables() == []
@@ -142,6 +171,7 @@ def test_a_malformed_job_can_be_listed_and_cancelled():
         await db.put("neumann_jobs_due", neumann.key("q", 1, "malformed"), 7)
         job_id = await queue.put(1)
         listed = [(job.id, job.value, bool(job.error)) async for job in queue.jobs("waiting")]
+
         assert listed == [("malformed", 7, True), (job_id, 1, False)]
         assert await queue.cancel("malformed")
 
@@ -154,12 +184,13 @@ def test_the_last_attempt_of_a_dead_worker_is_logged(caplog, monkeypatch):
 
     async def script(db, queue):
         job_id = await queue.put(1)
-        job = await Delivery(db.transport, "q", 1, None, 1, 0).begin()
-        job.claim.lease.stop()
+        job = await Delivery(db.transport, "q", lease_s=1, wait_s=None, attempts_max=1, backoff_s=0).begin()
+        job.claim.lease.stop()  # The worker dies.
+
         with pytest.raises(QueueTimeout):
             async with queue.take(wait_s=3):
                 pass
-        assert [one.levelname for one in caplog.records if job_id in one.getMessage()] == ["WARNING"]
+        assert [record.levelname for record in caplog.records if job_id in record.getMessage()] == ["WARNING"]
 
     simulate(script)
 
@@ -200,8 +231,10 @@ async def test_close_returns_the_job_of_an_async_handler(tmp_path):
         await db.queue("q").put(1)
         worker = asyncio.create_task(db.queue("q").work(handle, lease_s=600))
         await running.wait()
+
     with pytest.raises(Unavailable):
         await worker
+
     async with neumann.open(tmp_path) as db, db.queue("q").take(wait_s=0) as job:
         assert job.attempts == 1
 
@@ -228,7 +261,8 @@ def test_the_exit_of_a_handler_ends_work_and_leaves_the_store_usable(tmp_path):
         assert len(list(db.queue("q").failed())) == 1
 
 
-INTERRUPTED = """
+# The handler sends SIGINT to the main thread, and writes its row a little later.
+INTERRUPTED_WORKER = """
 import signal, sys, threading, time, neumann.sync
 def handle(job):
     time.sleep(0.1)
@@ -247,5 +281,7 @@ with neumann.sync.open(sys.argv[1]) as db:
 
 @pytest.mark.integration
 def test_ctrl_c_waits_for_the_running_job(tmp_path):
-    output = subprocess.check_output([sys.executable, "-c", INTERRUPTED, tmp_path], text=True, timeout=120)
+    output = subprocess.check_output(
+        [sys.executable, "-c", INTERRUPTED_WORKER, tmp_path], text=True, timeout=120
+    )
     assert output.split() == ["done"]

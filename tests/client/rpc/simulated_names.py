@@ -1,4 +1,9 @@
-"""Runs a real client against simulated name servers and nodes, on a virtual clock."""
+"""Runs a real client against simulated name servers and nodes, on a virtual clock.
+
+test_lookup_rules.py describes each situation as a list of steps. A step is a coroutine function that takes
+the `Site`, and either changes it (`dns`, `listen`) or connects and asserts the outcome (`connects`,
+`raises`).
+"""
 
 import asyncio
 import socket
@@ -17,9 +22,18 @@ from neumann.format import rpc
 from neumann.format.times import NS_PER_S
 from tests.sim.loop import SimLoop
 
-A, B = "127.0.0.2", "127.0.0.3"
-OURS, OTHER, FROZEN = b"our cluster", b"another cluster", b"never responds"
-UNKNOWN, FAILS = socket.EAI_NONAME, socket.EAI_AGAIN
+# Two IP addresses.
+A = "127.0.0.2"
+B = "127.0.0.3"
+
+# What can listen at an address. The values serve as cluster ids.
+OURS = b"our cluster"
+OTHER = b"another cluster"
+FROZEN = b"never responds"
+
+# The errors of a lookup: the name does not exist, or the name servers fail.
+UNKNOWN = socket.EAI_NONAME
+FAILS = socket.EAI_AGAIN
 
 
 class Site(SimLoop):
@@ -48,6 +62,7 @@ class Site(SimLoop):
             monkeypatch.setattr(module, "process_id", lambda: self.process_id)
 
     def _lookup_thread(self, target, args, **_):
+        """Stand in for the `threading.Thread` of a lookup, and finish it on the virtual clock."""
         [name] = args
         result, takes_s = self.records[name]
         process_id = self.process_id
@@ -64,6 +79,7 @@ class Site(SimLoop):
         return SimpleNamespace(start=start)
 
     async def create_connection(self, protocol_factory, ip, port, **_):
+        """Connect the client to what listens at `ip`, in place of asyncio's method."""
         if ip not in self.clusters:
             raise ConnectionRefusedError
         link = protocol_factory()
@@ -82,13 +98,14 @@ class Site(SimLoop):
 
 
 def _entries_of(result):
+    """Stand in for `getaddrinfo`: raise the error, or return entries for the space-separated addresses."""
     if result in (UNKNOWN, FAILS):
         raise socket.gaierror(result, "simulated failure")
     return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, 0)) for ip in result.split()]
 
 
 class _Leader:
-    """The transport to the only node of a cluster, which responds to `hello`."""
+    """A fake transport to the only node of a cluster, which responds to the client's `hello`."""
 
     def __init__(self, link, cluster_id):
         self._link = link
@@ -97,6 +114,8 @@ class _Leader:
     def write(self, request):
         if self._cluster_id == FROZEN:
             return
+
+        # A client that already knows its cluster's id sends it, and another cluster refuses that client.
         _, call_id, _, (_, _, pinned_id, _) = msgpack.unpackb(request)
         is_welcome = pinned_id in (None, self._cluster_id)
         error = None if is_welcome else rpc.error_to_wire(WrongHistory("another cluster"))
@@ -139,6 +158,8 @@ def rotate(*delays_s):
 
 
 def listen(clusters):
+    """Set what listens at each IP address. All others refuse connections."""
+
     async def step(site):
         site.clusters = clusters
 
@@ -155,6 +176,8 @@ async def fork(site):
 
 
 def connects(ip, *, within_s=float("inf")):
+    """Assert that a new connection reaches `ip` in time."""
+
     async def step(site):
         begun_s = site.time()
         outcome = await site.connect()
@@ -166,6 +189,8 @@ def connects(ip, *, within_s=float("inf")):
 
 
 def raises(error_class, *, overdue="", mentions=""):
+    """Assert that connecting fails with this error, which lists the names in `overdue` as slow lookups."""
+
     async def step(site):
         error = await site.connect()
         assert type(error) is error_class, error
@@ -176,6 +201,8 @@ def raises(error_class, *, overdue="", mentions=""):
 
 
 def is_cancelled(*, after_s):
+    """Start to connect, and cancel that after `after_s`. Assert that it had not ended by then."""
+
     async def step(site):
         with suppress(TimeoutError):
             async with asyncio.timeout(after_s):

@@ -1,4 +1,9 @@
-"""The client against servers that give prepared answers: which requests it repeats, and which not."""
+"""Which requests the client repeats and which not, tested against a fake server with prepared responses.
+
+Before its first write, a client opens a *session*. Each write has the session's id and a *serial* number, by
+which a cluster recognizes a repeated write. The response to a write is (log index, outcome), and `put`
+returns that index. A session's id is the index of the write that opened it.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +38,12 @@ Responder = Callable[[str], Any]
 """The response to a method: a result, a NeumannError, a future of either, or HANG_UP. For the write that
 opens a session the name is "open"."""
 
-SESSION = (5, 0)
+APPLIED = Outcome.APPLIED
+SESSION_ID = 5
+SESSION = (SESSION_ID, APPLIED)
+"""The response to the write that opens a session."""
 HANG_UP = object()
+"""In place of a response, the server breaks the connection."""
 
 HELLO = {
     "cluster_id": bytes(16),
@@ -45,7 +54,7 @@ HELLO = {
     "limits": {"query_timeout_s": 1.0},
 }
 _FIXED = {"hello": HELLO, "name": (6, Outcome.PAUSED)}
-"""The outcome of a naming entry must not matter."""
+"""Responses that no test chooses. "name" is the write that names a session; its outcome must not matter."""
 
 pytestmark = pytest.mark.usefixtures("clock_without_stalls")
 
@@ -53,10 +62,10 @@ pytestmark = pytest.mark.usefixtures("clock_without_stalls")
 class Peer(asyncio.Protocol):
     """A connection to the leader of a cluster of one; the test chooses its responses."""
 
-    def __init__(self, respond: Responder, open_ones: set[Peer], sent: list[tuple[int, int]]) -> None:
+    def __init__(self, respond: Responder, open_peers: set[Peer], sent: list[tuple[int, int]]) -> None:
         self._responder = respond
         self._sent = sent
-        self._open_ones = open_ones
+        self._open_peers = open_peers
         self._unpacker = rpc.new_unpacker()
         self._tasks: set[asyncio.Task[None]] = set()
         self.transport: asyncio.Transport
@@ -64,26 +73,29 @@ class Peer(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
-        self._open_ones.add(self)
+        self._open_peers.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._open_ones.discard(self)
+        self._open_peers.discard(self)
         for task in self._tasks:
             task.cancel()
 
     def data_received(self, data: bytes) -> None:
         self._unpacker.feed(data)
         for _, call_id, called, params in self._unpacker:
-            method = called
-            if called == "write":
-                fields = command.decode(params[0])
-                if fields[0] == command.OPEN:
-                    method = "open"
-                elif read_naming(fields):
-                    method = "name"
-                else:
-                    self._sent.append((fields[4], fields[5]))
+            method = self._classify_write(params[0]) if called == "write" else called
             self._tasks.add(asyncio.create_task(self._respond(call_id, method)))
+
+    def _classify_write(self, encoded: bytes) -> str:
+        """Return "open", "name" or "write". For the last kind, record its session and serial."""
+        fields = command.decode(encoded)
+        if fields[0] == command.OPEN:
+            return "open"
+        if read_naming(fields):
+            return "name"
+        session, serial = fields[4:6]
+        self._sent.append((session, serial))
+        return "write"
 
     async def _respond(self, call_id: int, method: str) -> None:
         response = _FIXED.get(method) or self._responder(method)
@@ -92,14 +104,16 @@ class Peer(asyncio.Protocol):
         if response is HANG_UP:
             self.transport.abort()
             return
-        error, result = (
-            (rpc.error_to_wire(response), None) if isinstance(response, NeumannError) else (None, response)
-        )
+
+        if isinstance(response, NeumannError):
+            error, result = rpc.error_to_wire(response), None
+        else:
+            error, result = None, response
         self.transport.write(rpc.pack((rpc.RESPONSE, call_id, error, result)))
 
 
-def writes(*responses: Any) -> Responder:
-    """Opens sessions, and gives these responses to writes, one after the other."""
+def respond_to_writes(*responses: Any) -> Responder:
+    """Return a responder that opens sessions, and gives these responses to the writes in turn."""
     left = iter(responses)
     return lambda method: SESSION if method == "open" else next(left)
 
@@ -108,7 +122,7 @@ def writes(*responses: Any) -> Responder:
 async def server(
     respond: Responder, sent: list[tuple[int, int]] | None = None, port: int = 0
 ) -> AsyncIterator[str]:
-    """A server; gives its address. `sent` gets (session, serial) of each write."""
+    """Run a fake server, and yield its address. The (session, serial) of each write is appended to `sent`."""
     recorded = [] if sent is None else sent
     peers: set[Peer] = set()
     listener = await asyncio.get_running_loop().create_server(
@@ -123,45 +137,51 @@ async def server(
 
 
 async def test_requests_that_did_nothing_are_repeated() -> None:
-    responses = writes(Unavailable("no leader"), Unavailable("no leader"), (7, 0))
+    responses = respond_to_writes(Unavailable("no leader"), Unavailable("no leader"), (7, APPLIED))
     async with server(responses) as address, neumann.connect(address) as db:
         assert await db.put("t", "k", 1) == 7
 
 
 @pytest.mark.parametrize("error", [BackPressure("slow down"), Paused("by n1"), TimelineChanged("x")])
 async def test_refusals_for_the_caller_are_not_repeated(error: NeumannError) -> None:
-    async with server(writes(error)) as address, neumann.connect(address) as db:
+    async with server(respond_to_writes(error)) as address, neumann.connect(address) as db:
         with pytest.raises(type(error)):
             await db.put("t", "k", 1)
 
 
 @pytest.mark.parametrize(
-    "lost", [HANG_UP, OutcomeUnknown("perhaps"), Unavailable("no leader"), Paused("by n1"), BackPressure("!")]
+    "second_response",
+    [HANG_UP, OutcomeUnknown("perhaps"), Unavailable("no leader"), Paused("by n1"), BackPressure("!")],
+    ids=["hang-up", "unknown", "no leader", "paused", "back pressure"],
 )
-async def test_a_write_whose_outcome_is_unknown_is_sent_again_under_its_serial(lost: Any) -> None:
-    """After an attempt without an answer a refusal says nothing about that attempt."""
+async def test_a_write_whose_outcome_is_unknown_is_sent_again_under_its_serial(second_response: Any) -> None:
+    """The second put gets no response at first. A refusal of its retry says nothing about that attempt."""
     sent: list[tuple[int, int]] = []
-    responses = writes((6, 0), HANG_UP, lost, (7, 0), (8, 0))
+    responses = respond_to_writes((6, APPLIED), HANG_UP, second_response, (7, APPLIED), (8, APPLIED))
+
     async with server(responses, sent) as address, neumann.connect(address) as db:
         assert [await db.put("t", "k", 1) for _ in range(3)] == [6, 7, 8]
-    assert sent == [(5, 1), (5, 2), (5, 2), (5, 2), (5, 3)]
+
+    assert sent == [(SESSION_ID, 1), (SESSION_ID, 2), (SESSION_ID, 2), (SESSION_ID, 2), (SESSION_ID, 3)]
 
 
-@pytest.mark.parametrize("lost", [(), (HANG_UP,)])
+@pytest.mark.parametrize("lost", [(), (HANG_UP,)], ids=["first attempt", "after a hang-up"])
 async def test_a_serial_that_a_pause_used_up_is_not_sent_again(lost: tuple[Any, ...]) -> None:
     """A new leader can log a write after a pause that it has inherited and not yet applied."""
     sent: list[tuple[int, int]] = []
-    responses = writes(*lost, (7, Outcome.PAUSED), (9, Outcome.APPLIED))
+    responses = respond_to_writes(*lost, (7, Outcome.PAUSED), (9, APPLIED))
+
     async with server(responses, sent) as address, neumann.connect(address) as db:
         with pytest.raises(Paused):
             await db.put("t", "k", 1)
         assert await db.put("t", "k", 1) == 9
-    assert sent == [(5, 1)] * (len(lost) + 1) + [(5, 2)]
+
+    assert sent == [(SESSION_ID, 1)] * (len(lost) + 1) + [(SESSION_ID, 2)]
 
 
 @pytest.mark.parametrize("lost", [HANG_UP, OutcomeUnknown("perhaps")])
 async def test_a_restore_point_whose_outcome_is_unknown_is_not_requested_again(lost: Any) -> None:
-    """It is in no session, so a second request would not be recognised."""
+    """A restore point belongs to no session, so a second request would not be recognized as a repetition."""
     methods: list[str] = []
 
     def respond(method: str) -> Any:
@@ -171,6 +191,7 @@ async def test_a_restore_point_whose_outcome_is_unknown_is_not_requested_again(l
     async with server(respond) as address, neumann.connect(address) as db:
         with pytest.raises(OutcomeUnknown):
             await db.restore_point("before")
+
     assert methods == ["admin.restore_point"]
 
 
@@ -185,14 +206,17 @@ async def test_a_write_is_unknown_only_when_its_time_is_over() -> None:
 
 @pytest.mark.parametrize("first", [HANG_UP, Unavailable("no leader")])
 async def test_a_revoked_token_says_nothing_about_an_unanswered_attempt(first: Any) -> None:
-    async with server(writes(first, Unauthorized("revoked"))) as address, neumann.connect(address) as db:
+    async with (
+        server(respond_to_writes(first, Unauthorized("revoked"))) as address,
+        neumann.connect(address) as db,
+    ):
         with pytest.raises(Unauthorized) as raised:
             await db.put("t", "k", 1)
     assert raised.value.detail.get("outcome_unknown", False) == (first is HANG_UP)
 
 
 async def test_an_outcome_of_an_earlier_try_counts() -> None:
-    responses = writes(HANG_UP, (7, Outcome.CONDITION_FAILED))
+    responses = respond_to_writes(HANG_UP, (7, Outcome.CONDITION_FAILED))
     async with server(responses) as address, neumann.connect(address) as db:
         with pytest.raises(ConditionFailed):
             await db.put("t", "k", 1, if_absent=True)
@@ -201,18 +225,20 @@ async def test_an_outcome_of_an_earlier_try_counts() -> None:
 async def test_a_session_that_expired_between_two_commands_is_replaced() -> None:
     """The command had not been sent before, so nothing was done, and the caller notices nothing."""
     sent: list[tuple[int, int]] = []
-    sessions = iter([(5, 0), (9, 0)])
-    ends = iter([(6, 0), (8, Outcome.SESSION_EXPIRED), (10, 0)])
-    responses = lambda method: next(sessions if method == "open" else ends)  # noqa: E731
+    sessions = iter([SESSION, (9, APPLIED)])
+    write_responses = iter([(6, APPLIED), (8, Outcome.SESSION_EXPIRED), (10, APPLIED)])
+    responses = lambda method: next(sessions if method == "open" else write_responses)  # noqa: E731
+
     async with server(responses, sent) as address, neumann.connect(address) as db:
         assert [await db.put("t", "k", 1) for _ in range(2)] == [6, 10]
-    assert sent == [(5, 1), (5, 2), (9, 1)]
+
+    assert sent == [(SESSION_ID, 1), (SESSION_ID, 2), (9, 1)]
 
 
 async def test_a_session_that_expired_between_two_tries_is_reported() -> None:
-    """The cluster no longer knows whether the first attempt was done, so the client must not send it as a new
-    one."""
-    responses = writes(HANG_UP, (8, Outcome.SESSION_EXPIRED), (11, 0))
+    """The cluster no longer knows whether the first attempt was applied, so it must not be resent as new."""
+    responses = respond_to_writes(HANG_UP, (8, Outcome.SESSION_EXPIRED), (11, APPLIED))
+
     async with server(responses) as address, neumann.connect(address) as db:
         with pytest.raises(SessionExpired):
             await db.put("t", "k", 1)
@@ -220,87 +246,107 @@ async def test_a_session_that_expired_between_two_tries_is_reported() -> None:
 
 
 async def test_writes_at_once_share_a_session_and_its_window() -> None:
-    """No more serials are open at a time than the cluster remembers."""
+    """No more serials are unanswered at a time than the cluster remembers (SESSION_SERIALS_MAX)."""
     sent: list[tuple[int, int]] = []
-    held: list[asyncio.Future[Any]] = []
+    pending_responses: list[asyncio.Future[Any]] = []
 
     def respond(method: str) -> Any:
         if method in ("open", "tables"):
             return SESSION if method == "open" else []
-        held.append(asyncio.get_running_loop().create_future())
-        return held[-1]
+        pending_responses.append(asyncio.get_running_loop().create_future())
+        return pending_responses[-1]
 
     async with server(respond, sent) as address, neumann.connect(address) as db:
+        # Of five more writes than fit into the window, only those that fit are sent.
         writing = [asyncio.create_task(db.put("t", f"{n}", n)) for n in range(SESSION_SERIALS_MAX + 5)]
         while len(sent) < SESSION_SERIALS_MAX:
             await asyncio.sleep(0.005)
-        await db.tables()  # what was sent before it has arrived
-        assert sorted(sent) == [(5, serial) for serial in range(1, SESSION_SERIALS_MAX + 1)]
-        held[1].set_result((7, 0))
+        await db.tables()  # After this round trip, all earlier requests have arrived.
+        assert sorted(sent) == [(SESSION_ID, serial) for serial in range(1, SESSION_SERIALS_MAX + 1)]
+
+        # Answering the second write does not move the window. Answering the first then moves it by two.
+        pending_responses[1].set_result((7, APPLIED))
         await writing[1]
         await db.tables()
         assert len(sent) == SESSION_SERIALS_MAX, "the oldest is still open"
-        held[0].set_result((6, 0))
+        pending_responses[0].set_result((6, APPLIED))
         while len(sent) < SESSION_SERIALS_MAX + 2:
             await asyncio.sleep(0.005)
+
+        # Cancel a write that was not sent yet, and answer all the others.
         writing[-1].cancel()
         while sum(task.done() for task in writing) < len(writing):
-            for number, future in enumerate(held):
+            for number, future in enumerate(pending_responses):
                 if not future.done():
-                    future.set_result((6 + number, 0))
+                    future.set_result((6 + number, APPLIED))
             await asyncio.sleep(0.005)
+
     assert len(set(sent)) == len(sent) == SESSION_SERIALS_MAX + 4
 
 
 async def test_a_cancelled_turn_goes_to_the_next() -> None:
-    session = Session(5)
+    session = Session(SESSION_ID)
     serials = [await session.take() for _ in range(SESSION_SERIALS_MAX)]
-    gone, waits = asyncio.create_task(session.take()), asyncio.create_task(session.take())
+
+    # The window is full. The first waiter is cancelled just as it gets the free serial.
+    cancelled = asyncio.create_task(session.take())
+    next_waiter = asyncio.create_task(session.take())
     await asyncio.sleep(0)
     session.end(serials[0])
-    gone.cancel()
-    assert await asyncio.wait_for(waits, 1) == SESSION_SERIALS_MAX + 1
+    cancelled.cancel()
+
+    assert await asyncio.wait_for(next_waiter, 1) == SESSION_SERIALS_MAX + 1
 
 
 async def test_a_command_with_its_own_session_keeps_it() -> None:
     sent: list[tuple[int, int]] = []
-    raw = command.with_session(command.encode_put("t", "k", b"\x01"), 77, 3)
-    async with server(writes(HANG_UP, (7, 0)), sent) as address, neumann.connect(address) as db:
+    raw = command.with_session(command.encode_put("t", "k", b"\x01"), 77, 3)  # session 77, serial 3
+
+    async with (
+        server(respond_to_writes(HANG_UP, (7, APPLIED)), sent) as address,
+        neumann.connect(address) as db,
+    ):
         assert await db.write(raw) == 7
     assert sent == [(77, 3), (77, 3)]
 
 
 async def test_a_refused_call_does_not_disturb_the_others() -> None:
-    """Bug: a refused call closed the connection for all other calls. Their writes ended as OutcomeUnknown,
-    although the answers were on their way."""
-    held: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    """Bug: a refused call closed the connection for all other calls.
+
+    Their writes ended as OutcomeUnknown, although the responses were in flight.
+    """
+    delayed_response: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     reads = iter([Unavailable("no leader"), None])
-    ends = iter([SESSION, (6, 0), held])
+    write_responses = iter([SESSION, (6, APPLIED), delayed_response])
+
     async with (
-        server(lambda method: next(reads) if method == "get" else next(ends)) as address,
+        server(lambda method: next(reads) if method == "get" else next(write_responses)) as address,
         neumann.connect(address) as db,
     ):
         await db.put("t", "k", 0)
         writing = asyncio.create_task(db.put("t", "k", 1))
         await asyncio.sleep(0)  # now it has been sent
         assert await db.get("t", "k") is None
-        held.set_result((7, 0))
+        delayed_response.set_result((7, APPLIED))
         assert await writing == 7
 
 
 async def test_no_response_is_unknown_only_for_a_write_that_was_sent() -> None:
-    """Bug: a write ended as unknown when the time was over while the client was still looking for a
-    leader."""
+    """Bug: a write ended as unknown when it timed out while the client was still looking for a leader."""
     never: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     async with server(lambda _: never) as address, neumann.connect(address, timeout_s=0.1) as db:
         with pytest.raises(Unavailable):
             await db.put("t", "k", 1)  # no session was opened
+
+    # The session is opened, but neither the write nor the read gets a response.
     responses = iter([SESSION, never, never])
     async with server(lambda _: next(responses)) as address, neumann.connect(address, timeout_s=0.1) as db:
         with pytest.raises(OutcomeUnknown):
             await db.put("t", "k", 1)
         with pytest.raises(Unavailable):
             await db.get("t", "k")
+
+    # The server does not even respond to `hello`.
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(Unavailable):
@@ -308,10 +354,12 @@ async def test_no_response_is_unknown_only_for_a_write_that_was_sent() -> None:
 
 
 async def test_the_client_leaves_a_silent_server() -> None:
-    """Bug: the client kept the connection to a leader whose machine had died. Every call on it timed out,
-    long after another node led."""
+    """Bug: the client kept the connection to a leader whose machine had died.
+
+    Every call on it timed out, long after another node had become the leader.
+    """
     never: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    responses = writes(never, (7, 0))
+    responses = respond_to_writes(never, (7, APPLIED))
     async with server(responses) as address, neumann.connect(address, timeout_s=0.2) as db:
         silent = await db.transport._here().link()
         with pytest.raises(OutcomeUnknown):
@@ -323,12 +371,14 @@ async def test_the_client_leaves_a_silent_server() -> None:
 async def test_connecting_waits_while_a_cluster_looks_for_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: during a failover a new client failed at once, since all nodes still named the dead leader."""
     monkeypatch.setitem(HELLO, "leader", "n2")
-    async with server(writes((7, 0))) as address:
+    async with server(respond_to_writes((7, APPLIED))) as address:
         asyncio.get_running_loop().call_later(0.2, HELLO.__setitem__, "leader", "n1")
         async with neumann.connect(address) as db:
             assert await db.put("t", "k", 1) == 7
+
+    # If no leader appears, connecting fails at the timeout.
     monkeypatch.setitem(HELLO, "leader", "")
-    async with server(writes()) as address:
+    async with server(respond_to_writes()) as address:
         with pytest.raises(Unavailable, match="knows no leader"):
             async with neumann.connect(address, timeout_s=0.3):
                 pass
@@ -337,16 +387,16 @@ async def test_connecting_waits_while_a_cluster_looks_for_a_leader(monkeypatch: 
 async def test_a_follower_passes_calls_on_if_the_leader_is_out_of_reach(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Bug: behind a port-forward the client insisted on the leader's inner address and gave up."""
+    """Bug: behind a port-forward, the client insisted on the leader's internal address and gave up."""
     monkeypatch.setitem(HELLO, "leader", "n2")
     with socket.create_server(("127.0.0.1", 0)) as closed:
-        inner = f"127.0.0.1:{closed.getsockname()[1]}"
-    monkeypatch.setitem(HELLO, "members", {"n1": "127.0.0.1:1", "n2": inner})
+        unreachable = f"127.0.0.1:{closed.getsockname()[1]}"
+    monkeypatch.setitem(HELLO, "members", {"n1": "127.0.0.1:1", "n2": unreachable})
     methods: list[str] = []
 
     def respond(method: str) -> Any:
         methods.append(method)
-        return {"open": SESSION, "write": (7, 0)}.get(method, {"index": 8})
+        return {"open": SESSION, "write": (7, APPLIED)}.get(method, {"index": 8})
 
     async with server(respond) as address, neumann.connect(address) as db:
         assert await db.put("t", "k", 1) == 7
@@ -370,10 +420,12 @@ async def test_connecting_waits_for_a_server_that_starts() -> None:
     """Bug: the first connect failed at once while the server was still starting."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
+
     connecting = asyncio.create_task(neumann.connect(f"127.0.0.1:{port}").__aenter__())
     done, _ = await asyncio.wait((connecting,), timeout=0.2)
     assert not done
-    async with server(writes((7, 0)), port=port):
+
+    async with server(respond_to_writes((7, APPLIED)), port=port):
         db = await connecting
         assert await db.put("t", "k", 1) == 7
         await db.close()
@@ -385,7 +437,7 @@ async def test_waiting_in_the_client_is_not_the_servers_silence() -> None:
 
     async def slow() -> Any:
         await asyncio.sleep(0.1)
-        return 7, 0
+        return 7, APPLIED
 
     responses = lambda method: SESSION if method == "open" else asyncio.ensure_future(slow())  # noqa: E731
     async with server(responses) as address, neumann.connect(address, timeout_s=0.4) as db:
@@ -395,24 +447,26 @@ async def test_waiting_in_the_client_is_not_the_servers_silence() -> None:
 
 @pytest.mark.integration
 async def test_many_calls_at_once_take_turns() -> None:
-    """Bug: the server refused scans above 1000 at a time, and large values came again before they were
-    answered."""
-    open_ones = most = 0
+    """Bug: the server refused more than 1000 concurrent scans, and large values were resent unanswered."""
+    running_scans = peak_scans = 0
 
     async def scan() -> Any:
-        nonlocal open_ones, most
-        open_ones += 1
-        most = max(most, open_ones)
+        nonlocal running_scans, peak_scans
+        running_scans += 1
+        peak_scans = max(peak_scans, running_scans)
         await asyncio.sleep(0.01)
-        open_ones -= 1
+        running_scans -= 1
         return [], ""
 
     async with server(lambda _: asyncio.ensure_future(scan())) as address, neumann.connect(address) as db:
         await asyncio.gather(
             *(db.transport.request("scan", ("t", "", "", "", 1, False, False)) for _ in range(1500))
         )
-    assert 1 < most < 1000
-    session = Session(5)
+    assert 1 < peak_scans < 1000
+
+    # A session also limits the bytes in flight, to 16 MiB. A second large write waits, and a small one
+    # passes.
+    session = Session(SESSION_ID)
     await session.take(12 << 20)
     large = asyncio.create_task(session.take(12 << 20))
     await asyncio.sleep(0)
@@ -422,11 +476,11 @@ async def test_many_calls_at_once_take_turns() -> None:
 
 
 async def test_no_call_ignores_its_time() -> None:
-    """Bug: a query waited 35 s for a silent server, and a snapshot 65 s, whatever timeout_s said."""
+    """Bug: a query waited 35 s for a silent server, and a snapshot 65 s, regardless of timeout_s."""
     never: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     async with server(lambda _: never) as address, neumann.connect(address, timeout_s=0.3) as db:
         calls = [db.get("t", "k"), db.query("SELECT 1"), db.snapshot(), db.restore_point("x"), db.tables()]
-        many = [db.put("t", "k", n) for n in range(3 * SESSION_SERIALS_MAX)]
+        puts = [db.put("t", "k", n) for n in range(3 * SESSION_SERIALS_MAX)]
         async with asyncio.timeout(5):
-            results = await asyncio.gather(*calls, *many, return_exceptions=True)
+            results = await asyncio.gather(*calls, *puts, return_exceptions=True)
     assert {type(result) for result in results} <= {Unavailable, OutcomeUnknown}

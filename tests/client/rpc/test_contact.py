@@ -1,4 +1,4 @@
-"""A connection to a node process that is cancelled while it is being made."""
+"""Cancelling a connection to a local node process, while it is being made, closes its socket exactly once."""
 
 import asyncio
 import os
@@ -11,20 +11,22 @@ from neumann.client.rpc.contact import Contact
 from neumann.env import local
 
 
-@pytest.mark.parametrize("turns", [1, 2, 3, 4])
+@pytest.mark.parametrize("loop_iterations", [1, 2, 3, 4])
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-def test_a_cancelled_connection_closes_its_descriptor_once(tmp_path, monkeypatch, run, turns):
+def test_a_cancelled_connection_closes_its_descriptor_once(tmp_path, monkeypatch, run, loop_iterations):
     """If the socket still had the closed descriptor, its finalizer would close the next file to get it."""
     data_dir = str(tmp_path)
     os.mkdir(local.run_directory(data_dir))
 
     async def connect_and_cancel(node_end):
         connecting = asyncio.create_task(Contact(Cluster([local.SCHEME + data_dir]), 60).link())
-        for _ in range(turns):
+        for _ in range(loop_iterations):
             await asyncio.sleep(0)
         connecting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await connecting
+
+        # Read until the client has closed its end.
         async with asyncio.timeout(30):
             while await asyncio.get_running_loop().sock_recv(node_end, 4096):
                 pass
@@ -36,4 +38,6 @@ def test_a_cancelled_connection_closes_its_descriptor_once(tmp_path, monkeypatch
         with node_end:
             node_end.setblocking(False)
             run(connect_and_cancel(node_end))
+
+    # The socket object no longer has a descriptor.
     assert client_end.detach() == -1

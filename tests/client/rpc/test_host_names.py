@@ -1,6 +1,7 @@
-"""A client that dials names, with real threads and sockets.
+"""A client that connects to host names, with real threads and sockets.
 
 test_lookup_rules.py has the rules that depend on time, and procedures/test_name_servers.py uses real DNS.
+`Cluster` is the client's record of a cluster's addresses, and `Contact` finds the leader among them.
 """
 
 import asyncio
@@ -23,14 +24,15 @@ from tests.support.ports import free_ports
 OLD, NEW = "127.0.0.2", "127.0.0.3"
 
 
-def lookups():
+def lookup_threads():
     return [thread for thread in threading.enumerate() if thread.name == "neumann.lookup"]
 
 
 @pytest.fixture
 def answers(monkeypatch):
     """Each lookup of db.test waits for one list of addresses from this queue."""
-    pending, real = queue.SimpleQueue(), socket.getaddrinfo
+    pending = queue.SimpleQueue()
+    real = socket.getaddrinfo
 
     def getaddrinfo(host, *arguments, **options):
         ips = pending.get() if host == "db.test" else [host]
@@ -40,7 +42,9 @@ def answers(monkeypatch):
     monkeypatch.setattr(host_name, "_BRIEF_WAIT_S", 0.0)
     monkeypatch.setattr(dialer, "_DIAL_TIMEOUT_S", 60.0)
     yield pending
-    running = lookups()
+
+    # End the lookups that still wait.
+    running = lookup_threads()
     for _ in running:
         pending.put([])
     for thread in running:
@@ -48,9 +52,10 @@ def answers(monkeypatch):
 
 
 async def finish_lookup(answers, *ips):
-    assert len(lookups()) == 1
+    """Let the one running lookup return these addresses."""
+    assert len(lookup_threads()) == 1
     answers.put(ips)
-    await until(lambda: not lookups(), "the lookup has ended")
+    await until(lambda: not lookup_threads(), "the lookup has ended")
 
 
 async def dial(cluster, timeout_s=240):
@@ -69,13 +74,17 @@ def node_at(directory, ip, port):
 async def test_an_address_that_has_timed_out_is_tried_last(tmp_path, answers, clock_without_stalls):
     [port] = free_ports(1)
     cluster = Cluster([f"db.test:{port}"])
+    # The old address accepts connections but never responds, and the node runs at the new one.
     with socket.create_server((OLD, port)) as mute:
         async with node_at(tmp_path, NEW, port):
             with pytest.raises(Unavailable):
-                await dial(cluster, 0.01)
+                await dial(cluster, timeout_s=0.01)
             await asyncio.sleep(0.01)  # The lookup must be slow by the real clock too.
             await finish_lookup(answers, OLD, NEW)
-            assert [await dial(cluster, 1), await dial(cluster, 1)] == [NEW, NEW]
+            assert await dial(cluster, timeout_s=1) == NEW
+            assert await dial(cluster, timeout_s=1) == NEW
+
+        # The old address has received only one connection.
         mute.setblocking(False)
         mute.accept()[0].close()
         with pytest.raises(BlockingIOError):
@@ -96,10 +105,11 @@ async def test_sixteen_calls_share_lookups_and_their_errors_name_them(answers, c
     db = neumann.connect("db.test:1", timeout_s=0.1)
     errors = await asyncio.gather(*(CALLS[call](db) for _ in range(16)), return_exceptions=True)
     await db.close()
-    assert [(error.code, error.detail) for error in errors] == [
-        ("unavailable", {"lookups": ["db.test"]})
-    ] * 16
-    assert 1 <= len(lookups()) <= host_name._RUNNING_MAX
+
+    for error in errors:
+        assert error.code == "unavailable"
+        assert error.detail == {"lookups": ["db.test"]}
+    assert 1 <= len(lookup_threads()) <= host_name._RUNNING_MAX
 
 
 async def test_an_invalid_name_is_not_reported_as_a_slow_lookup():
@@ -126,7 +136,7 @@ def test_a_certificate_is_checked_against_the_name(tmp_path, monkeypatch):
         with neumann.sync.connect(cluster.contact, timeout_s=60, **cluster.access) as db:
             db.put("t", "k", 1)
             credentials = db.transport.runner.store.transport.cluster.credentials
+
+        same_node_by_other_name = cluster.contact.replace("localhost", "db.test")
         with pytest.raises(Unavailable):
-            asyncio.run(
-                dial(Cluster([cluster.contact.replace("localhost", "db.test")], credentials=credentials))
-            )
+            asyncio.run(dial(Cluster([same_node_by_other_name], credentials=credentials)))

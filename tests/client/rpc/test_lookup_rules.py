@@ -1,7 +1,16 @@
-"""The rules of client/rpc/host_name.py, as one table on a simulated clock.
+"""Which IP address a client dials when DNS is slow, fails or changes: the rules of client/rpc/host_name.py.
 
-Each row is a sequence of steps. It begins with a new client, whose names resolve at once to our cluster at A.
-With the default timeout, a lookup is late after 1 s, a brief wait is 0.25 s, and a frozen node costs 2 s.
+Each row is a sequence of steps (simulated_names.py) on a simulated clock. It begins with a new client, whose
+names resolve immediately to address A, where our cluster listens.
+
+- `dns(result, takes_s)` sets what lookups return: an address, UNKNOWN (no such name) or FAILS (a server
+  error).
+- `listen({address: cluster})` sets what runs at each address: OURS, OTHER, or a FROZEN node that never
+  responds.
+- `connects(address)` and `raises(error)` connect once, and assert the outcome.
+
+WrongHistory means that the client has reached the other cluster. With the default timeout, a lookup is *late*
+after 1 s, a brief wait for one is 0.25 s, and a frozen node costs 2 s.
 """
 
 import pytest
@@ -27,18 +36,19 @@ from tests.client.rpc.simulated_names import (
     sleep,
 )
 
-FIVE = "n1 n2 n3 n4 n5"
-SILENCE = dns(FAILS, takes_s=10)  # glibc sends a query twice, and waits 5 s each time.
+FIVE_NAMES = "n1 n2 n3 n4 n5"
+DNS_IS_SILENT = dns(FAILS, takes_s=10)  # glibc sends a query twice, and waits 5 s each time.
 OTHER_AT_A = listen({A: OTHER, B: OURS})
 OTHER_AT_B = listen({A: OURS, B: OTHER})
 
 
 def row(title, *steps, names="db", timeout_s=10):
+    """Return a test case, whose client has these space-separated host names."""
     return pytest.param(steps, names.split(), timeout_s, id=title)
 
 
 SITUATIONS = [
-    # Rule 1: each dial waits for a lookup, and a late one continues.
+    # Rule 1: each attempt to connect waits for a lookup. A late lookup continues beside a new one.
     row("the name moves", connects(A), dns(B), listen({A: OURS, B: OURS}), connects(B, within_s=0)),
     row("the name appears during the call", dns(UNKNOWN), dns(A, after_s=2), connects(A, within_s=2.1)),
     row(
@@ -63,7 +73,7 @@ SITUATIONS = [
         connects(A, within_s=1.2),
         timeout_s=3,
     ),
-    row("an outage ends after 5.5 s", SILENCE, dns(A, after_s=5.5), connects(A, within_s=6.6)),
+    row("an outage ends after 5.5 s", DNS_IS_SILENT, dns(A, after_s=5.5), connects(A, within_s=6.6)),
     row(
         "hung lookups take few threads",
         dns(FAILS, takes_s=99),
@@ -71,28 +81,33 @@ SITUATIONS = [
         has_running_lookups(8),
         timeout_s=60,
     ),
-    row("calls share a lookup", SILENCE, *[is_cancelled(after_s=0.05)] * 16, has_running_lookups(1)),
+    row("calls share a lookup", DNS_IS_SILENT, *[is_cancelled(after_s=0.05)] * 16, has_running_lookups(1)),
     row(
         "hung names do not hide the last one",
         dns(FAILS, takes_s=99, only="n1 n2 n3 n4"),
         connects(A, within_s=2.25),
-        names=FIVE,
+        names=FIVE_NAMES,
     ),
     row(
         "a prompt name starts no other lookup",
         dns(A, takes_s=5, only="n2"),
         connects(A),
         has_running_lookups(0),
-        names=FIVE,
+        names=FIVE_NAMES,
     ),
-    row("the waits for slow names do not add up", dns(A, takes_s=1.5), connects(A, within_s=2.6), names=FIVE),
+    row(
+        "the waits for slow names do not add up",
+        dns(A, takes_s=1.5),
+        connects(A, within_s=2.6),
+        names=FIVE_NAMES,
+    ),
     row(
         "slow lookups leave time for a frozen node",
         dns(B, takes_s=5),
         dns(A, takes_s=5, only="n1"),
         listen({A: FROZEN, B: OURS}),
         connects(B, within_s=8),
-        names=FIVE,
+        names=FIVE_NAMES,
     ),
     row(
         "a recovered name server is heard at once",
@@ -103,13 +118,13 @@ SITUATIONS = [
         OTHER_AT_B,
         raises(WrongHistory),
     ),
-    # Rule 2: the newest answer is dialled.
+    # Rule 2: the client dials the newest answer, even if that comes from an earlier lookup.
     row(
         "the name servers are silent for a day",
         connects(A),
-        SILENCE,
+        DNS_IS_SILENT,
         connects(A, within_s=1),
-        *[sleep(43_200), connects(A, within_s=0.25)] * 2,
+        *[sleep(12 * 3600), connects(A, within_s=0.25)] * 2,
     ),
     row("the name servers report failures", connects(A), dns(FAILS), *[connects(A, within_s=0)] * 3),
     row(
@@ -124,9 +139,9 @@ SITUATIONS = [
         dns(B, only="n5"),
         listen({B: OURS}),
         connects(B),
-        SILENCE,
+        DNS_IS_SILENT,
         connects(B, within_s=2.3),
-        names=FIVE,
+        names=FIVE_NAMES,
     ),
     row(
         "a deleted name stays deleted in an outage",
@@ -180,7 +195,7 @@ SITUATIONS = [
         dns(B, takes_s=5),
         connects(B),
     ),
-    # Rule 3: a client that has never connected.
+    # Rule 3: a client that has never connected would accept any cluster, so it rarely reuses an answer.
     row(
         "a new client drops a prompt answer",
         listen({}),
@@ -229,9 +244,9 @@ SITUATIONS = [
         listen({B: OURS}),
         rotate(5, 0.01),
         connects(B),
-        names=FIVE,
+        names=FIVE_NAMES,
     ),
-    # Rule 4: a forked child.
+    # Rule 4: a forked child inherits only the lookups that ended in time.
     row(
         "a child follows a move",
         dns(A, takes_s=0.3),
@@ -251,10 +266,10 @@ SITUATIONS = [
         fork,
         raises(WrongHistory),
     ),
-    row("a child survives an outage", connects(A), SILENCE, connects(A), fork, connects(A, within_s=1)),
+    row("a child survives an outage", connects(A), DNS_IS_SILENT, connects(A), fork, connects(A, within_s=1)),
     row(
         "a child does not wait for its parent's lookup",
-        SILENCE,
+        DNS_IS_SILENT,
         is_cancelled(after_s=0.1),
         dns(A),
         fork,
@@ -266,7 +281,7 @@ SITUATIONS = [
         connects(A),
         fork,
         connects(A, within_s=2.25),
-        names=FIVE,
+        names=FIVE_NAMES,
     ),
 ]
 

@@ -1,4 +1,4 @@
-"""A connected client's request for a snapshot survives an election."""
+"""A client's request for a snapshot survives an election, and works with a server of release 0.1.0."""
 
 import pytest
 
@@ -12,7 +12,8 @@ pytestmark = pytest.mark.integration
 
 
 async def test_the_node_retries_although_it_was_the_leader(tmp_path, monkeypatch):
-    wait, terms = leader_operations.wait_for_snapshot, []
+    wait = leader_operations.wait_for_snapshot
+    terms = []
 
     def depose_the_first_leader(replica, index, term, timeout_s):
         if not terms:
@@ -22,7 +23,7 @@ async def test_the_node_retries_although_it_was_the_leader(tmp_path, monkeypatch
 
     monkeypatch.setattr(leader_operations, "wait_for_snapshot", depose_the_first_leader)
     async with cluster(tmp_path) as running:
-        leader = next(one.node for one in running if leads(one.node))
+        leader = next(member.node for member in running if leads(member.node))
         async with neumann.connect(leader.config.node.listen, timeout_s=60) as db:
             assert (await db.snapshot())["term"] > terms[0]
 

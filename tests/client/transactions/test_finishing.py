@@ -1,4 +1,12 @@
-"""Pinned views, turns and range checks, on the clock of the simulation."""
+"""Transactions finish despite conflicts. These tests run on a simulated cluster with a virtual clock.
+
+`db.transact(function)` runs the function again if a row that it has read was changed. The tests force that by
+writing through `db` from inside the function. Two mechanisms ensure progress:
+
+- After a conflict, the function can run on a *pinned view*, which is the store's state at one log index.
+  A node has VIEWS_MAX slots for views, queues further callers, and drops a view after IDLE_S without use.
+- Transactions of one client that contend for the same row take *turns*.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -21,7 +29,7 @@ pytestmark = pytest.mark.integration
 
 
 def configure(*arguments):
-    """Rare heartbeats make minutes cheap."""
+    """Return a node's configuration with rare heartbeats, which make simulated minutes cheap."""
     config = scenario.configure(*arguments)
     return replace(
         config,
@@ -31,6 +39,8 @@ def configure(*arguments):
 
 
 def simulated(script):
+    """Turn `script(world, db)` into a test. `world` is a new cluster without faults, and `db` its client."""
+
     def test():
         world = World("finishing", configure=configure)
 
@@ -45,12 +55,17 @@ def simulated(script):
     return test
 
 
-def views(world):
-    return sum(len(machine.running[1].views) for machine in world.machines)
+def count_views(world):
+    """Return the number of pinned views on all nodes, including the callers that queue for one."""
+    nodes = [machine.running[1] for machine in world.machines]
+    return sum(len(node.views) for node in nodes)
 
 
-async def report(db, pause, **options):
-    """Return the number of runs of a reader that always meets a write. Its second run awaits `pause`."""
+async def run_conflicting_reader(db, pause, **options):
+    """Run a reader whose rows are overwritten between its two gets, and return how often it ran.
+
+    Its second run, which normally has a pinned view, awaits `pause()` between the gets.
+    """
     runs = []
 
     async def read(tx):
@@ -73,28 +88,36 @@ async def test_readers_beyond_the_limit_finish_and_every_view_is_released(world,
         paused.append(asyncio.current_task())
         await resumed.wait()
 
-    calls = [asyncio.create_task(report(db, pause, timeout_s=0.1)) for _ in range(VIEWS_MAX + 5)]
+    # Five more readers than there are slots pause in their second run.
+    calls = [
+        asyncio.create_task(run_conflicting_reader(db, pause, timeout_s=0.1)) for _ in range(VIEWS_MAX + 5)
+    ]
     await asyncio.sleep(10)
-    assert (len(paused), views(world)) == (len(calls), VIEWS_MAX)
-    waiting = asyncio.create_task(report(db, pause))
-    await world.until(lambda: views(world) > VIEWS_MAX, 10, "a caller in the queue")
+    assert len(paused) == len(calls)
+    assert count_views(world) == VIEWS_MAX
+
+    # Cancelling frees a place in the queue, and also a slot.
+    waiting = asyncio.create_task(run_conflicting_reader(db, pause))
+    await world.until(lambda: count_views(world) > VIEWS_MAX, 10, "a caller in the queue")
     waiting.cancel()
     paused[0].cancel()
     await asyncio.sleep(2)
-    assert views(world) == VIEWS_MAX - 1
+    assert count_views(world) == VIEWS_MAX - 1
+
+    # The five readers that had no view need a third run.
     resumed.set()
     assert sorted(await asyncio.gather(*paused[1:])) == [2] * (VIEWS_MAX - 1) + [3] * 5
-    assert views(world) == 0
+    assert count_views(world) == 0
 
 
 @simulated
 async def test_an_idle_view_expires_and_the_run_restarts(world, db):
     async def idle():
-        assert views(world) == 1
+        assert count_views(world) == 1
         await asyncio.sleep(IDLE_S + 1)
-        assert views(world) == 0
+        assert count_views(world) == 0
 
-    assert await report(db, idle) == 3
+    assert await run_conflicting_reader(db, idle) == 3
 
 
 @simulated
@@ -107,17 +130,19 @@ async def test_a_function_that_idles_until_every_view_is_lost_gives_up(world, db
 
     with pytest.raises(Unavailable) as raised:
         await db.transact(read)
+
     assert raised.value.detail == {"reason": "view_lost", "attempts": 6}
-    assert views(world) == 0
+    assert count_views(world) == 0
 
 
 @simulated
 async def test_a_pinned_run_checks_its_fence(world, db):
     lock = db.lock("job", ttl=60)
     held = await lock.__aenter__()
+
     with pytest.raises(LockLost):
-        await report(db, lambda: lock.__aexit__(None, None, None), held=held)
-    assert views(world) == 0
+        await run_conflicting_reader(db, lambda: lock.__aexit__(None, None, None), held=held)
+    assert count_views(world) == 0
 
 
 @simulated
@@ -128,21 +153,25 @@ async def test_a_reader_retries_until_its_timeout_on_a_node_without_views(world,
 
     db = BeforeViews(world, "old")
     with pytest.raises(Unavailable) as raised:
-        await report(db, db.index)
+        await run_conflicting_reader(db, db.index)
+
     assert raised.value.detail["reason"] == "conflict"
     assert raised.value.detail["attempts"] > 2
 
 
 @simulated
 async def test_invalid_requests_pin_nothing(world, db):
-    opens = [("name", 1), (b"name", -1), (bytes(1000), 1)]
-    for method, params in [*(("view.open", params) for params in opens), ("view.get", ())]:
+    # A name that is not bytes, a negative wait, and a name that is too long.
+    invalid_opens = [("name", 1), (b"name", -1), (bytes(1000), 1)]
+    for method, params in [*(("view.open", params) for params in invalid_opens), ("view.get", ())]:
         with pytest.raises(BadInput):
             await db.transport.request(method, params)
-    assert views(world) == 0
+
+    assert count_views(world) == 0
 
 
-async def on_views(machine, method, *params, connection=None):
+async def call_views(machine, method, *params, connection=None):
+    """Call an RPC method `view.*` directly on a node. `view.open` takes a name and the seconds to wait."""
     process, node = machine.running
     return await process.call(node.views.respond(method, params, connection))
 
@@ -150,15 +179,21 @@ async def on_views(machine, method, *params, connection=None):
 @simulated
 async def test_a_deposed_leader_pins_no_view_of_its_old_state(world, db):
     await db.put("t", "a", 1)
-    old = world.leading()
-    world.network.isolate(old.name, [machine.name for machine in world.machines])
-    await world.until(lambda: world.leader() and world.leading() is not old, 30, "a new leader")
+    deposed = world.leading()
+    world.network.isolate(deposed.name, [machine.name for machine in world.machines])
+    await world.until(lambda: world.leader() and world.leading() is not deposed, 30, "a new leader")
     revision = await db.put("t", "a", 2)
+
+    # The isolated node pins nothing.
     with suppress(Unavailable):
-        assert await on_views(old, "view.open", b"name", 1) is None
+        assert await call_views(deposed, "view.open", b"name", 1) is None
+
+    # After it has rejoined, its first view includes the newer write.
     world.network.heal()
-    while (index := await on_views(old, "view.open", b"name", 1)) is None:
-        pass
+    index = None
+    while index is None:
+        index = await call_views(deposed, "view.open", b"name", 1)
+
     assert index >= revision
 
 
@@ -166,67 +201,85 @@ async def test_a_deposed_leader_pins_no_view_of_its_old_state(world, db):
 async def test_the_queue_is_bounded_and_ends_with_its_connection(world, db):
     machine = world.leading()
     process, node = machine.running
-    index = await on_views(machine, "view.open", b"kept", 5, connection="first")
+    index = await call_views(machine, "view.open", b"kept", 5, connection="first")
     for number in range(VIEWS_MAX + WAITERS_MAX + 10):
-        await on_views(machine, "view.open", str(number).encode(), 0, connection="first")
-    assert views(world) == VIEWS_MAX + WAITERS_MAX
+        await call_views(machine, "view.open", str(number).encode(), 0, connection="first")
+    assert count_views(world) == VIEWS_MAX + WAITERS_MAX
 
     async def disconnect():
         node.views.connection_closed("first")
 
+    # Only the view that is used again on another connection survives.
     await process.call(disconnect())
-    assert await on_views(machine, "view.get", b"kept", index, "t", "a", connection="second") == [None]
+    assert await call_views(machine, "view.get", b"kept", index, "t", "a", connection="second") == [None]
     await asyncio.sleep(RECONNECT_S + 1)
-    assert views(world) == 1
+    assert count_views(world) == 1
+
+
+async def occupy_all_view_slots(world):
+    for number in range(VIEWS_MAX):
+        await call_views(world.leading(), "view.open", str(number).encode(), 5)
 
 
 @simulated
 async def test_a_writer_waits_for_no_view_beyond_its_timeout(world, db):
-    for number in range(VIEWS_MAX):
-        await on_views(world.leading(), "view.open", str(number).encode(), 5)
+    await occupy_all_view_slots(world)
 
     async def write(conflicts, tx):
+        # `conflicts` yields for each run whether it meets a conflict.
         tx.put("t", "out", await tx.get("t", "a") is None)
         await tx.get("t", "b")
         if next(conflicts, False):
             await db.put("t", "a", 1)
             raise LookupError  # as after inconsistent reads, so that no commit is tried
 
+    # One conflict is overcome without a view. Endless conflicts end near the timeout.
     await db.transact(partial(write, iter([True])), timeout_s=5)
     begun_s = world.loop.time()
     with pytest.raises(Unavailable):
         await db.transact(partial(write, repeat(True)), timeout_s=5)
     assert world.loop.time() - begun_s < 7
-    assert views(world) == VIEWS_MAX
+
+    assert count_views(world) == VIEWS_MAX
 
 
 @simulated
 async def test_a_function_that_has_not_written_runs_again_without_a_view(world, db):
-    for number in range(VIEWS_MAX):
-        await on_views(world.leading(), "view.open", str(number).encode(), 5)
+    await occupy_all_view_slots(world)
 
     async def run(conflicts, writes, tx):
+        # The two iterators yield for each run whether it meets a conflict, and whether it writes.
         await tx.get_many("t", ["a", "b"])
         if next(conflicts, False):
             await db.put("t", "a", 1)
         if next(writes, True):
             tx.put("t", "out", 1)
 
+    # A function that writes from its second run on succeeds after one conflict, but not after endless ones.
     begun_s = world.loop.time()
     await db.transact(partial(run, iter([True]), iter([False])), timeout_s=2)
     with pytest.raises(Unavailable):
         await db.transact(partial(run, repeat(True), iter([False])), timeout_s=2)
     assert world.loop.time() - begun_s < 5
+
+    # A function that never writes outlasts twelve conflicts.
     await db.transact(partial(run, repeat(True, 12), repeat(False)), timeout_s=2)
-    assert views(world) == VIEWS_MAX
+
+    assert count_views(world) == VIEWS_MAX
+
+
+def is_indexed_find(method, params):
+    """Return whether this request is a `find` on a view that uses an index."""
+    return method == "view.find" and isinstance(params[3], int)
 
 
 @simulated
 async def test_one_of_on_a_view_works_without_an_index(world, _):
     class WithoutIndex(SimClient):
         async def send(self, address, method, params):
-            is_indexed = method == "view.find" and isinstance(params[3], int)
-            return [] if is_indexed else await super().send(address, method, params)
+            if is_indexed_find(method, params):
+                return []
+            return await super().send(address, method, params)
 
     async def feed(tx):
         is_first_run = await tx.get("t", "conflict") is None
@@ -237,14 +290,15 @@ async def test_one_of_on_a_view_works_without_an_index(world, _):
 
     db = WithoutIndex(world, "scanning", timeout_s=30)
     await db.batch([Put("posts", str(n), {"by": n % 5, "at": n}) for n in range(20)])
-    assert await db.transact(feed) == [11, 8, 6, 3]
+
+    assert await db.transact(feed) == [11, 8, 6, 3]  # from 12 down to 2, those with n % 5 of 1 or 3
 
 
 @simulated
 async def test_a_find_on_a_view_uses_the_index_and_ignores_later_writes(world, _):
     class WithoutScans(SimClient):
         async def send(self, address, method, params):
-            assert method != "view.find" or isinstance(params[3], int), "it reads the whole table"
+            assert method != "view.find" or is_indexed_find(method, params), "it reads the whole table"
             return await super().send(address, method, params)
 
     db = WithoutScans(world, "indexed", timeout_s=30)
@@ -254,30 +308,43 @@ async def test_a_find_on_a_view_uses_the_index_and_ignores_later_writes(world, _
     runs = []
 
     async def read(tx):
+        # The first run only causes the conflict that gives the second one a view.
         runs.append([await tx.get("t", key) for key in "ab"])
         await db.put("t", "a", 1)
-        for number in range(40 if len(runs) > 1 else 0):
+        if len(runs) == 1:
+            return
+
+        # Random writes outside the transaction change nothing that a random `find` returns.
+        for number in range(40):
             value = {"team": number % 3, "rank": random.randrange(9)}
-            await db.batch(
-                [Delete("u", str(random.randrange(35))), Put("u", str(random.randrange(35, 70)), value)]
-            )
-            team, limit, reverse = random.randrange(3), random.choice([None, 1, 4]), random.random() < 0.5
-            found = tx.find("u", {"team": team}, order_by="rank", limit=limit, reverse=reverse)
-            expected = [row for row in stored[:: -1 if reverse else 1] if row.value["team"] == team]
-            assert [row async for row in found] == expected[:limit]
-        if len(runs) > 1:
-            with pytest.raises(BadInput):
-                await anext(tx.find("u", order_by="-rank"))
+            delete = Delete("u", str(random.randrange(35)))
+            put = Put("u", str(random.randrange(35, 70)), value)
+            await db.batch([delete, put])
+
+            team = random.randrange(3)
+            limit = random.choice([None, 1, 4])
+            reverse = random.random() < 0.5
+            rows = tx.find("u", {"team": team}, order_by="rank", limit=limit, reverse=reverse)
+            expected = [row for row in stored if row.value["team"] == team]
+            if reverse:
+                expected.reverse()
+            assert [row async for row in rows] == expected[:limit]
+
+        with pytest.raises(BadInput):
+            await anext(tx.find("u", order_by="-rank"))
 
     await db.transact(read)
+
     assert len(runs) == 2
 
 
 @simulated
 async def test_a_find_on_a_view_without_an_index_refuses_a_mistake(world, _):
+    """A name like `a__gt` is taken for a mistaken operator, unless a row really has such a field."""
+
     class WithoutIndexes(SimClient):
         async def send(self, address, method, params):
-            if method == "view.find" and isinstance(params[3], int):
+            if is_indexed_find(method, params):
                 return []
             return await super().send(address, method, params)
 
@@ -314,12 +381,13 @@ async def test_a_leader_without_coercion_checks_a_find_that_a_newer_node_served(
 
     async def register(rival, tx):
         users = tx.table("users", User)
-        found = [row.key async for row in users.find({"team": 1, "active": True})]
-        if not found:
+        matching_keys = [row.key async for row in users.find({"team": 1, "active": True})]
+        if not matching_keys:
             await db.put("users", "rival", rival)
         users.put("own", User(team=7))
-        return found
+        return matching_keys
 
+    # Pydantic reads each of these values as team 1 and active, so writing it must cause a conflict.
     rivals = [{"team": team} for team in (1, "1", b"1", True)]
     rivals += [{"team": 1, "active": active} for active in (1, "yes", b"on")]
     for rival in rivals:
@@ -330,6 +398,8 @@ async def test_a_leader_without_coercion_checks_a_find_that_a_newer_node_served(
 
 @simulated
 async def test_a_slow_loop_in_a_task_group_is_stopped(world, db):
+    """The first run sees "a" as absent and "b" as present, so its loop would never end by itself."""
+
     async def await_equal(tx):
         while bool(await tx.get("t", "a")) != bool([row async for row in tx.scan("t", prefix="b")]):
             await asyncio.sleep(2)
@@ -344,6 +414,7 @@ async def test_a_slow_loop_in_a_task_group_is_stopped(world, db):
 
 
 async def next_number(tx):
+    """Increment the row "hot", and return its new value."""
     row = await tx.get("t", "hot")
     number = row.value + 1 if row else 1
     tx.put("t", "hot", number)
@@ -356,7 +427,7 @@ async def test_writers_of_a_hot_row_take_turns(world, db):
         last = 0
         for _ in range(8):
             number = await db.transact(next_number)
-            assert number - last <= 20
+            assert number - last <= 20  # two rounds of the ten clients
             last = number
 
     await asyncio.gather(*(client() for _ in range(10)))
@@ -378,6 +449,7 @@ async def test_the_holder_of_a_turn_may_wait_for_another_writer_of_its_row(world
 
 @simulated
 async def test_checks_share_the_decoding_of_an_import_between_their_ranges(world, db):
+    """Ten transactions check their reads against a bulk import of 300 rows, without each decoding it."""
     imported = asyncio.Event()
     runs = []
 
@@ -391,12 +463,15 @@ async def test_checks_share_the_decoding_of_an_import_between_their_ranges(world
         await db.transact(function)
 
     adding = asyncio.gather(*map(add, range(10)))
+
+    # The import happens while all transactions are open, and matches none of their reads.
     await asyncio.sleep(0.9)
     since = await db.index()
     for batch in range(3):
         await db.batch([Put("t", f"{n}-{batch}", {"user": n + 0.5, "text": "x" * 500}) for n in range(100)])
     imported.set()
     await adding
+
     assert len(runs) == 10
     decoded = sum(writes.decoded_bytes for _, writes in world.leader().applier.changes.writes_after(since))
     assert 2 <= decoded / (300 * 500) < 3  # The keys and the field each need one pass.

@@ -1,4 +1,9 @@
-"""A typed row comes back as it was put, or the put is refused."""
+"""A typed row comes back as it was put, or the put is refused.
+
+A *model* is the class of a table's values: a dataclass, a pydantic dataclass or a pydantic model. `Codec`
+converts its instances to and from the stored form. Decoding runs the model's *hook* (`__post_init__` or
+`model_post_init`) and validators again, which must not change the stored values.
+"""
 
 import enum
 import itertools
@@ -32,23 +37,31 @@ every_library = pytest.mark.parametrize("library", LIBRARIES)
 
 
 def define(library, hook=None, **types):
+    """Return a model of this library with the fields `types`, each a type or a pair of type and default.
+
+    `hook(instance)` runs after each initialization.
+    """
     if library == "pydantic":
         methods = {"model_post_init": lambda self, _: hook(self)} if hook else {}
         return pydantic.create_model("Model", __base__=type("Base", (BaseModel,), methods), **types)
+
     fields = [(name, *kind) if isinstance(kind, tuple) else (name, kind) for name, kind in types.items()]
     cls = make_dataclass("Model", fields, namespace={"__post_init__": hook} if hook else {})
     return cls if library == "dataclass" else pydantic.dataclasses.dataclass(cls)
 
 
 def read(model, plain):
+    """Return the instance that a table of `model` reads from the stored value `plain`."""
     return Codec("rows", model).decode("key", unpack_value(pack_value(plain)))
 
 
 def round_trip(value):
+    """Return what a table reads back after `value` was put."""
     return read(type(value), Codec("rows", type(value)).encode("key", value))
 
 
-def number(self):
+def assign_serial(self):
+    """Give the instance a new serial number. As a hook, this has another result each time."""
     self.serial = next(SERIALS)
 
 
@@ -68,11 +81,12 @@ SCALARS = [
 
 @st.composite
 def models(draw, depth=2):
-    """A model, and a strategy for its instances."""
+    """Draw a model with random fields, nested up to `depth`. Return it with a strategy for its instances."""
     types = {"serial": int}
     values = {"serial": st.just(0)}
     for name in "abc"[: draw(st.integers(1, 3))]:
-        kind, items = draw(models(depth - 1) if depth and draw(st.booleans()) else st.sampled_from(SCALARS))
+        is_nested = depth and draw(st.booleans())
+        kind, items = draw(models(depth - 1) if is_nested else st.sampled_from(SCALARS))
         shapes = [
             (kind, items),
             (kind | None, items | st.none()),
@@ -81,7 +95,10 @@ def models(draw, depth=2):
             (dict[int, kind], st.dictionaries(st.integers(0, 3), items, max_size=2)),
         ]
         types[name], values[name] = shapes[draw(st.integers(0, len(shapes) - 1))]
-    model = define(draw(st.sampled_from(LIBRARIES)), draw(st.sampled_from([None, number])), **types)
+
+    library = draw(st.sampled_from(LIBRARIES))
+    hook = draw(st.sampled_from([None, assign_serial]))
+    model = define(library, hook, **types)
     return model, st.fixed_dictionaries(values).map(lambda fields: model(**fields))
 
 
@@ -96,12 +113,16 @@ def test_generated_models_come_back_equal(data):
 
 @every_library
 def test_changes_in_place_and_resets_are_undone(library):
+    """When the row is read, the hook appends to a list and resets a field. The stored values win."""
+
     def start(self):
         self.events.append("created")
         self.state = "new"
 
     value = define(library, start, events=Any, state=str)(events=[], state="")
+
     value.state = "paid"
+
     assert round_trip(value) == value
     assert value.events == ["created"]
 
@@ -125,18 +146,23 @@ def test_post_init_still_converts_types_and_sets_other_attributes():
         self.home = Path(self.home)
         self.name = self.home.name
 
-    assert vars(read(define("dataclass", convert, home=str), {"home": "/a"})) == {
-        "home": Path("/a"),
-        "name": "a",
-    }
+    value = read(define("dataclass", convert, home=str), {"home": "/a"})
+
+    assert vars(value) == {"home": Path("/a"), "name": "a"}
 
 
 @every_library
 def test_a_migration_to_a_new_field_is_not_half_undone(library):
+    """An old row has `euros` but no `cents`. If the hook moves the amount, its reset of `euros` is kept too.
+
+    If it only fills in a default, the stored `euros` are restored. The stored `serial` is restored in both
+    cases.
+    """
+
     def migrate(self):
         self.cents += 100 * self.euros
         self.euros = 0
-        number(self)
+        assign_serial(self)
 
     def fill(self):
         self.cents = self.cents or 5
@@ -151,6 +177,8 @@ def test_a_migration_to_a_new_field_is_not_half_undone(library):
 
 @pydantic.dataclasses.dataclass(config={"extra": "forbid"})
 class Card:
+    """A model whose validators would change or reject its own stored values."""
+
     pin: Annotated[str, Field(max_length=4), AfterValidator(lambda pin: f"hash of {pin}")]
     tags: Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split())]
     chip: pydantic.Base64Bytes
@@ -159,11 +187,14 @@ class Card:
 
 
 def test_a_pydantic_dataclass_keeps_its_released_form():
+    """`released` is the form in which an earlier release has stored this card."""
     card = Card("1234", "a b", b"YWJjZA==", "mine")
     released = {"pin": "hash of 1234", "tags": ["a", "b"], "chip": b"abcd", "note": "mine"}
     assert Codec("rows", Card).encode("key", card) == {**released, "uses": []}
     assert read(Card, {**released, "removed": 1}) == card
     assert read(define("dataclass", cards=list[Card]), {"cards": [released]}).cards == [card]
+
+    # A required field is missing.
     del released["note"]
     with pytest.raises(ModelMismatch):
         read(Card, released)
@@ -175,13 +206,17 @@ def test_a_pydantic_dataclass_can_hold_the_types_of_pydantic():
 
 
 class Login(BaseModel):
+    """A model that normalizes its email, and "hashes" its password by prepending "#"."""
+
     email: Annotated[str, AfterValidator(lambda text: text.lower())]
     password: Annotated[SecretStr, AfterValidator(lambda old: SecretStr(f"#{old.get_secret_value()}"))]
 
 
 def test_validators_normalize_old_rows_but_do_not_hash_again():
     login = Login(email="ann", password="x")
-    assert round_trip(login) == login == read(Login, {"email": "ANN", "password": "#x"})
+
+    assert round_trip(login) == login
+    assert read(Login, {"email": "ANN", "password": "#x"}) == login
 
 
 def test_a_validator_of_another_field_does_not_hide_a_reset():
@@ -209,14 +244,24 @@ class Cheque(Deposit):
 @pytest.mark.parametrize(
     ("library", "kind", "value"),
     [
-        ("pydantic", Deposit | Withdrawal, Withdrawal()),
-        ("pydantic", dict[str, tuple[Any, Deposit | Withdrawal]], {SECRET: (1, Withdrawal())}),
-        ("pydantic", str | datetime, NOON),
-        ("pydantic dataclass", list[Deposit], [Cheque()]),
-        ("dataclass", Deposit, Cheque()),
-        ("dataclass", float, 2**53 + 1),
-        ("dataclass", set[int], [1, 1]),
-        ("dataclass", Login, Login(email="", password="").model_copy(update={"email": "ANN"})),
+        pytest.param("pydantic", Deposit | Withdrawal, Withdrawal(), id="ambiguous union"),
+        pytest.param(
+            "pydantic",
+            dict[str, tuple[Any, Deposit | Withdrawal]],
+            {SECRET: (1, Withdrawal())},
+            id="nested ambiguous union",
+        ),
+        pytest.param("pydantic", str | datetime, NOON, id="datetime would become text"),
+        pytest.param("pydantic dataclass", list[Deposit], [Cheque()], id="subclass in a list"),
+        pytest.param("dataclass", Deposit, Cheque(), id="subclass"),
+        pytest.param("dataclass", float, 2**53 + 1, id="integer too large for a float"),
+        pytest.param("dataclass", set[int], [1, 1], id="duplicates in a set"),
+        pytest.param(
+            "dataclass",
+            Login,
+            Login(email="", password="").model_copy(update={"email": "ANN"}),
+            id="validator would change it",
+        ),
     ],
 )
 def test_a_value_that_would_change_is_refused(library, kind, value):
@@ -242,13 +287,17 @@ class Session(BaseModel, extra="allow", use_enum_values=True):
 @pytest.mark.parametrize(
     ("kind", "value"),
     [
-        (list[float], (math.nan, 1)),
-        (set[float], {math.nan, 1.0}),
-        (datetime, datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
-        (Any, {UUID(int=1): (NOON, Box(1), {Color.RED})}),
-        (dict, {"at": NOON}),
-        (Box[int], Box(1)),
-        (Session, Session(cache=5, at=NOON)),
+        pytest.param(list[float], (math.nan, 1), id="tuple for a list"),
+        pytest.param(set[float], {math.nan, 1.0}, id="NaN in a set"),
+        pytest.param(
+            datetime,
+            datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")),
+            id="repeated hour",
+        ),
+        pytest.param(Any, {UUID(int=1): (NOON, Box(1), {Color.RED})}, id="objects in Any"),
+        pytest.param(dict, {"at": NOON}, id="datetime in a plain dict"),
+        pytest.param(Box[int], Box(1), id="generic without equality"),
+        pytest.param(Session, Session(cache=5, at=NOON), id="excluded, extra and private fields"),
     ],
 )
 def test_harmless_differences_are_accepted(library, kind, value):
@@ -270,6 +319,7 @@ class RenamedDataclass:
 @pytest.mark.parametrize("model", [Renamed, RenamedDataclass])
 def test_aliases_are_read_and_a_stored_name_wins(library, model):
     outer = define(library, parts=list[Box[model]] | None)
+
     for plain in ({"credit": 7}, {"old": [7]}, {"credit": 1, "balance": 7}):
         for value in (read(model, plain), read(outer, {"parts": [{"item": plain}]}).parts[0].item):
             assert (value.balance, value.limit) == (7, 0)
@@ -289,19 +339,21 @@ def test_a_union_uses_the_aliases_of_the_stored_member():
 @pytest.mark.parametrize(
     ("kind", "plain", "hook"),
     [
-        (int, SECRET, None),
-        (Color, SECRET, None),
-        (Literal["a"], SECRET, None),
-        (dict[str, int], {SECRET: SECRET}, None),
-        (Login, {"password": SECRET}, None),
-        (str, SECRET, lambda self: int(self.part)),
-        (str, SECRET, lambda self: {}[self.part]),
+        pytest.param(int, SECRET, None, id="int"),
+        pytest.param(Color, SECRET, None, id="enum"),
+        pytest.param(Literal["a"], SECRET, None, id="literal"),
+        pytest.param(dict[str, int], {SECRET: SECRET}, None, id="secret key"),
+        pytest.param(Login, {"password": SECRET}, None, id="missing field"),
+        pytest.param(str, SECRET, lambda self: int(self.part), id="ValueError in a hook"),
+        pytest.param(str, SECRET, lambda self: {}[self.part], id="KeyError in a hook"),
     ],
 )
 def test_no_error_shows_a_value(library, kind, plain, hook):
     model = define(library, hook, part=kind)
+
     with pytest.raises(ModelMismatch, match="lambda" if hook else "part") as raised:
         read(model, {"part": plain})
+
     assert SECRET not in "".join(traceback.format_exception(raised.value))
     assert raised.value.__context__ is None
 

@@ -1,4 +1,7 @@
-"""Values that are not exactly of the declared class. tests/embedded/test_projects.py uses the real NumPy."""
+"""Typed rows with values that are not exactly of the declared class, such as NumPy's scalars.
+
+The classes here imitate NumPy. tests/embedded/test_projects.py uses the real one.
+"""
 
 from dataclasses import make_dataclass
 from typing import Any
@@ -14,10 +17,12 @@ from neumann.format.command import pack_value
 
 
 class Float64(float):
-    pass
+    """A subclass of `float`, like `numpy.float64`."""
 
 
 class Int64:
+    """A NumPy scalar that is not a subclass of `int`, and is converted by `item`."""
+
     __module__ = "numpy"
 
     def item(self):
@@ -25,6 +30,8 @@ class Int64:
 
 
 class Share(float):
+    """A subclass of `float` with its own pydantic serializer, which writes 0.5 as "50%"."""
+
     @classmethod
     def __get_pydantic_core_schema__(cls, *_):
         return core_schema.no_info_plain_validator_function(
@@ -38,10 +45,12 @@ class Untyped(pydantic.BaseModel):
 
 
 def model_of(annotation):
+    """Return a new dataclass `Score`, whose only field, `value`, has this annotation."""
     return make_dataclass("Score", [("value", annotation)])
 
 
 def encode(instance):
+    """Return the stored form of a typed value."""
     return Codec("scores", type(instance)).encode("1", instance)
 
 
@@ -52,6 +61,7 @@ def test_a_subclass_of_float_is_stored_as_a_float(annotation):
 
 
 def test_for_an_integer_field_it_is_a_bound_but_not_a_value():
+    """`operand` converts a value for a condition of `find`, where a fraction is a valid bound."""
     assert operand(model_of(int), "value", Float64(2.5)) == 2.5
     with pytest.raises(ModelMismatch):
         encode(model_of(int)(Float64(2.5)))
@@ -68,10 +78,10 @@ def test_its_own_serializer_decides_in_a_pydantic_dataclass():
 @pytest.mark.parametrize(
     "use",
     [
-        lambda value: pack_value({"count": value}),
-        lambda value: encode(model_of(int)(value)),
-        lambda value: encode(Untyped(value=value)),
-        lambda value: operand(model_of(int), "value", value),
+        pytest.param(lambda value: pack_value({"count": value}), id="untyped row"),
+        pytest.param(lambda value: encode(model_of(int)(value)), id="dataclass"),
+        pytest.param(lambda value: encode(Untyped(value=value)), id="pydantic"),
+        pytest.param(lambda value: operand(model_of(int), "value", value), id="condition of find"),
     ],
 )
 def test_only_the_refusal_of_a_numpy_scalar_names_its_conversion(use):
@@ -83,11 +93,14 @@ def test_only_the_refusal_of_a_numpy_scalar_names_its_conversion(use):
 
 def test_a_class_that_was_defined_again_has_one_remedy_at_any_depth():
     first, second = model_of(int), model_of(int)
+
     with pytest.raises(ModelMismatch) as as_row:
         Codec("scores", first).encode("1", second(1))
     with pytest.raises(ModelMismatch) as as_field:
         encode(make_dataclass("Game", [("score", first)])(second(1)))
-    assert as_row.value.remedy == as_field.value.remedy != ""
+
+    assert as_row.value.remedy != ""
+    assert as_field.value.remedy == as_row.value.remedy
 
 
 def test_a_class_of_the_same_name_is_shown_with_its_module():

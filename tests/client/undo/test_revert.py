@@ -1,4 +1,9 @@
-"""Reverts that need several batches, race with other writes, or are stopped."""
+"""`db.revert(changes)` with several batches, with concurrent writes, and when it is stopped.
+
+A revert writes back the `before` row of each `RowChange`. A row that has changed again since is a conflict.
+The result equals (number of reverted rows, skipped conflicts). The `progress` callback runs between batches,
+so tests use it to interfere. An `Extend` changes only a row's expiry.
+"""
 
 import asyncio
 import sqlite3
@@ -22,47 +27,56 @@ HOUR_NS = 3600 * 10**9
 
 @pytest.fixture
 def db(tmp_path):
+    """An empty store, in which a batch has at most BATCH_ROWS rows."""
     with neumann.sync.open(tmp_path, batch_rows_max=BATCH_ROWS, timeout_s=60) as store:
         yield store
 
 
-def deleted(status, count, value="old"):
+def deletions(status, count, value="old"):
+    """Return the changes for `count` deleted rows that had this value. Their keys are "00", "01", ..."""
     rows = (Row("t", f"{number:02}", value, 1, 1) for number in range(count))
     return [RowChange("t", row.key, row, None, None, None, status["cluster_id"]) for row in rows]
 
 
 def test_a_full_batch_is_atomic(db):
-    assert db.revert(deleted(db.status(), BATCH_ROWS)).reverted == BATCH_ROWS
+    assert db.revert(deletions(db.status(), BATCH_ROWS)).reverted == BATCH_ROWS
     assert len({row.revision for row in db.scan("t")}) == 1
 
 
 @pytest.mark.integration
 def test_large_values_are_split_but_an_oversized_one_is_refused(db):
-    changes = deleted(db.status(), 9, bytes(1_000_000))
+    changes = deletions(db.status(), 9, bytes(1_000_000))
+    oversized = deletions(db.status(), 2, bytes(2_000_000))[1]
+
     with pytest.raises(TooLarge):
-        db.revert([changes[0], deleted(db.status(), 2, bytes(2_000_000))[1]])
+        db.revert([changes[0], oversized])
     assert db.revert(changes) == (9, [])
 
 
 def test_all_rows_are_checked_before_the_first_batch(db):
-    db.put("t", "39", "later")
+    db.put("t", "39", "later")  # a conflict in the last of four batches
+
     with pytest.raises(ConditionFailed):
-        db.revert(deleted(db.status(), 40))
+        db.revert(deletions(db.status(), 40))
     assert [row.key for row in db.scan("t")] == ["39"]
 
 
 def test_a_write_between_two_batches_stops_it_and_is_kept(db):
-    changes = deleted(db.status(), 40)
+    changes = deletions(db.status(), 40)
+
     with pytest.raises(ConditionFailed) as raised:
         db.revert(changes, progress=lambda *_: db.put("t", "39", "later"))
-    assert raised.value.detail["reverted"] == 30 == len(list(db.scan("t", stop="39")))
+    assert raised.value.detail["reverted"] == 3 * BATCH_ROWS
+    assert len(list(db.scan("t", stop="39"))) == 3 * BATCH_ROWS
+
+    # A second revert finishes the last batch, apart from the conflict.
     assert db.revert(changes, skip_conflicts=True) == (9, changes[-1:])
     assert db.get("t", "39").value == "later"
 
 
 @pytest.mark.parametrize("expires_in", [3600, None])
 def test_an_extend_between_two_batches_is_kept(db, expires_in):
-    *changes, last = deleted(db.status(), 40)
+    *changes, last = deletions(db.status(), 40)
     revision = db.put("t", last.key, "bad", expires_in=expires_in)
     last = last._replace(after=db.get("t", last.key), index=revision)
 
@@ -78,6 +92,7 @@ def test_the_rest_of_a_diff_that_was_partly_read_is_reverted(tmp_path):
         since = store.batch([neumann.Put("t", key, key) for key in "abc"])
         store.delete_all("t")
         store.wait_protected()
+
         with neumann.Repository(tmp_path / "backups").diff(since) as changes:
             assert next(changes).key == "a"
             assert store.revert(changes) == (2, [])
@@ -87,6 +102,7 @@ def test_the_rest_of_a_diff_that_was_partly_read_is_reverted(tmp_path):
 
 
 def test_fields_are_reverted_in_rows_that_have_grown_beyond_one_value_of_the_spool(db, monkeypatch):
+    """A revert buffers its rows in SQLite (the spool). Together, these exceed its limit for one value."""
     connect = sqlite3.connect
 
     def with_small_values(path, **options):
@@ -95,34 +111,37 @@ def test_fields_are_reverted_in_rows_that_have_grown_beyond_one_value_of_the_spo
         return database
 
     monkeypatch.setattr(sqlite3, "connect", with_small_values)
-    changes = deleted(db.status(), 9, {"total": 7})
+    changes = deletions(db.status(), 9, {"total": 7})
     changes = [change._replace(after=change.before._replace(value={"total": 0})) for change in changes]
     for change in changes:
         db.put("t", change.key, {"total": 0, "document": bytes(500_000)})
+
     assert db.revert(changes, fields=["total"]) == (9, [])
     assert [row.value["total"] for row in db.scan("t")] == [7] * 9
 
 
 def test_a_value_that_could_not_be_read_back_is_refused(db):
     with pytest.raises(BadInput):
-        db.revert(deleted(db.status(), 1, {(1, 2): 3}))
+        db.revert(deletions(db.status(), 1, {(1, 2): 3}))
 
 
-def overwritten(db, count):
-    changes = deleted(db.status(), count)
+def overwrite_rows(db, count):
+    """Write `count` rows with the value "bad", and return changes that say that they were "old" before."""
+    changes = deletions(db.status(), count)
     index = db.batch([neumann.Put("t", change.key, "bad") for change in changes])
     return [change._replace(after=db.get("t", change.key), index=index) for change in changes]
 
 
 def test_a_full_batch_of_existing_rows_is_atomic(db):
-    assert db.revert(overwritten(db, BATCH_ROWS)).reverted == BATCH_ROWS
+    assert db.revert(overwrite_rows(db, BATCH_ROWS)).reverted == BATCH_ROWS
     assert len({row.revision for row in db.scan("t")}) == 1
 
 
 @pytest.mark.parametrize("earlier_expiry", [None, 3600])
 def test_an_extend_of_a_permanent_row_after_the_check_is_kept(db, earlier_expiry):
     db.put("t", "00", "earlier", expires_in=earlier_expiry)
-    [change] = overwritten(db, 1)
+    [change] = overwrite_rows(db, 1)
+
     revert = Revert(db.transport, lambda start: finish(start()), skip_conflicts=False)
     with revert.spooled([change]):
         revert.check()
@@ -132,33 +151,36 @@ def test_an_extend_of_a_permanent_row_after_the_check_is_kept(db, earlier_expiry
 
 
 def test_a_closed_revert_reports_how_far_it_came_and_can_be_finished(db):
-    changes = deleted(db.status(), 40)
+    changes = deletions(db.status(), 40)
+
     with pytest.raises(Unavailable) as raised:
         db.revert(changes, progress=lambda *_: db.close())
     assert raised.value.detail["reverted"] == BATCH_ROWS
     with db:
-        assert db.revert(changes) == (30, [])
+        assert db.revert(changes) == (40 - BATCH_ROWS, [])
 
 
 @pytest.mark.parametrize("hours_ahead", [-2, 2])
 def test_the_clock_of_the_client_does_not_affect_expiry(db, hours_ahead):
     db.transport.context.wall_ns = lambda: time.time_ns() + hours_ahead * HOUR_NS
-    [change] = deleted(db.status(), 1)
+    [change] = deletions(db.status(), 1)
     change = change._replace(before_expires_ns=time.time_ns() + HOUR_NS)
+
     assert db.revert([change]) == (1, [])
-    assert db.revert([change]) == (0, [])
+    assert db.revert([change]) == (0, [])  # The row is already as it should be.
 
 
 def test_the_same_value_with_a_slightly_different_expiry_is_a_conflict(db):
-    [change] = deleted(db.status(), 1)
+    [change] = deletions(db.status(), 1)
     db.put("t", change.key, "old", expires_in=3601)
     change = change._replace(before_expires_ns=db.get("t", change.key).time_ns + HOUR_NS)
+
     assert db.revert([change], skip_conflicts=True) == (0, [change])
 
 
 def test_concurrent_reverts_write_each_row_once(db):
     with ThreadPoolExecutor(16) as pool:
-        results = pool.map(db.revert, [deleted(db.status(), 40)] * 16)
+        results = pool.map(db.revert, [deletions(db.status(), 40)] * 16)
         assert sum(result.reverted for result in results) == 40
 
 
@@ -175,7 +197,7 @@ def test_the_event_loop_runs_while_the_changes_block_and_can_cancel(tmp_path):
 
     async def main():
         async with neumann.open(tmp_path) as db:
-            task = asyncio.create_task(db.revert(blocking(deleted(await db.status(), 3))))
+            task = asyncio.create_task(db.revert(blocking(deletions(await db.status(), 3))))
             await asyncio.to_thread(started.wait, 60)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -187,7 +209,8 @@ def test_the_event_loop_runs_while_the_changes_block_and_can_cancel(tmp_path):
     asyncio.run(main())
 
 
-def updated(db, key, value, **options):
+def put_and_describe(db, key, value, **options):
+    """Put a row, and return the `RowChange` of that write."""
     before = db.get("t", key)
     index = db.put("t", key, value, **options)
     return RowChange("t", key, before, db.get("t", key), None, None, db.status()["cluster_id"], 1, index)
@@ -196,15 +219,16 @@ def updated(db, key, value, **options):
 @pytest.mark.parametrize(("good", "bad"), [(10, 10.0), (1, True), (0.0, -0.0), ({1: 0}, {1.0: 0})])
 def test_types_are_compared_exactly(db, good, bad):
     db.put("t", "k", [good])
-    assert db.revert([updated(db, "k", [bad])]) == (1, [])
+    assert db.revert([put_and_describe(db, "k", [bad])]) == (1, [])
     assert repr(db.get("t", "k").value) == repr([good])
 
 
 def test_fields_keep_the_expiry_that_the_row_has_now(db):
     db.put("t", "k", {"total": 70})
-    change = updated(db, "k", {"total": 0})
+    change = put_and_describe(db, "k", {"total": 0})
     revision = db.put("t", "k", {"total": 0}, expires_in=3600)
     written_ns = db.get("t", "k").time_ns
+
     assert db.revert([change], fields=["total"]) == (1, [])
     [record] = db.scan("neumann_expiry")
     assert record.revision == db.get("t", "k").revision
@@ -213,31 +237,37 @@ def test_fields_keep_the_expiry_that_the_row_has_now(db):
 
 def test_an_extend_between_two_changes_breaks_their_run(db):
     db.put("t", "k", 0)
-    older = updated(db, "k", 1)
-    newer = updated(db, "k", 2)._replace(before_expires_ns=time.time_ns() + HOUR_NS)
+    older = put_and_describe(db, "k", 1)
+    # The row had an expiry before the newer change, which the older one did not give it.
+    newer = put_and_describe(db, "k", 2)._replace(before_expires_ns=time.time_ns() + HOUR_NS)
     assert db.revert([older, newer], skip_conflicts=True) == (1, [older])
 
 
 def test_reverting_whole_rows_with_several_writes_warns(db, caplog):
     db.put("t", "k", {"n": 0})
-    changes = [updated(db, "k", {"n": 1}), updated(db, "k", {"n": 2})]
+    changes = [put_and_describe(db, "k", {"n": 1}), put_and_describe(db, "k", {"n": 2})]
+
     assert db.revert(changes) == (1, [])
-    assert ["fields" in record.message for record in caplog.records] == [True]
+    [record] = caplog.records
+    assert "fields" in record.message
 
 
 def test_busy_rows_neither_starve_a_revert_of_fields_nor_lose_a_write(db, monkeypatch):
     keys = "abcd"
     db.batch([neumann.Put("t", key, {"total": 70, "hits": 0}) for key in keys])
-    changes = [updated(db, key, {"total": 0, "hits": 0}) for key in keys]
+    changes = [put_and_describe(db, key, {"total": 0, "hits": 0}) for key in keys]
     commit = Revert._commit
     hits = []
 
     def commit_after_a_write(revert, steps, *arguments):
+        # Each batch of several rows meets a concurrent write.
         if len(steps) > 1:
             hits.append(db.update("t", "a", lambda value: {**value, "hits": value["hits"] + 1}))
         commit(revert, steps, *arguments)
 
     monkeypatch.setattr(Revert, "_commit", commit_after_a_write)
+
     assert db.revert(changes, fields=["total"]) == (len(keys), [])
     assert [row.value["total"] for row in db.scan("t")] == [70] * len(keys)
-    assert db.get("t", "a").value["hits"] == len(hits) > 1
+    assert len(hits) > 1
+    assert db.get("t", "a").value["hits"] == len(hits)

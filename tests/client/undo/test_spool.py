@@ -1,4 +1,4 @@
-"""The spool returns changes in key order, however they were added."""
+"""The spool, which buffers the changes of a revert, returns them in key order however they were added."""
 
 from contextlib import closing
 
@@ -21,7 +21,9 @@ def test_changes_are_in_key_order_with_the_newest_first(writes, group_size, data
         for table, key, index in sorted(writes)
     ]
     groups = [changes[first : first + group_size] for first in range(0, len(changes), group_size)]
+
     with closing(ByRow()) as spool:
         for group in data.draw(st.just(groups) | st.permutations(groups)):
             spool.extend(group)
-        assert list(spool) == sorted(changes, key=lambda one: (one.table, one.key, -one.index))
+
+        assert list(spool) == sorted(changes, key=lambda change: (change.table, change.key, -change.index))
