@@ -9,7 +9,8 @@ Figures:
     KEYS_written_per_byte  the bytes written to disk for each byte of the updates
     KEYS_written_ratio     those bytes over the earlier release's
 
-Without the prefix KEYS, a figure is that of the worse key distribution. Those are the printed ratios.
+After the deletes, sizes are relative to a tenth of the fresh load. Without the prefix KEYS, a figure is that
+of the worse key distribution. Those are the printed ratios.
 """
 
 from __future__ import annotations

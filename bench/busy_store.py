@@ -151,7 +151,7 @@ def _time_restores(
 ) -> dict[str, dict[str, float]]:
     """Time one round of restores, and return the figures by side.
 
-    This checkout (`ROOT`) restores the two short logs. Then each of the `releases`, which are pairs of a side
+    This checkout (`ROOT`) restores NO_LOG and LIMITED. Then each of the `releases`, which are pairs of a side
     and a directory, restores the longest log.
     """
     no_log = _time_restore(shop, NO_LOG, ROOT, scratch)

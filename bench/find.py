@@ -5,10 +5,11 @@ neumann builds an index in memory when a query first needs it. sqlite3 gets the 
 indexes.
 
 The calls, whose median times are the figures CALL_TABLE_us, `feed_us` and `count_table_us`:
-    lookup  find one user by email
-    count   count the users of one team
-    get     read one user by key, for comparison
-    feed    find the first 20 users of 100 teams, ordered by email
+    lookup       find one user by email
+    count        count the users of one team
+    get          read one user by key, for comparison
+    feed         find the first 20 users of 100 teams, ordered by email
+    count_table  count all users of the large table
 
 What an index costs:
     first_lookup_s, build_s  the time until the first lookup returns, and until its index is built

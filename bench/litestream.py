@@ -6,7 +6,7 @@ restored twice, and every restored row is compared. Both sides run with their de
 Figures:
     lag_s, lag_max_s  the median and the longest time from a commit until the repository has it
     repository_mb     the size of the repository after the updates
-    updates_mb        how much the updates have added to it
+    updates_mb        how much the updates have added to it; for Litestream, without its compacted copies
     restore_latest_s  the time to restore the latest state
     restore_time_s    the time to restore to a point in the middle of the updates
 

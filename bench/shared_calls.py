@@ -1,11 +1,12 @@
 """The part of `shared` with transactions, counters and jobs: one process, beside sqlite3 and a floor.
 
-One process repeats each call of `_WORKLOADS` on three *sides*, which all sync every write:
+One process repeats each call of `_WORKLOADS` and `_COLD_WORKLOADS` on up to three *sides*, which all sync
+every write:
 
     OURS    a shared neumann store, whose node runs in another process (harness/application.py)
     THEIRS  sqlite3, within this process (harness/application.py)
     floor   the barest Python server behind a socket (harness/floor.py), which shows what the round trip and
-            the sync alone cost
+            the sync alone cost; it runs only the workloads with `has_floor`
 
 Figures:
     calls_WORKLOAD_per_s        the calls a second of a side

@@ -117,9 +117,8 @@ def _run_case(root: Path, case: Case) -> dict[str, float]:
         node.back_up()  # Otherwise the bytes of the first backup would count as log.
         step("protect", lambda: _import_and_protect(node, case.megabytes))
         step("archive", lambda: _archive(node))
-        _import_and_protect(
-            node, megabytes=1
-        )  # A restarted node reads the end of its log from the repository.
+        # A restarted node reads the end of its log from the repository.
+        _import_and_protect(node, megabytes=1)
         step("restart", lambda: _restart(node))
 
         if case.restores:

@@ -1,7 +1,8 @@
 """Runs one load on two clusters in alternating rounds, and computes how many times better neumann is.
 
 The two *sides* are OURS, which is neumann, and THEIRS, the peer: etcd or an earlier release. The benchmarks
-in cluster_loads.py call `compare`. Others use `both_sides` to start the clusters, and bring their own load.
+in cluster_loads.py and `put_python_client` call `compare`. Others use `both_sides` to start the clusters, and
+bring their own load.
 
 The speed of a machine may change by a factor of two within minutes. So a ratio is taken within each pair of
 neighbouring rounds, and the median of these is the result. Absolute figures are medians over the rounds.
